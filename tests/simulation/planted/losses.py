@@ -105,7 +105,7 @@ LOSS_BUGS: dict[str, Bug] = {
         has_moves=True,
     ),
     "a replica's answer is taken for another key": _of_users(
-        wrapped(replica_reads, "_found", _in_another_order),
+        wrapped(replica_reads, "_decode_outcomes", _in_another_order),
         0,
         "another key's value",
         COMPLETE,

@@ -1,4 +1,4 @@
-"""The check, which keeps a backfill from sending values that the replica still has on disk.
+"""Compares entry versions with a replica's disk, so that a backfill sends only what is missing.
 
     owner                                         replica
       |--which versions are on your disk, here?----->|   a page, unchecked entries included
@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import islice
 
 from tiercluster.cluster.protocol.messages import OK, Kind, ReplicaVersions, Reply, VersionsPage
 from tiercluster.cluster.protocol.routing import SLOTS
@@ -28,12 +28,14 @@ from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
 from tiercluster.node.store.entries.versions import Versions, spans
 from tiercluster.node.store.entries.walk import END
-from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
 
+from .positions import join_page_end, join_position, split_page_end, split_position
 from .sender import ReplicationSender
 from .stream import Keep
 
-Same = tuple[int, int, float]  # slot, version and expiry of an entry that both nodes have
+# The slot, version and expiry of an entry that both the owner and the replica have.
+# Hot path: this is a plain tuple, because one is made for each entry that is compared.
+SharedEntry = tuple[int, int, float]
 
 
 @dataclass(slots=True, eq=False)
@@ -92,71 +94,114 @@ class Checks:
     ) -> None:
         """Ask a replica which entry versions it has on disk, so that those need not be sent.
 
-        ``then`` is called with the result, or with None if no valid answer comes.
-
-        The answer covers one page of ``slots``, which begins at ``first`` in the order of key
-        hashes.
+        Args:
+            node: The replica.
+            slots: The slots to ask about. The answer covers one page of them.
+            first: The position at which that page begins.
+            then: Called with the result, or with None if no valid answer comes, and the time.
+            now: Monotonic seconds.
         """
 
-        def finish(reply: Reply | None, now: float) -> None:
-            offer = reply.fields if reply else None
-            if not isinstance(offer, VersionsPage):
+        def on_reply(reply: Reply | None, now: float) -> None:
+            if reply is None or not isinstance(reply.fields, VersionsPage):
                 then(None, now)
-                return
-            # An unconfirmed change is sent even if this replica has it, so that it enters the
-            # replica's uncommitted suffix.
-            unconfirmed = self.sender.unconfirmed_versions() if offer.versions else set()
-            versions = iter(offer.versions)
-            runs = zip(offer.slots, offer.counts, strict=False)
-            offered = {slot: set(islice(versions, max(n, 0))) - unconfirmed for slot, n in runs}
-            end = END if offer.slot < 0 else offer.slot << KEY_HASH_BITS | offer.key_hash
-            then(Check(node, frozenset(slots), first, end, offered, first if offered else end), now)
+            else:
+                then(self._begin_check(node, slots, first, reply.fields), now)
 
-        asked = ReplicaVersions(tuple(slots), *divmod(first, 1 << KEY_HASH_BITS))
-        if not self.peers.send(node, Kind.REPLICA_VERSIONS, asked, b"", finish, now, TIMEOUT_S):
+        first_slot, first_hash = split_position(first)
+        request = ReplicaVersions(tuple(slots), slot=first_slot, key_hash=first_hash)
+        is_sent = self.peers.send(
+            node, Kind.REPLICA_VERSIONS, request, b"", on_reply, now, min_timeout_s=TIMEOUT_S
+        )
+        if not is_sent:
             then(None, now)
 
-    def compare(self, check: Check, then: Callable[[list[Same], float], None], now: float) -> None:
+    def _begin_check(
+        self, node: str, slots: Sequence[int], first: int, page: VersionsPage
+    ) -> Check:
+        """Prepare to compare the local disk with a page of versions that a replica has listed."""
+        # An unconfirmed change is sent even if this replica has it, so that the replica keeps the
+        # change for resending after a failover.
+        unconfirmed = self.sender.unconfirmed_versions() if page.versions else set()
+
+        # The page has one flat list of versions, of which each slot takes the next `count`.
+        remaining_versions = iter(page.versions)
+        offered: dict[int, set[int]] = {}
+        for slot, count in zip(page.slots, page.counts, strict=False):
+            offered[slot] = set(islice(remaining_versions, max(count, 0))) - unconfirmed
+
+        end = join_page_end(page.slot, page.key_hash)
+        position = first if offered else end  # With no versions, there is nothing to compare.
+        return Check(
+            node=node,
+            slots=frozenset(slots),
+            first=first,
+            end=end,
+            offered=offered,
+            position=position,
+        )
+
+    def compare(
+        self, check: Check, then: Callable[[list[SharedEntry], float], None], now: float
+    ) -> None:
         """Find the entries in the next range of this node's disk that the replica has too.
 
         ``then`` is called with the entries that both nodes have at that moment, whose values need
-        not be sent. The backfill looks up all others by their keys.
+        not be sent. The backfill looks up all other entries by their keys.
         """
         slots = sorted(check.offered)
 
-        def known(end: int, now: float) -> None:
-            same: list[Same] = []
+        def on_versions_read(end: int, now: float) -> None:
+            shared_entries: list[SharedEntry] = []
             for slot, key_hashes in spans(slots, check.position, end):
-                # Only its key could tell whether a prefix delete has ended an entry.
-                tombstones = (tombstone for tombstone in self.store.clears if tombstone.slots[slot])
-                marked = {
-                    self.store.hashes.hash_range_of(tombstone.prefix) for tombstone in tombstones
-                }
-                for key_hash, address, expires, version in self.versions.entries(slot, key_hashes):
-                    is_visible = expires > now and not any(key_hash in span for span in marked)
-                    if is_visible and check.has(slot, version):
-                        same.append((slot, version, expires))
-                        check.kept.add(address)
+                shared_entries += self._compare_slot(check, slot, key_hashes, now)
+
             check.position = end
-            then(same, now)
+            then(shared_entries, now)
 
-        self.versions.read(slots, check.position, check.end, known, now)
+        self.versions.read(slots, check.position, check.end, on_versions_read, now)
 
-    def vouch(self, check: Check, same: Iterable[Same]) -> None:
+    def _compare_slot(
+        self, check: Check, slot: int, key_hashes: range, now: float
+    ) -> list[SharedEntry]:
+        """Return the live entries in part of a slot that the replica has in the same version.
+
+        Their disk addresses are also added to ``check.kept``, so that the backfill skips them.
+        """
+        # Only an entry's key can show whether a prefix delete has removed it, and keys are not read
+        # here. So leave out every entry whose hash is in the range of a prefix delete.
+        cleared_ranges = {
+            self.store.hashes.hash_range_of(tombstone.prefix)
+            for tombstone in self.store.clears
+            if tombstone.slots[slot]
+        }
+
+        shared_entries: list[SharedEntry] = []
+        for key_hash, address, expires, version in self.versions.entries(slot, key_hashes):
+            is_live = expires > now and not any(key_hash in hashes for hashes in cleared_ranges)
+            if is_live and check.has(slot, version):
+                shared_entries.append((slot, version, expires))
+                check.kept.add(address)
+
+        return shared_entries
+
+    def vouch(self, check: Check, shared_entries: Iterable[SharedEntry]) -> None:
         """Tell the replica that its copies of these entries are current, so it may use them."""
-        by_slot = defaultdict[int, dict[int, float]](dict)
-        for slot, version, expires in same:
-            by_slot[slot][version] = expires
-        pages = spans(by_slot, check.first, check.end)
-        self.sender.keep(
-            check.node, [Keep(slot, key_hashes, by_slot[slot]) for slot, key_hashes in pages]
-        )
+        expiries_by_slot = defaultdict[int, dict[int, float]](dict)
+        for slot, version, expires in shared_entries:
+            expiries_by_slot[slot][version] = expires
+
+        keeps = [
+            Keep(slot, key_hashes, expiries_by_slot[slot])
+            for slot, key_hashes in spans(expiries_by_slot, check.first, check.end)
+        ]
+        self.sender.keep(check.node, keeps)
 
     # --- the replica ------------------------------------------------------------------------------
 
     def offer(
         self,
-        asked: ReplicaVersions,
+        request: ReplicaVersions,
         version: int,
         origin: Origin,
         may_answer: Callable[[Sequence[int], int], bool],
@@ -165,7 +210,7 @@ class Checks:
         """Tell an owner which versions are on a page of this disk, so its backfill can skip them.
 
         Args:
-            asked: The owner's request.
+            request: The owner's request.
             version: The version of the map under which the owner asks.
             origin: Where to send the answer.
             may_answer: `ReplicationReceiver.may_answer`.
@@ -174,43 +219,54 @@ class Checks:
         Returns:
             A refusal, or None if the answer will follow through the outbox once the page is read.
         """
-        slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
+        slots = sorted({slot for slot in request.slots if 0 <= slot < SLOTS})
         if not may_answer(slots, version) or self.store.is_loading:
             return NOT_NOW
-        # Offer nothing in slots with divergent writes. Only a put clears that mark, so an entry
-        # that was merely kept would be removed at the end of the backfill.
+
+        # Offer nothing in slots with divergent writes, which the owner may never have seen. Such a
+        # key is deleted at the end of the backfill, unless the owner has sent its value in full.
         slots = sorted(set(slots) - self.sender.uncommitted.slots_of_divergent_writes())
-        first = asked.slot << KEY_HASH_BITS | asked.key_hash
+        first = join_position(request.slot, request.key_hash)
 
-        def known(end: int, now: float) -> None:
-            by_slot = {
-                slot: slot_versions
-                for slot, key_hashes in spans(slots, first, end)
-                if (
-                    slot_versions := [
-                        entry[-1] for entry in self.versions.entries(slot, key_hashes)
-                    ]
-                )
-            }
-            counts = tuple(map(len, by_slot.values()))
-            versions = tuple(chain(*by_slot.values()))
-            after = (-1, 0) if end == END else divmod(end, 1 << KEY_HASH_BITS)
-            self.outbox.answer(
-                origin, (OK, VersionsPage(tuple(by_slot), counts, versions, *after), b"")
-            )
+        def on_versions_read(end: int, now: float) -> None:
+            page = self._build_page(slots, first, end)
+            self.outbox.answer(origin, (OK, page, b""))
 
-        self.versions.read(slots, first, END, known, now)
+        self.versions.read(slots, first, END, on_versions_read, now)
         return None
+
+    def _build_page(self, slots: list[int], first: int, end: int) -> VersionsPage:
+        """List the versions of the entries on this disk between two positions in these slots."""
+        listed_slots: list[int] = []
+        counts: list[int] = []
+        all_versions: list[int] = []
+        for slot, key_hashes in spans(slots, first, end):
+            versions = [version for _, _, _, version in self.versions.entries(slot, key_hashes)]
+            if versions:
+                listed_slots.append(slot)
+                counts.append(len(versions))
+                all_versions += versions
+
+        next_slot, next_hash = split_page_end(end)
+        return VersionsPage(
+            slots=tuple(listed_slots),
+            counts=tuple(counts),
+            versions=tuple(all_versions),
+            slot=next_slot,
+            key_hash=next_hash,
+        )
 
     def keep(self, keep: Keep) -> None:
         """As a replica, unhide the entries on disk that the owner has confirmed to be current.
 
         If any of them has been evicted or lost meanwhile, mark the slot as incomplete again.
         """
-        count = self.versions.confirm(*keep)
-        self.kept += count
+        confirmed_count = self.versions.confirm(keep.slot, keep.key_hashes, keep.expiries)
+        self.kept += confirmed_count
+
+        # An entry may have disappeared since we listed it:
         # 1. We offer x. Then the disk evicts it, or fails.
         # 2. The owner tells us to keep x, and does not send it.
         # 3. The backfill ends. Unless this counts as a later loss, the slot is complete without x.
-        if count < len(keep.expiries):
+        if confirmed_count < len(keep.expiries):
             self.store.completeness.lose((keep.slot,))

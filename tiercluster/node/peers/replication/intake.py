@@ -1,4 +1,7 @@
-"""Which copies of existing entries this node takes, when its disk is full (`second_copies`).
+"""Decides which copies of other nodes' entries this node stores when its disk is nearly full.
+
+A *row* is a persistent entry in the ledger. Its *worth* is one number that packs its size, its cost
+and its hit count, and its *band* is that worth on a logarithmic scale. See also `second_copies`.
 
 a backfill brings an entry --the disk admits it--> stored
                            '--it does not--> declined; the other holders still have it
@@ -13,7 +16,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Container
-from functools import partial
 from math import inf
 from typing import NamedTuple
 
@@ -34,7 +36,7 @@ ASK_AGAIN_S = 2.0
 NO_ROOM = RowState.FULL, RowState.TOO_LARGE
 
 
-class _Wish(NamedTuple):
+class _ExpectedCopy(NamedTuple):
     """What this node knows about a persistent entry of which it expects a copy.
 
     The replication stream does not carry these facts.
@@ -58,20 +60,20 @@ class Intake:
     """
 
     def __init__(
-        self, view: MapView, store: EntryStore, tiering: Tiering, rule: SecondCopies
+        self, view: MapView, store: EntryStore, tiering: Tiering, second_copies: SecondCopies
     ) -> None:
         self._view = view
         self._store = store
         self._tiering = tiering
-        self._rule = rule
+        self._second_copies = second_copies
         self._log = store.log
         self._budget = store.budget
         # The entries of which a copy is expected, oldest first; at most MAX_WANTED.
-        self._wishes = OrderedDict[bytes, _Wish]()
-        self._unasked: list[bytes] = []
-        self._postponed: set[int] = set()  # slots that wait for the end of a short outage
-        # The map version and the absent members with which `_postponed` was last examined.
-        self._judged: tuple[int, set[str]] = 0, set()
+        self._expected_copies = OrderedDict[bytes, _ExpectedCopy]()
+        self._keys_to_request: list[bytes] = []
+        self._postponed_slots: set[int] = set()  # waiting for the end of a short outage
+        # The map version and the absent members when `_postponed_slots` was last examined.
+        self._last_examined: tuple[int, set[str]] = 0, set()
         self.declined = 0
 
     # --- copies -----------------------------------------------------------------------------------
@@ -84,29 +86,55 @@ class Intake:
         """Store a copy that a backfill has brought, unless the disk has no room for it."""
         store = self._store
         key = record.key
-        wish = self._wishes.get(key)
-        is_volatile = not record.flags & PERSISTENT
-        usual = self._rule.evicts(self._view.node, slot, now, is_volatile=is_volatile)
-        evicts = max(wish.evicts, usual) if wish else usual
-        replaced = store.ledger_index.worth(key, slot)
-        hits = wish.hits if wish else 0
-        if (
-            replaced
+        is_persistent = record.flags & PERSISTENT
+
+        # Decide what may be evicted to make room. A copy that this node asked for may evict more.
+        evicts = self._second_copies.evicts(
+            self._view.node, slot, now, is_volatile=not is_persistent
+        )
+        hits = 0
+        expected = self._expected_copies.get(key)
+        if expected is not None:
+            evicts = max(expected.evicts, evicts)
+            hits = expected.hits
+
+        # A copy that replaces an entry which is already here is always accepted.
+        has_row = store.ledger_index.worth(key, slot)
+        is_accepted = (
+            has_row
             or self._admits(record, slot, hits, evicts)
             or store.tier_of(key, slot, now) != GONE
-        ):
-            if record.flags & PERSISTENT and not replaced and self._rule.is_repair(evicts):
-                store.missing.note_copy(bytes_in(worth_of(record)), now)
-            self.place(record, slot, expires, now)
+        )
+        if not is_accepted:
+            self._decline(record, slot, evicts, now)
             return
-        self._wishes.pop(key, None)
+
+        if is_persistent and not has_row and self._second_copies.is_repair(evicts):
+            store.missing.note_copy(bytes_in(worth_of(record)), now)
+        self.place(record, slot, expires, now)
+
+    def _decline(self, record: Record, slot: int, evicts: Evicts, now: float) -> None:
+        """Discard a copy for which there is no room, and record what that means for its slot.
+
+        ``evicts`` says what this node was allowed to evict for the copy.
+        """
+        store = self._store
+        self._expected_copies.pop(record.key, None)
         self.declined += 1
-        store.forget(key, slot)
-        is_wanted_back = record.flags & COST or (slot in self._rule.parked and not is_volatile)
+        store.forget(record.key, slot)
+
         if evicts == Evicts.NEVER:
-            self._postponed.add(slot)
+            # Nothing is evicted while another member is only briefly down. Try again afterwards.
+            self._postponed_slots.add(slot)
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
-        elif is_wanted_back or store.owned[slot] or self._view.map.old_ring:
+            return
+
+        is_persistent = record.flags & PERSISTENT
+        is_wanted_later = record.flags & COST or (
+            is_persistent and slot in self._second_copies.parked
+        )
+        is_rebalancing = self._view.map.old_ring
+        if is_wanted_later or store.owned[slot] or is_rebalancing:
             store.completeness.note_partly_stored((slot,))
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> None:
@@ -116,8 +144,11 @@ class Intake:
         finding out its version would take a disk read.
         """
         ledger = self._store.ledger_index
-        wish = self._wishes.pop(record.key, None)
-        hits = max(wish.hits if wish else 0, hits_in(ledger.worth(record.key, slot)))
+        hits = hits_in(ledger.worth(record.key, slot))
+        expected = self._expected_copies.pop(record.key, None)
+        if expected is not None:
+            hits = max(expected.hits, hits)
+
         self._tiering.place_copy(record, slot, expires, now)
         if hits:
             ledger.note_hits(record.key, slot, hits)
@@ -128,30 +159,48 @@ class Intake:
         This node evicts nothing to make room for copies during a short outage. The copying resumes
         when the member is back, or has been away for too long.
         """
-        if not self._postponed:
+        if not self._postponed_slots:
             return
+
         view = self._view
-        completeness = self._store.completeness
-        before, self._judged = self._judged, (view.version, self._rule.expected(now))
-        if before != self._judged:
-            rule = partial(self._rule.evicts, view.node, now=now)
-            due = {slot for slot in self._postponed if rule(slot) != Evicts.NEVER}
-            self._postponed -= due
-            completeness.resume(due)
+        situation = (view.version, self._second_copies.expected(now))
+        if situation == self._last_examined:
+            return  # Neither the map nor the set of briefly absent members has changed.
+        self._last_examined = situation
+
+        resumable_slots = {
+            slot
+            for slot in self._postponed_slots
+            if self._second_copies.evicts(view.node, slot, now) != Evicts.NEVER
+        }
+        self._postponed_slots -= resumable_slots
+        self._store.completeness.resume(resumable_slots)
 
     def _admits(self, record: Record, slot: int, hits: int, evicts: Evicts) -> bool:
+        """Return whether there is room for a copy, given what may be evicted for it."""
         if evicts > Evicts.LESSER or not self._store.is_disk_writable:
             return True
+
         if record.flags & PERSISTENT:
             return self._admits_row(slot, worth_of(record, hits), evicts)
-        # The log evicts its oldest entries, which are worth much less only than a costly one.
-        return not self._log.is_crowded or (evicts == Evicts.LESSER and record.flags & COST > 0)
+
+        if not self._log.is_crowded:
+            return True
+
+        # Other entries go to the log, which evicts its oldest entries. Those count as worth much
+        # less than the copy only if the copy was costly to compute.
+        is_costly = bool(record.flags & COST)
+        return evicts == Evicts.LESSER and is_costly
 
     def _admits_row(self, slot: int, worth: int, evicts: Evicts) -> bool:
-        is_extra = slot in self._rule.extra and evicts <= Evicts.LESSER
-        if is_extra and not self._budget.admits_extra(bytes_in(worth), band_in(worth)):
+        """Return whether the disk has room for a persistent entry, given what may be evicted."""
+        size_bytes = bytes_in(worth)
+        band = band_in(worth)
+
+        is_extra_copy = slot in self._second_copies.extra and evicts <= Evicts.LESSER
+        if is_extra_copy and not self._budget.admits_extra(size_bytes, band):
             return False
-        return self._budget.admits(bytes_in(worth), band_in(worth), evicts)
+        return self._budget.admits(size_bytes, band, evicts)
 
     # --- offers -----------------------------------------------------------------------------------
 
@@ -164,9 +213,14 @@ class Intake:
         """
         store = self._store
         if bytes_in(worth) > self._budget.largest:
-            return RowState.HELD if store.ledger_index.worth(key, slot) else RowState.TOO_LARGE
+            has_row = store.ledger_index.worth(key, slot)
+            return RowState.HELD if has_row else RowState.TOO_LARGE
+
         is_here = store.tier_of(key, slot, now) != GONE
-        return RowState.HELD if is_here or self._is_beyond_quota(key, worth) else None
+        if is_here or self._is_beyond_quota(key, worth):
+            return RowState.HELD
+
+        return None
 
     def _is_beyond_quota(self, key: bytes, worth: int) -> bool:
         """Return whether the quota of the key's namespace leaves no room for this entry.
@@ -174,11 +228,15 @@ class Intake:
         Each holder enforces quotas by itself. If a quota is filled with valuable entries, this node
         has either evicted this entry already, or would evict an equally valuable one for it.
         """
-        account = self._store.accounts.of(key) if self._store.accounts else None
+        if not self._store.accounts:
+            return False  # No namespace has a quota.
+
+        account = self._store.accounts.of(key)
         if account is None:
             return False
-        part_bytes = self._store.parts.bytes_by_namespace[account.name]
-        return not account.spares_more(bytes_in(worth), part_bytes)
+
+        large_value_bytes = self._store.parts.bytes_by_namespace[account.name]
+        return not account.spares_more(bytes_in(worth), large_value_bytes)
 
     def consider(
         self,
@@ -202,51 +260,73 @@ class Intake:
         Returns:
             The answer for the offering node.
         """
-        evicts = self._rule.evicts(self._view.node, slot, now)
+        evicts = self._second_copies.evicts(self._view.node, slot, now)
         if offer.is_last:
+            # The sender is leaving with the only copy. If it will return, the entry is not lost.
             evicts = Evicts.CHEAP if offer.returns else Evicts.ALWAYS
-        state = self._state_of(key, slot, worth, evicts, put_off, now)
-        # A member that returns restores its rows only in slots that are known to lack some.
-        is_left = offer.returns and state in NO_ROOM
-        if is_left or (state == RowState.FULL and self._store.owned[slot]):
+
+        state = self._answer_offer(key, slot, worth, evicts, put_off, now)
+
+        # A returning member restores its entries only in slots that are known to be missing some.
+        stays_with_sender = offer.returns and state in NO_ROOM
+        is_missing_on_owner = state == RowState.FULL and self._store.owned[slot]
+        if stays_with_sender or is_missing_on_owner:
             self._store.completeness.note_partly_stored((slot,))
+
         return state
 
-    def _state_of(
+    def _answer_offer(
         self, key: bytes, slot: int, worth: int, evicts: Evicts, put_off: Container[int], now: float
     ) -> RowState:
+        """Return the answer to the offer of one persistent entry, and queue a request if WANTED.
+
+        LACKING means that the entry is missing here, but is not going to be requested now.
+        """
         store = self._store
+        reason_not_to_fetch = self.without_need(key, slot, worth, now)
+        if reason_not_to_fetch is not None:
+            return reason_not_to_fetch
+
         me = self._view.me
-        if (state := self.without_need(key, slot, worth, now)) is not None:
-            return state
-        is_coming = store.ledger_index.worth(key, slot) or (me is not None and me.is_backfilling)
-        if slot in store.completeness.incomplete and (is_coming or slot in put_off):
-            # The row must have its hits as soon as it comes, not with the next offer:
-            # 1. The backfill brings it without them, and then a disk's worth of cheap rows.
-            # 2. This node becomes the owner, and evicts it. The other holders follow.
-            self._remember(key, self._wishes.get(key) or _Wish(hits_in(worth), Evicts.NEVER, -inf))
+        is_backfilling = me is not None and me.is_backfilling
+        has_hidden_row = store.ledger_index.worth(key, slot)
+        is_left_to_backfill = has_hidden_row or is_backfilling or slot in put_off
+        if slot in store.completeness.incomplete and is_left_to_backfill:
+            # Save the hit count now, because the next offer may come too late:
+            # 1. The backfill brings the entry without its hits, and then fills the disk.
+            # 2. This node becomes the owner, and evicts the entry. The other holders do the same.
+            expected = self._expected_copies.get(key)
+            if expected is None:
+                expected = _ExpectedCopy(hits_in(worth), Evicts.NEVER, asked_at=-inf)
+            self._expect_copy(key, expected)
             return RowState.LACKING
+
         if not store.ledger_index.is_open or store.is_loading or not is_valuable(band_in(worth)):
             return RowState.LACKING
         if not self._admits_row(slot, worth, evicts):
             return RowState.FULL
-        self._wish(key, _Wish(hits_in(worth), evicts, now))
+
+        self._request_copy(key, _ExpectedCopy(hits_in(worth), evicts, asked_at=now))
         return RowState.WANTED
 
-    def _wish(self, key: bytes, wish: _Wish) -> None:
-        earlier = self._wishes.pop(key, None)
-        if earlier and wish.asked_at < earlier.asked_at + ASK_AGAIN_S:
-            wish = earlier._replace(evicts=max(wish.evicts, earlier.evicts))
+    def _request_copy(self, key: bytes, expected: _ExpectedCopy) -> None:
+        """Queue a key to be requested from its owner, unless it was requested very recently."""
+        earlier = self._expected_copies.pop(key, None)
+        if earlier is not None and expected.asked_at < earlier.asked_at + ASK_AGAIN_S:
+            expected = earlier._replace(evicts=max(expected.evicts, earlier.evicts))
         else:
-            self._unasked.append(key)
-        self._remember(key, wish)
+            self._keys_to_request.append(key)
 
-    def _remember(self, key: bytes, wish: _Wish) -> None:
-        self._wishes[key] = wish
-        if len(self._wishes) > MAX_WANTED:
-            self._wishes.popitem(last=False)
+        self._expect_copy(key, expected)
+
+    def _expect_copy(self, key: bytes, expected: _ExpectedCopy) -> None:
+        """Record that a copy is expected, and forget the oldest one if there are too many."""
+        self._expected_copies[key] = expected
+        if len(self._expected_copies) > MAX_WANTED:
+            self._expected_copies.popitem(last=False)
 
     def pop_unasked(self) -> list[bytes]:
         """Remove and return the wanted keys that have yet to be requested from their owners."""
-        keys, self._unasked = self._unasked, []
+        keys = self._keys_to_request
+        self._keys_to_request = []
         return keys

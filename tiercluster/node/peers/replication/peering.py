@@ -1,4 +1,6 @@
-"""Peering: how a member that returns gets back the persistent values that nobody has changed.
+"""Logs the keys that change while a member is away, so that it can restore its other values.
+
+This exchange is called *peering*. It concerns *rows*: the persistent values in a node's ledger.
 
     a holder leaves a slot     it suspends its rows; the others begin to log the keys that change
     the holders change again   the owner sends its log to the replicas, ahead of any later change
@@ -18,6 +20,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from math import inf
 
 from tiercluster.cluster.protocol.messages import SlotHistory
@@ -33,6 +36,27 @@ from .replica_state import ReplicaState
 from .sender import ReplicationSender
 
 LINGER_S = 10.0  # for which the logs stay after the last member is back
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _HolderChange:
+    """The facts about a change of the map that matter to the change log of every slot.
+
+    Attributes:
+        old: The previous map.
+        new: The new map.
+        is_direct: No map with yet other holders can have been skipped in between.
+        continuing: The members that have neither left nor restarted.
+        without_disk: The members whose disk may have entries that could not be copied.
+        unsettled: By slot, the changes that may not have reached every holder or its disk.
+    """
+
+    old: TierMap
+    new: TierMap
+    is_direct: bool
+    continuing: set[str]
+    without_disk: set[str]
+    unsettled: Mapping[int, ChangedKeys]
 
 
 class Peering(Job):
@@ -54,19 +78,19 @@ class Peering(Job):
         # The last tier map that was applied.
         self._map = TierMap()
         # By slot, an upper bound on the map version with which its current interval began.
-        self._began = [0] * SLOTS
-        self._held_in = 0  # the version of the last map in which this node held slots
+        self._interval_began = [0] * SLOTS
+        self._last_held_version = 0  # the version of the last map in which this node held slots
         # By slot, the changes that were unsettled when this node or its predecessor stopped.
-        self._inherited: Mapping[int, ChangedKeys] = {}
+        self._unsettled_at_stop: Mapping[int, ChangedKeys] = {}
         # The change logs that the previous process saved, kept until the next tier map is applied.
         self._saved_logs: dict[int, SlotHistory] = {}
         # By slot, the changes that other nodes may not know of until they have received the slot's
         # log.
-        self._unshared: dict[int, ChangedKeys] = {}
+        self._unshared: Mapping[int, ChangedKeys] = {}
         # The store's loss counter when the logs were last updated with its losses.
         self._loss_number = 0
         # When the logs may be discarded; infinite while a member is away.
-        self._close_at = inf
+        self._discard_logs_at = inf
 
     def unsettled(self, *, only_rows: bool = False) -> defaultdict[int, ChangedKeys]:
         """Return, by slot, the changes that may not have reached every copy or its disk.
@@ -75,23 +99,27 @@ class Peering(Job):
             only_rows: Include only the keys that have a value in this node's ledger.
         """
         store = self._store
-        found = defaultdict[int, ChangedKeys](ChangedKeys)
+        changes_by_slot = defaultdict[int, ChangedKeys](ChangedKeys)
+
         keys, clears = self._sender.unsettled()
         for key, slot in zip(keys, slots_of(keys), strict=True):
             if not only_rows or store.ledger_index.find(key, slot):
-                found[slot].add_key(store.hashes.fingerprint_of(key))
-        for prefix, slots, version in clears:
-            for slot in slots:
-                found[slot].add_prefix(prefix, version)
-        for slot, changes in self._inherited.items():
-            found[slot].update(changes)
-        # The end of a stream settles nothing:
-        # 1. We send x = 2 to B, which is frozen. C takes its place, and we leave before C has our
-        #    log. So C's own log does not name x.
+                changes_by_slot[slot].add_key(store.hashes.fingerprint_of(key))
+        for clear in clears:
+            for slot in clear.slots:
+                changes_by_slot[slot].add_prefix(clear.selector, clear.version)
+
+        for slot, changes in self._unsettled_at_stop.items():
+            changes_by_slot[slot].update(changes)
+
+        # The changes of an ended stream still count, until the replicas have the slot's log:
+        # 1. We send x = 2 to B, which is frozen. C replaces B, and we leave before C has our log.
+        #    So C's own log does not list x.
         # 2. We return and restore x = 2, which is read. Then B returns and restores x = 1.
         for slot in self._unshared.keys() & self._sender.unpeered():
-            found[slot].update(self._unshared[slot])
-        return found
+            changes_by_slot[slot].update(self._unshared[slot])
+
+        return changes_by_slot
 
     def inherit(
         self, version: int, unsettled: Mapping[int, ChangedKeys], logs: Iterable[SlotHistory]
@@ -104,8 +132,8 @@ class Peering(Job):
             logs: The saved logs. No node may have served their slots since they were saved.
         """
         self._saved_logs = {log.slot: log for log in logs}
-        self._held_in = version
-        self._inherited = unsettled
+        self._last_held_version = version
+        self._unsettled_at_stop = unsettled
 
     def seal(self) -> Mapping[int, ChangedKeys]:
         """Return the changes that other copies may lack as this node stops, and keep a snapshot.
@@ -113,8 +141,8 @@ class Peering(Job):
         Later calls of `unsettled` need the snapshot, because the replication streams from which it
         is derived end with the next tier map.
         """
-        self._inherited = self.unsettled()
-        return self._inherited
+        self._unsettled_at_stop = self.unsettled()
+        return self._unsettled_at_stop
 
     # --- the map ----------------------------------------------------------------------------------
 
@@ -125,29 +153,39 @@ class Peering(Job):
         keys do not change can be restored later.
         """
         store = self._store
-        if store.ledger_index.is_used and (slots := store.hidden_by(self._state.min_epochs)):
-            # Rows have no baseline if only skipped maps hide them:
-            # 1. We replicate a slot, skip a map, and hide its rows. No holder has begun a log.
-            # 2. The owner deletes x, and both crash before our ledger has that.
-            # 3. Our header would say that the logs have all changes since the suspension.
-            logged = (self._surely_logged() | store.ledger_index.suspended.keys()) & set(slots)
-            store.suspend(dict.fromkeys(logged, Baseline(self._held_in)), self.unsettled())
+        if not store.ledger_index.is_used:
+            return
+        hidden_slots = store.hidden_by(self._state.min_epochs)
+        if not hidden_slots:
+            return
 
-    def _surely_logged(self) -> set[int]:
+        # A baseline says since when other nodes log a slot's changes. A slot that is hidden only
+        # because we skipped a map must not get one:
+        # 1. We replicate a slot, skip a map, and hide its values. No holder has begun a log.
+        # 2. The owner deletes x, and both crash before our disk has that delete.
+        # 3. Our disk would claim that the logs have all changes since the values were hidden.
+        logged_slots = self._slots_logged_by_others() | store.ledger_index.suspended.keys()
+        baselines = dict.fromkeys(
+            logged_slots & set(hidden_slots), Baseline(self._last_held_version)
+        )
+        store.suspend(baselines, self.unsettled())
+
+    def _slots_logged_by_others(self) -> set[int]:
         """Return the slots for which the new tier map surely makes other nodes log changes.
 
         Only in those slots can this node find out later which writes it has missed.
         """
         old = self._map
-        new = self._view.map
         me = self._view.me
-        if me is None or me.emptied_in > old.version:
+        has_held_nothing_meanwhile = me is None or me.emptied_in > old.version
+        if has_held_nothing_meanwhile:
             return set(range(SLOTS))
-        stayed = _stayed(old, new)
+
+        continuing = _continuing_members(old, self._view.map)
         return {
             slot
-            for slot, was in enumerate(_holders_in(old))
-            if _begins_interval(was, self._state.table[slot], stayed)
+            for slot, old_holders in enumerate(_holders_in(old))
+            if _begins_interval(old_holders, self._state.table[slot], continuing)
         }
 
     def use_map(self, now: float) -> list[SlotHistory]:
@@ -156,64 +194,123 @@ class Peering(Job):
         Call this after the store has the new slots, and before the sender does.
         """
         old = self._map
-        new = self._map = self._view.map
-        self._close_at = inf if _is_anybody_away(new) else now + LINGER_S
+        new = self._view.map
+        self._map = new
+        self._discard_logs_at = inf if _is_anybody_away(new) else now + LINGER_S
         self._note_absences()
-        saved_logs = self._saved_logs
+
+        saved_logs = self._saved_logs  # A previous process's logs are valid for this one map only.
         self._saved_logs = {}
-        if new.recovery != old.recovery or not self._state.incarnation:
+
+        holds_slots = bool(self._state.incarnation)
+        if new.recovery != old.recovery or not holds_slots:
             self._logs.clear()
-        if self._state.incarnation:
-            self._held_in = new.version
+        if holds_slots:
+            self._last_held_version = new.version
+
         if new.holders_version <= old.version:
-            return []
-        moved = self._use_holders(old, new)
-        for slot in saved_logs.keys() & moved:
+            return []  # No slot has changed its holders.
+
+        moved_slots = self._update_logs(old, new)
+        for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].precede(saved_logs[slot])
         if not self._store.is_sealed:
-            self._inherited = {}
-        owned = [slot for slot in moved if self._store.owned[slot]]
-        return self._share({*owned, *self._note_losses()})
+            self._unsettled_at_stop = {}
 
-    def _use_holders(self, old: TierMap, new: TierMap) -> list[int]:
+        owned_slots = [slot for slot in moved_slots if self._store.owned[slot]]
+        slots_with_losses = self._note_losses()
+        return self._restore_and_export({*owned_slots, *slots_with_losses})
+
+    def _update_logs(self, old: TierMap, new: TierMap) -> list[int]:
         """Start, extend or drop each slot's change log after a change of owners or replicas.
 
         Return the slots that have a log and whose owner or replicas may have changed.
         """
-        is_known = self._is_one_change(old, new)
-        stayed = _stayed(old, new)
-        diskless = {member.id for member in new.serving if not has_working_disk(member)}
-        if old.old_ring:  # a disk may have returned too late for the move (`returns`)
-            diskless.update(node for node, has in self._sender.contact.has_suspended.items() if has)
-        unsettled = self.unsettled()
-        moved = []
-        for slot, (was, nodes) in enumerate(zip(_holders_in(old), _holders_in(new), strict=True)):
-            if is_known and was == nodes and stayed.issuperset(was):
+        change = _HolderChange(
+            old=old,
+            new=new,
+            is_direct=self._is_one_change(old, new),
+            continuing=_continuing_members(old, new),
+            without_disk=self._members_without_disk(old, new),
+            unsettled=self.unsettled(),
+        )
+
+        moved_slots = []
+        holder_pairs = zip(_holders_in(old), _holders_in(new), strict=True)
+        for slot, (old_holders, new_holders) in enumerate(holder_pairs):
+            has_same_holders = old_holders == new_holders and change.continuing.issuperset(
+                old_holders
+            )
+            if change.is_direct and has_same_holders:
                 continue
-            left = _departed(was, nodes, stayed)
-            last = self._began[slot]
-            begins = _begins_interval(was, nodes, stayed) or not is_known
-            if begins:
-                self._began[slot] = new.holders_version
-            is_held = self._view.node in self._state.table[slot]
-            is_anew = slot in self._state.begun
-            # After skipped maps, only a node that has kept its copy has seen every change.
-            if not is_held or is_anew:
-                self._logs.pop(slot, None)
-            if is_held and begins and old.version:
-                log = self._logs.setdefault(slot, SlotLog(last, last, lacks=is_anew))
-                commits = {node: self._sender.contact.commits.get(node, 0) for node in left}
-                log.begin_interval(self._began[slot], commits, unsettled.get(slot))
-                # A slot counts as complete without the rows on a failed disk of its source.
-                if self._owner_lacks(slot) or not diskless.isdisjoint((*was[:1], *left)):
-                    log.note_lack()
-                if (is_anew and not is_known) or self._gives_way(slot, old):
-                    log.forget_until(log.began)
+
+            self._update_log(slot, old_holders, new_holders, change)
             if slot in self._logs:
-                moved.append(slot)
-        if moved:
-            self._unshared = unsettled
-        return moved
+                moved_slots.append(slot)
+
+        if moved_slots:
+            self._unshared = change.unsettled
+        return moved_slots
+
+    def _members_without_disk(self, old: TierMap, new: TierMap) -> set[str]:
+        """Return the members whose disk may have persistent values that could not be copied."""
+        members = {member.id for member in new.serving if not has_working_disk(member)}
+
+        if old.old_ring:
+            # During a rebalance, a disk may have returned too late for its values to be moved.
+            suspended_by_node = self._sender.contact.has_suspended
+            members.update(
+                node for node, has_suspended in suspended_by_node.items() if has_suspended
+            )
+
+        return members
+
+    def _update_log(
+        self,
+        slot: int,
+        old_holders: Sequence[str],
+        new_holders: Sequence[str],
+        change: _HolderChange,
+    ) -> None:
+        """Update the change log of one slot whose owner or replicas may have changed.
+
+        A log is divided into intervals. A new one begins when the slot changes its owner or loses a
+        holder, or when this node cannot rule that out.
+        """
+        previous_start = self._interval_began[slot]
+        begins_interval = not change.is_direct or _begins_interval(
+            old_holders, new_holders, change.continuing
+        )
+        if begins_interval:
+            self._interval_began[slot] = change.new.holders_version
+
+        # Only a node that has kept its copy of the slot throughout has seen every change.
+        is_holder = self._view.node in self._state.table[slot]
+        is_copy_new = slot in self._state.begun
+        if not is_holder or is_copy_new:
+            self._logs.pop(slot, None)
+
+        is_first_map = not change.old.version
+        if not is_holder or not begins_interval or is_first_map:
+            return
+
+        log = self._logs.setdefault(
+            slot, SlotLog(previous_start, previous_start, lacks=is_copy_new)
+        )
+        departed = _departed_holders(old_holders, new_holders, change.continuing)
+        last_commits = {node: self._sender.contact.commits.get(node, 0) for node in departed}
+        log.begin_interval(self._interval_began[slot], last_commits, change.unsettled.get(slot))
+
+        # A slot counts as complete even without the values on a former holder's failed disk.
+        old_owner_and_departed = (*old_holders[:1], *departed)
+        if self._is_incomplete_owner(slot) or not change.without_disk.isdisjoint(
+            old_owner_and_departed
+        ):
+            log.note_lack()
+
+        may_have_missed_changes = is_copy_new and not change.is_direct
+        if may_have_missed_changes or self._recovers_from_replica(slot, change.old):
+            log.forget_until(log.began)
 
     def _is_one_change(self, old: TierMap, new: TierMap) -> bool:
         """Return whether owners and replicas went directly from those in ``old`` to ``new``.
@@ -222,22 +319,28 @@ class Peering(Job):
         """
         if not old.version or new.recovery != old.recovery:
             return False
-        has_run_on = self._view.node in _stayed(old, new)  # so no stop of the cluster was skipped
-        return new.follows(old) or (has_run_on and new.previous_holders_version <= old.version)
+        if new.follows(old):
+            return True
 
-    def _owner_lacks(self, slot: int) -> bool:
+        # If this node has kept its incarnation, it cannot have skipped a stop of the cluster.
+        has_kept_running = self._view.node in _continuing_members(old, new)
+        return has_kept_running and new.previous_holders_version <= old.version
+
+    def _is_incomplete_owner(self, slot: int) -> bool:
         """Return whether this node owns the slot, and may lack some of its entries."""
         return bool(self._store.owned[slot]) and self._store.completeness.may_lack(slot)
 
-    def _gives_way(self, slot: int, old: TierMap) -> bool:
+    def _recovers_from_replica(self, slot: int, old: TierMap) -> bool:
         """Return whether the slot is to be recovered from a replica that survived a crash intact.
 
         This node may then serve changes that had not reached all holders, without knowing which
         (see `restart`).
         """
-        members = self._view.members
-        replicas = self._state.table[slot][1:] if old.is_stopped else ()
-        return any(members[node].whole_in for node in replicas)
+        if not old.is_stopped:
+            return False
+
+        replicas = self._state.table[slot][1:]
+        return any(self._view.members[node].whole_in for node in replicas)
 
     # --- losses -----------------------------------------------------------------------------------
 
@@ -248,35 +351,44 @@ class Peering(Job):
         then restore any unchanged values that they have set aside.
         """
         if self._unshared and not self._sender.unpeered():
-            self._unshared = {}
+            self._unshared = {}  # All replicas have confirmed the logs.
+
         if self._logs:
             self._note_absences()
-        if now >= self._close_at and not self._store.change_log.is_awaited:
+        if now >= self._discard_logs_at and not self._store.change_log.is_awaited:
             self._logs.clear()
-        if lacking := self._note_losses():
-            self._sender.send_logs(self._share(lacking))
+
+        slots_with_losses = self._note_losses()
+        if slots_with_losses:
+            self._sender.send_logs(self._restore_and_export(slots_with_losses))
 
     def _note_absences(self) -> None:
+        """Tell the change log whether any member may still need it to restore values."""
+        is_anybody_away = self._discard_logs_at == inf
         has_suspended = any(self._sender.contact.has_suspended.values())
-        self._store.change_log.set_awaited(is_awaited=self._close_at == inf or has_suspended)
+        self._store.change_log.set_awaited(is_awaited=is_anybody_away or has_suspended)
 
     def _note_losses(self) -> list[int]:
-        """Mark and return the owned slots that have just lost entries for the first time.
+        """Record in the change logs which of this node's own slots have just lost entries.
 
-        Only losses since a slot's change log was opened count.
+        Return the slots whose log had not recorded any loss before.
         """
         store = self._store
-        lost = store.completeness.lost_since(self._loss_number) if self._logs else ()
+        slots_with_losses = store.completeness.lost_since(self._loss_number) if self._logs else ()
         self._loss_number = store.completeness.loss_number
-        owned = [slot for slot in lost if store.owned[slot] and slot in self._logs]
-        new = [slot for slot in owned if not self._logs[slot].lacks]
-        for slot in new:
+
+        logged_slots = [
+            slot for slot in slots_with_losses if store.owned[slot] and slot in self._logs
+        ]
+        slots_with_first_loss = [slot for slot in logged_slots if not self._logs[slot].lacks]
+        for slot in slots_with_first_loss:
             self._logs[slot].note_lack()
-        return new
+
+        return slots_with_first_loss
 
     # --- restoring --------------------------------------------------------------------------------
 
-    def _share(self, slots: Iterable[int]) -> list[SlotHistory]:
+    def _restore_and_export(self, slots: Iterable[int]) -> list[SlotHistory]:
         """Restore the unchanged persistent values that this node had set aside in its own slots.
 
         Return the slots' logs of changed keys, with which the replicas can do the same.
@@ -293,46 +405,65 @@ class Peering(Job):
         become readable again only if the log says that an owner of their slot has been missing
         entries, and so may be unable to resend them.
         """
-        slots = []
+        updated_slots = []
         for history in histories:
             slot = history.slot
-            nodes = self._state.table[slot] if slot < SLOTS else ()
-            if nodes[:1] == (owner,) and self._view.node in nodes:
-                began = self._began[slot]
-                self._logs.setdefault(slot, SlotLog(began, began)).follow(history)
-                slots.append(slot)
-        self._restore(slots)
+            is_held_here = slot < SLOTS and self._view.node in self._state.table[slot]
+            if not is_held_here or self._state.owner_of(slot) != owner:
+                continue
+
+            began = self._interval_began[slot]
+            log = self._logs.setdefault(slot, SlotLog(since=began, began=began))
+            log.follow(history)
+            updated_slots.append(slot)
+
+        self._restore(updated_slots)
 
     def _restore(self, slots: Iterable[int]) -> None:
+        """Restore the unchanged values that were set aside in these slots, where they are needed.
+
+        They are needed if the slot's log says that an owner has been missing entries.
+        """
         ledger = self._store.ledger_index
-        # A log that began anew has forgotten that entries are lacking, but the map has not.
-        is_missed = self._view.me is not None and self._view.me.keeps_last_copies
+        # A log that has started over no longer says that entries are missing, but the map does.
+        me = self._view.me
+        may_have_last_copies = me is not None and me.keeps_last_copies
+
         for slot in slots:
             log = self._logs[slot]
             suspension = ledger.suspended.get(slot)
-            if suspension and (log.lacks or is_missed):
-                missed = log.missed_by(self._view.node, suspension.baseline)
-                ledger.judge_suspended(slot, missed, are_needed=log.lacks)
+            if suspension and (log.lacks or may_have_last_copies):
+                missed_changes = log.missed_by(self._view.node, suspension.baseline)
+                ledger.judge_suspended(slot, missed_changes, are_needed=log.lacks)
 
 
 def _holders_in(tier_map: TierMap) -> Choices:
+    """Return each slot's holders, including guests; none unless the cluster is running."""
     is_running = tier_map.version and not tier_map.is_stopped
     return holders_and_guests(tier_map) if is_running else ((),) * SLOTS
 
 
-def _departed(was: Sequence[str], nodes: Sequence[str], stayed: set[str]) -> tuple[str, ...]:
-    return tuple([node for node in was if node not in nodes or node not in stayed])
+def _departed_holders(
+    old_holders: Sequence[str], new_holders: Sequence[str], continuing: set[str]
+) -> tuple[str, ...]:
+    """Return a slot's old holders that no longer hold it, or that have restarted."""
+    return tuple(
+        [node for node in old_holders if node not in new_holders or node not in continuing]
+    )
 
 
-def _begins_interval(was: Sequence[str], nodes: Sequence[str], stayed: set[str]) -> bool:
-    """Return whether a slot has a new owner, or one of its nodes has left or restarted.
+def _begins_interval(
+    old_holders: Sequence[str], new_holders: Sequence[str], continuing: set[str]
+) -> bool:
+    """Return whether a slot has a new owner, or one of its holders has left or restarted.
 
     Either starts a new section in the slot's log of changed keys.
     """
-    return was[:1] != nodes[:1] or bool(_departed(was, nodes, stayed))
+    has_new_owner = old_holders[:1] != new_holders[:1]
+    return has_new_owner or bool(_departed_holders(old_holders, new_holders, continuing))
 
 
-def _stayed(old: TierMap, new: TierMap) -> set[str]:
+def _continuing_members(old: TierMap, new: TierMap) -> set[str]:
     """Return the ids of the members that have the same incarnation in both maps."""
     incarnations = {member.incarnation for member in old.members}
     return {member.id for member in new.members if member.incarnation in incarnations}
@@ -340,4 +471,7 @@ def _stayed(old: TierMap, new: TierMap) -> set[str]:
 
 def _is_anybody_away(tier_map: TierMap) -> bool:
     """Whether a member may yet come back to a slot that it has left."""
-    return any(not m.serves or m.out_of_sync or m.catching_up or m.visits for m in tier_map.present)
+    return any(
+        not member.serves or member.out_of_sync or member.catching_up or member.visits
+        for member in tier_map.present
+    )

@@ -1,4 +1,4 @@
-"""Shares reads and evictions among a slot's nodes, and re-replicates costly values.
+"""Keeps a slot's nodes in step on reads and evictions, and replaces lost copies of costly values.
 
 A *row* is a small persistent value, and a *holder* is the owner or a replica of its slot.
 
@@ -23,8 +23,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import partial
 from math import inf
+from typing import NamedTuple
 
 from tiercluster.cluster.large.placement import counts_as_copy, others_needed, takes_parts
 from tiercluster.cluster.protocol.messages import (
@@ -82,7 +82,25 @@ YOUNG_S = 0.5  # for which a row may be newer than the one that another holder h
 MAX_UNDECIDED = 8192
 
 _LACKING = bytes((RowState.LACKING,))
-_Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of its cold tier
+
+
+class _Disk(NamedTuple):
+    """Identifies a member's disk: its id, its incarnation and the generation of its cold tier."""
+
+    node: str
+    incarnation: str
+    generation: int
+
+
+def _slot_of_row(row_id: int) -> int:
+    """Return the slot that is encoded in a row's id."""
+    return row_id >> ROW_BITS
+
+
+def _in_batches(keys: list[bytes]) -> Iterator[tuple[bytes, ...]]:
+    """Split keys into batches that each fit in one message."""
+    for start in range(0, len(keys), MAX_OFFERED_ROWS):
+        yield tuple(keys[start : start + MAX_OFFERED_ROWS])
 
 
 class _Copies(Enum):
@@ -130,18 +148,20 @@ class Reconciler(Job):
     def __post_init__(self) -> None:
         self._ledger_index = self.store.ledger_index
         self._offers = _Offers(
-            self.view,
-            self.store,
-            self.block_reads,
-            self.peers,
-            self.second_copies,
-            self._evict,
-            self.background,
+            view=self.view,
+            store=self.store,
+            block_reads=self.block_reads,
+            peers=self.peers,
+            second_copies=self.second_copies,
+            evict=self._evict,
+            background=self.background,
         )
-        # Rows numbered above `_young_after` were written recently. Every YOUNG_S it advances to
-        # `_last_row`, the ledger's newest row one period earlier.
-        self._young_after = self._last_row = 0
-        self._aged_at = -inf
+
+        # Rows with a higher number than `_newest_old_row` were written recently. Every YOUNG_S it
+        # advances to `_last_row`, which was the ledger's newest row one period earlier.
+        self._newest_old_row = 0
+        self._last_row = 0
+        self._rows_aged_at = -inf
 
     @property
     def lacking(self) -> int:
@@ -167,48 +187,61 @@ class Reconciler(Job):
     def at_risk(self) -> int:
         """The number of costly or often-read persistent values known to have too few copies."""
         offers = self._offers
-        return self._rows(offers.short_slots, offers.copies is _Copies.LACKING).values
+        return self._amount_in(
+            offers.short_slots, with_lacking=offers.copies is _Copies.LACKING
+        ).values
 
     @property
     def last_copies(self) -> Amount:
         """The count and size of costly or often-read persistent values that may be only here."""
         offers = self._offers
-        rows = self._rows(offers.sole_slots, offers.copies is not _Copies.COMPLETE)
+        rows = self._amount_in(
+            offers.sole_slots, with_lacking=offers.copies is not _Copies.COMPLETE
+        )
         return Amount(rows.values, self.store.budget.room_of_rows(rows.size_bytes))
 
     @property
     def keeps_last_copies(self) -> bool:
         return self._offers.keeps_last_copies
 
-    def _rows(self, slots: set[int], with_lacking: bool) -> Amount:
+    def _amount_in(self, slots: set[int], with_lacking: bool) -> Amount:
         """Return the count and size of the costly or often-read persistent values in these slots.
 
         If ``with_lacking`` is true, add such values of other slots that may lack a copy.
         """
         worths = self._ledger_index.worths
-        whole = worths.valuable.of(slots)
-        if not (with_lacking and self.lacking):
-            return whole
-        some = worths.lacking.of(set(range(SLOTS)) - slots)
-        return Amount(whole.values + some.values, whole.size_bytes + some.size_bytes)
+        in_slots = worths.valuable.of(slots)
+        if not with_lacking or not self.lacking:
+            return in_slots
+
+        elsewhere = worths.lacking.of(set(range(SLOTS)) - slots)
+        return Amount(
+            in_slots.values + elsewhere.values, in_slots.size_bytes + elsewhere.size_bytes
+        )
 
     def use_map(self) -> None:
         self.store.completeness.use_larger_disks(self.second_copies.filled_first(self.view.node))
         self._offers.use_holders(self.replica_state.residents)
 
     def tick(self, now: float) -> None:
-        if now >= self._aged_at + YOUNG_S:
-            self._young_after = self._last_row
+        """Share recent reads, report oversized values, and go on offering values to other nodes."""
+        if now >= self._rows_aged_at + YOUNG_S:
+            # The rows that existed one period ago no longer count as recently written.
+            self._newest_old_row = self._last_row
             self._last_row = self._ledger_index.last_row
-            self._aged_at = now
-            self._doubt_misses()
+            self._rows_aged_at = now
+            self._mark_slots_partly_stored()
+
         if self.recent_reads.is_due(now):
             self.share_reads(now)
-        if not self.view.map.is_replicating:  # no other node has what this one lacks
+
+        if not self.view.map.is_replicating:
+            # No other node has the values that did not fit here, so there is nobody to ask.
             self.store.completeness.forget_partly_stored()
         self.intake.tick(now)
+
         if self._ledger_index.too_large:
-            self._say_too_large()
+            self._report_too_large()
         self._offers.tick(now)
 
     def handle(self, args: NoteReads | RowsEvicted | OfferRows | WantRows, now: float) -> Answer:
@@ -219,35 +252,35 @@ class Reconciler(Job):
         Returns:
             For an offer, a `RowState` for each key. Otherwise an acknowledgment.
         """
-        if self.store.is_sealed:
-            return (OK, RowStates(b""), b"") if isinstance(args, OfferRows) else ACK
+        if self.store.is_sealed:  # The node is stopping, and its entries must not change.
+            if isinstance(args, OfferRows):
+                return OK, RowStates(b""), b""
+            return ACK
+
         match args:
             case NoteReads():
                 self._note_reads(args, now)
             case RowsEvicted():
-                self._follow(args, now)
+                self._handle_evictions(args, now)
             case WantRows():
                 self.backfill.repair(args.node, args.keys)
             case OfferRows():
-                return OK, RowStates(self._consider(args, now)), b""
+                return OK, RowStates(self._consider_offer(args, now)), b""
         return ACK
 
-    def _tell(self, node: str, kind: Kind, make: Callable[[slice], Fields], count: int) -> None:
-        """Send ``count`` keys to a node in batches, without waiting for answers.
+    def _notify(self, node: str, kind: Kind, message: Fields) -> None:
+        """Send a message to a node, without waiting for an answer."""
+        self.outbox.append(ToPeer(node, kind, message, b"", 0))
 
-        ``make`` builds the message for one slice of the keys.
-        """
-        for at in range(0, count, MAX_OFFERED_ROWS):
-            fields = make(slice(at, at + MAX_OFFERED_ROWS))
-            self.outbox.append(ToPeer(node, kind, fields, b"", 0))
-
-    def _by_other_holder(self, keys: Keys) -> dict[str, list[bytes]]:
-        by_node = defaultdict[str, list[bytes]](list)
+    def _group_by_other_holder(self, keys: Keys) -> dict[str, list[bytes]]:
+        """Return, for each other node, those of the keys whose slot that node holds."""
+        keys_by_node = defaultdict[str, list[bytes]](list)
         for key, slot in keys:
             for node in self.replica_state.table[slot]:
-                by_node[node].append(key)
-        by_node.pop(self.view.node, None)
-        return by_node
+                keys_by_node[node].append(key)
+
+        keys_by_node.pop(self.view.node, None)
+        return keys_by_node
 
     # --- reads ------------------------------------------------------------------------------------
 
@@ -257,20 +290,21 @@ class Reconciler(Job):
         Only the owner sees reads, so replicas would otherwise evict popular values.
         """
         ledger = self._ledger_index
-        counts = self.recent_reads.pop(now, is_wanted=ledger.is_used or self.sender.is_on)
-        keys = [*zip(counts, slots_of([*counts]), strict=True)]
-        worths = dict[bytes, int]()
-        for key, slot in keys:
-            worth = ledger.worth(key, slot) if ledger.is_used else 0
-            worths[key] = with_hits(worth, hits_in(worth) + counts[key])
-            if worth:
-                ledger.note_hits(key, slot, hits_in(worths[key]), is_read=True)
-        for node, held in self._by_other_holder(keys).items():
-            note = partial(self._reads_of, tuple(held), tuple(map(worths.__getitem__, held)))
-            self._tell(node, Kind.NOTE_READS, note, len(held))
+        read_counts = self.recent_reads.pop(now, is_wanted=ledger.is_used or self.sender.is_on)
+        keys_and_slots = list(zip(read_counts, slots_of(list(read_counts)), strict=True))
 
-    def _reads_of(self, keys: tuple[bytes, ...], worths: tuple[int, ...], some: slice) -> Fields:
-        return NoteReads(self.view.node, keys[some], worths[some])
+        # A value's "worth" packs its size, cost and hits into one number; 0 if it is not on disk.
+        worths: dict[bytes, int] = {}
+        for key, slot in keys_and_slots:
+            old_worth = ledger.worth(key, slot) if ledger.is_used else 0
+            worths[key] = with_hits(old_worth, hits_in(old_worth) + read_counts[key])
+            if old_worth:
+                ledger.note_hits(key, slot, hits_in(worths[key]), is_read=True)
+
+        for node, keys in self._group_by_other_holder(keys_and_slots).items():
+            for batch in _in_batches(keys):
+                batch_worths = tuple([worths[key] for key in batch])
+                self._notify(node, Kind.NOTE_READS, NoteReads(self.view.node, batch, batch_worths))
 
     def _note_reads(self, note: NoteReads, now: float) -> None:
         """As a replica, record the client reads that an owner reports.
@@ -279,19 +313,23 @@ class Reconciler(Job):
         value may have become popular only after this node had evicted or declined it.
         """
         store = self.store
-        lacking = list[bytes]()
+        missing_keys: list[bytes] = []
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
-            is_row = bytes_in(worth) > 1
-            if is_row:
-                store.note_read_elsewhere(key, slot, hits_in(worth))
-            else:
+            is_persistent_on_owner = bytes_in(worth) > 1  # Otherwise only the hits are reported.
+            if not is_persistent_on_owner:
                 self._note_read_without_row(key, slot, hits_in(worth))
-            is_due = store.ledger_index.is_open and slot not in store.completeness.incomplete
-            is_missed = is_row and is_due and is_valuable(band_in(worth))
-            if is_missed and self.intake.without_need(key, slot, worth, now) is None:
-                lacking.append(key)
+                continue
+
+            store.note_read_elsewhere(key, slot, hits_in(worth))
+
+            is_slot_ready = store.ledger_index.is_open and slot not in store.completeness.incomplete
+            should_be_here = is_slot_ready and is_valuable(band_in(worth))
+            if should_be_here and self.intake.without_need(key, slot, worth, now) is None:
+                missing_keys.append(key)
+
         if note.node in self.view.others_up:
-            self._say_evicted(note.node, lacking, NOT_TO_FOLLOW)
+            # Report the keys as evicted here, so that the owner offers them again.
+            self._report_evicted(note.node, missing_keys, NOT_TO_FOLLOW)
 
     def _note_read_without_row(self, key: bytes, slot: int, hits: int) -> None:
         """Record reads of a key that the owner does not store durably, as when its disk failed.
@@ -300,10 +338,16 @@ class Reconciler(Job):
         need all its copies. So this node marks its own copy to be offered to them.
         """
         ledger = self._ledger_index
-        before = ledger.worth(key, slot) if ledger.is_used else 0
+        previous_worth = ledger.worth(key, slot) if ledger.is_used else 0
         self.store.note_read_elsewhere(key, slot, hits)
-        if before and not is_valuable(band_in(before)) and (found := ledger.find(key, slot)):
-            ledger.worths.note_copies(found[0], is_lacking=True)
+
+        if not previous_worth or is_valuable(band_in(previous_worth)):
+            return  # The value is not on this disk, or was already known to need its copies.
+
+        row = ledger.find(key, slot)
+        if row is not None:
+            row_id, _expires = row
+            ledger.worths.note_copies(row_id, is_lacking=True)
 
     # --- evictions --------------------------------------------------------------------------------
 
@@ -313,78 +357,98 @@ class Reconciler(Job):
         Args:
             keys: Pairs of a key and its slot.
         """
-        budget = self.store.budget
-        owned = self.store.owned
         if not self.view.map.is_replicating or self.store.is_sealed:
             return
-        alone = Keys()
-        wanted_back = Keys()
+
+        budget = self.store.budget
         is_joining = is_new(self.view, self.view.node)
+        others_may_evict: Keys = []  # Each other holder decides whether to evict these keys too.
+        others_must_keep: Keys = []  # The other holders keep these keys, and offer them again.
+
         for key, slot in keys:
             if is_joining or slot in self.second_copies.extra:
                 self.store.completeness.note_partly_stored((slot,))
-                wanted_back.append((key, slot))
+                others_must_keep.append((key, slot))
             elif slot in self.second_copies.filled_first(self.view.node):
+                # Another holder of the slot has a larger disk.
                 self.store.completeness.note_partly_stored((slot,))
-                alone.append((key, slot))
-            elif owned[slot] and not budget.is_short:
-                self.sender.evict(slot, key)
+                others_may_evict.append((key, slot))
+            elif self.store.owned[slot] and not budget.is_short:
+                self.sender.evict(slot, key)  # The replicas follow an owner's ordinary eviction.
             else:
-                alone.append((key, slot))
-        for node, held in self._by_other_holder(alone).items():
-            self._say_evicted(node, held, budget.standing)
-        for node, held in self._by_other_holder(wanted_back).items():
-            self._say_evicted(node, held, NOT_TO_FOLLOW)
+                others_may_evict.append((key, slot))
 
-    def _doubt_misses(self) -> None:
+        for node, node_keys in self._group_by_other_holder(others_may_evict).items():
+            self._report_evicted(node, node_keys, budget.standing)
+        for node, node_keys in self._group_by_other_holder(others_must_keep).items():
+            self._report_evicted(node, node_keys, NOT_TO_FOLLOW)
+
+    def _mark_slots_partly_stored(self) -> None:
         """Once this disk has been full, make cache misses ask the replicas with larger disks.
 
-        Those may still have what this node has evicted or declined. Marking a slot only at each
-        eviction would be too late: a read can find a value gone before its eviction is reported.
+        Those replicas may still have what this node has evicted or declined. Marking a slot only at
+        each eviction would be too late: a read can miss a value before its eviction is reported.
         """
         store = self.store
-        slots = self.second_copies.filled_first(self.view.node).difference(
-            store.completeness.partly_stored
-        )
-        if slots and (self.intake.declined or store.left["evicted"]):
-            store.completeness.note_partly_stored(slots.intersection(store.kept))
+        slots_with_larger_disk = self.second_copies.filled_first(self.view.node)
+        unmarked_slots = slots_with_larger_disk.difference(store.completeness.partly_stored)
 
-    def _say_too_large(self) -> None:
-        keys = [*self._ledger_index.take_too_large().items()]
+        has_been_full = self.intake.declined or store.left["evicted"]
+        if unmarked_slots and has_been_full:
+            store.completeness.note_partly_stored(unmarked_slots.intersection(store.kept))
+
+    def _report_too_large(self) -> None:
+        """Tell the other holders to keep the values that are too large for this node's ledger."""
+        keys = list(self._ledger_index.take_too_large().items())
         # The log may take such an entry, but evicts it without telling the other holders.
         self.store.completeness.note_partly_stored(slot for _, slot in keys)
-        for node, held in self._by_other_holder(keys).items():
-            self._say_evicted(node, held, NOT_TO_FOLLOW)
 
-    def _say_evicted(self, node: str, keys: list[bytes], standing: tuple[int, bool]) -> None:
-        def message(some: slice) -> Fields:
-            return RowsEvicted(tuple(keys[some]), *standing)
+        for node, node_keys in self._group_by_other_holder(keys).items():
+            self._report_evicted(node, node_keys, NOT_TO_FOLLOW)
 
-        self._tell(node, Kind.ROWS_EVICTED, message, len(keys))
+    def _report_evicted(self, node: str, keys: list[bytes], standing: tuple[int, bool]) -> None:
+        """Tell a node that these keys are not on this disk.
 
-    def _follow(self, evicted: RowsEvicted, now: float) -> None:
+        ``standing`` describes this disk, so that the node can decide whether to evict the keys too.
+        """
+        limit_bytes, is_short = standing
+        for batch in _in_batches(keys):
+            self._notify(node, Kind.ROWS_EVICTED, RowsEvicted(batch, limit_bytes, is_short))
+
+    def _handle_evictions(self, evicted: RowsEvicted, now: float) -> None:
         """Handle a peer's evictions: evict each value here too, or mark it as under-replicated."""
         ledger = self._ledger_index
-        budget = self.store.budget
         for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
-            id, expires = ledger.find(key, slot) or (0, now)
+            row = ledger.find(key, slot)
+            if row is None:
+                continue
+            row_id, expires = row
             if expires <= now:
                 continue
-            band = band_in(ledger.worths.get(id))
-            is_old = id & ROW_MASK <= self._young_after and ledger.is_open
-            # A disk evicts a token only when it is unused, and so worth the least.
-            lowest = 0 if is_token(key) else band
-            follows = budget.follows(lowest, evicted.limit_bytes, evicted.is_short)
-            if is_old and follows:
+
+            # The band is the value's worth on a logarithmic scale. A disk evicts a token only when
+            # it is unused, so an evicted token is worth the least.
+            band = band_in(ledger.worths.get(row_id))
+            evicted_band = 0 if is_token(key) else band
+            should_evict = self.store.budget.follows(
+                evicted_band, evicted.limit_bytes, evicted.is_short
+            )
+
+            # A recently written value may be newer than the one that the peer has evicted.
+            is_recent = (row_id & ROW_MASK) > self._newest_old_row
+
+            if should_evict and not is_recent and ledger.is_open:
                 self._evict(key, slot)
             elif not self._offers.is_leaving:
-                ledger.worths.note_copies(id, is_lacking=True)
-                if follows and is_valuable(band):
-                    self._offers.evict_if_refused(id)
-            elif is_valuable(band):  # handed over again, it would only displace the next one
+                ledger.worths.note_copies(row_id, is_lacking=True)
+                if should_evict and is_valuable(band):
+                    self._offers.evict_if_refused(row_id)
+            elif is_valuable(band):
+                # This node is leaving. Handing the value over again would only displace another.
                 ledger.counts["lost_in_handover"] += 1
 
     def _evict(self, key: bytes, slot: int) -> None:
+        """Remove a value that another holder has evicted; an owner makes its replicas follow."""
         self.store.forget(key, slot)
         self.store.left["evicted"] += 1
         if self.store.owned[slot]:
@@ -392,34 +456,39 @@ class Reconciler(Job):
 
     # --- copies -----------------------------------------------------------------------------------
 
-    def _consider(self, offer: OfferRows, now: float) -> bytes:
+    def _consider_offer(self, offer: OfferRows, now: float) -> bytes:
         """Decide which of the values that a peer offers to fetch, and request those.
 
-        The values always come through their owners. The result is the reply to the offer: one
-        `RowState` byte for each key, such as HELD, WANTED or FULL.
+        Return the reply to the offer: a `RowState` byte for each key, such as HELD, WANTED or FULL.
         """
-        table = self.replica_state.table
-        put_off = self.put_off(now)
+        temporary_slots = self.put_off(now)
         states = bytearray()
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
-            if self.view.node in table[slot]:
+            is_holder = self.view.node in self.replica_state.table[slot]
+            if is_holder:
                 self._ledger_index.note_hits(key, slot, hits_in(worth))
-                states.append(self.intake.consider(key, slot, worth, offer, put_off, now))
+                states.append(self.intake.consider(key, slot, worth, offer, temporary_slots, now))
             else:
                 states.append(RowState.LACKING)
-        by_owner = defaultdict[str, list[bytes]](list)
-        for key in self.intake.pop_unasked():
-            by_owner[table[slot_of(key)][0]].append(key)
-        for owner, keys in by_owner.items():
-            if owner == self.view.node:
-                self.backfill.repair("", keys)
-            else:
-                want = WantRows(self.view.node, tuple(keys))
-                self.outbox.append(ToPeer(owner, Kind.WANT_ROWS, want, b"", 0))
+
+        self._request_wanted_keys()
         return bytes(states)
 
+    def _request_wanted_keys(self) -> None:
+        """Request the offered values that this node wants. They always come through their owner."""
+        keys_by_owner = defaultdict[str, list[bytes]](list)
+        for key in self.intake.pop_unasked():
+            owner = self.replica_state.table[slot_of(key)][0]
+            keys_by_owner[owner].append(key)
 
-@dataclass(eq=False, repr=False)
+        for owner, keys in keys_by_owner.items():
+            if owner == self.view.node:
+                self.backfill.repair("", keys)  # "" means: fetch them from our own replicas.
+            else:
+                self._notify(owner, Kind.WANT_ROWS, WantRows(self.view.node, tuple(keys)))
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
 class _Offers:
     """Repeatedly offers other nodes the persistent entries (rows) of which they may lack a copy.
 
@@ -434,23 +503,23 @@ class _Offers:
             no other node had room.
     """
 
-    _view: MapView
-    _store: EntryStore
-    _reads: BlockReads
-    _peers: PeerRequests
-    _rule: SecondCopies
-    _evict: Callable[[bytes, int], None]
-    _background: BackgroundBudget
+    view: MapView
+    store: EntryStore
+    block_reads: BlockReads
+    peers: PeerRequests
+    second_copies: SecondCopies
+    evict: Callable[[bytes, int], None]
+    background: BackgroundBudget
 
     def __post_init__(self) -> None:
-        self._ledger_index = self._store.ledger_index
-        self._throttle = self._background.throttle()
-        # By row id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
-        self._undecided: dict[int, float] = {}
+        self._ledger_index = self.store.ledger_index
+        self._throttle = self.background.throttle()
+        # By row row_id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
+        self._eviction_candidates: dict[int, float] = {}
         # The absent members that were expected back soon, when the last pass began.
-        self._expected: set[str] = set()
+        self._members_expected_back: set[str] = set()
         # By slot, the disks of the other members that should have its rows.
-        self._disks: list[tuple[_Disk, ...]] = [()] * SLOTS
+        self._other_disks: list[tuple[_Disk, ...]] = [()] * SLOTS
         self.is_leaving = False
         # Whether a row must reach all of those disks. Otherwise one is enough.
         self._needs_all = True
@@ -459,32 +528,36 @@ class _Offers:
         self.sole_slots: set[int] = set()
         self.too_large = 0
         self.keeps_last_copies = False
-        self._doubted: set[int] = set()  # slots with a new holder, whose rows are not marked yet
-        self._pass = Task()
-        self._now = self._due = -inf
-        self._confirmed = 0
+        # The slots with a new holder, whose rows have yet to be marked as missing a copy.
+        self._slots_to_recheck: set[int] = set()
+        self._pass = Task()  # one round of offers, through all the rows that may be missing a copy
+        self._now = -inf
+        self._next_pass_at = -inf
+        self._resolved_count = 0  # rows that have got their copies, or were evicted here too
 
     @property
-    def _returns(self) -> bool:
-        return stops_with_disk(self._view.me)
+    def _will_return(self) -> bool:
+        """Whether this node is only stopping, and will be back with its disk."""
+        return stops_with_disk(self.view.me)
 
     @property
     def _can_offer(self) -> bool:
-        store = self._store
+        store = self.store
         is_readable = store.is_disk_readable
         return self._ledger_index.row_count > 0 and is_readable and not store.is_sealed
 
     @property
     def lacking(self) -> int:
         """The number of persistent values that may lack a copy, plus one per unexamined slot."""
-        lacking = self._ledger_index.worths.lacking.count
-        return lacking + len(self._doubted) if self._can_offer else 0
+        if not self._can_offer:
+            return 0
+        return self._ledger_index.worths.lacking.count + len(self._slots_to_recheck)
 
     @property
     def is_busy(self) -> bool:
-        return not self._pass.is_idle or bool(self._doubted and self._can_offer)
+        return not self._pass.is_idle or bool(self._slots_to_recheck and self._can_offer)
 
-    def evict_if_refused(self, id: int) -> None:
+    def evict_if_refused(self, row_id: int) -> None:
         """Schedule a recently written value to be offered to peers, and evicted if one is full.
 
         A peer has evicted either this value or an older one of the same key, and its reply to the
@@ -495,260 +568,453 @@ class _Offers:
         # 1. The replica evicts x = 1, while x = 2 is on its way there.
         # 2. It is offered x, which it lacks and has no room for.
         # 3. This node would evict x = 2, which was just written.
-        if len(self._undecided) < MAX_UNDECIDED:
-            self._undecided[id] = self._now + YOUNG_S
+        if len(self._eviction_candidates) < MAX_UNDECIDED:
+            self._eviction_candidates[row_id] = self._now + YOUNG_S
 
     def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
-        """Update which other disks should store each slot, and recheck the changed slots.
+        """Update which other disks should store each slot, and start over if that has changed."""
+        me = self.view.me
+        is_leaving = me is None or not takes_parts(me)
+        # A leaving node needs only one copy on a member that stays, which then makes the others.
+        needs_all = me is not None and counts_as_copy(me)
 
-        A leaving node needs only one copy on a member that stays, which then makes the others.
-        """
-        view = self._view
-        disks = {
-            m.id: (m.id, m.incarnation, m.tier(Tier.COLD).generation)
-            for m in view.map.members
-            if counts_as_copy(m) and m is not view.me
-        }
-        is_leaving = view.me is None or not takes_parts(view.me)
-        needs_all = view.me is not None and counts_as_copy(view.me)
-        same = {
-            nodes: tuple([disks[node] for node in nodes if node in disks]) for nodes in set(table)
-        }
-        before, self._disks = self._disks, [same[nodes] for nodes in table]
-        self._count_disks(table)
-        if (before, self.is_leaving, self._needs_all) == (self._disks, is_leaving, needs_all):
+        previous_disks = self._other_disks
+        self._other_disks = self._other_disks_by_slot(table)
+        self._find_slots_short_of_disks(table)
+
+        is_same_role = is_leaving == self.is_leaving and needs_all == self._needs_all
+        if is_same_role and previous_disks == self._other_disks:
             return
-        if needs_all and not self._needs_all:  # one of the holders has confirmed a row, not all
-            before = [()] * SLOTS
-        for slot, (was, current) in enumerate(zip(before, self._disks, strict=True)):
-            # If one copy is enough, it may have been on the holder that has gone.
-            if current != was and not (self._needs_all and set(was).issuperset(current)):
-                self._doubted.add(slot)
+
+        if needs_all and not self._needs_all:
+            # So far only one of the disks had to confirm each row, so treat all of them as new.
+            previous_disks = [()] * SLOTS
+        self._recheck_changed_slots(previous_disks)
+
         self.is_leaving = is_leaving
         self._needs_all = needs_all
         self.copies = _Copies.CHECKING
-        self._undecided.clear()  # a new holder without room has evicted nothing
+        self._eviction_candidates.clear()  # A new holder that has no room has evicted nothing.
         self._pass.cancel()
-        self._due = -inf
+        self._next_pass_at = -inf
 
-    def _count_disks(self, table: Sequence[tuple[str, ...]]) -> None:
-        view = self._view
-        needed = others_needed(view.me, view.map)
-        mine = [slot for slot, nodes in enumerate(table) if view.node in nodes]
-        self.short_slots = {slot for slot in mine if len(self._disks[slot]) < needed}
-        # Without replicas, the stand-ins of a failed disk have got nothing from it.
-        is_cut_off = view.map.copies == 1 and not self._store.is_disk_readable
-        self.sole_slots = {slot for slot in mine if is_cut_off or not self._disks[slot]}
+    def _other_disks_by_slot(self, table: Sequence[tuple[str, ...]]) -> list[tuple[_Disk, ...]]:
+        """Return, for each slot, the disks of its other holders that count as a copy."""
+        disk_by_node = {
+            member.id: _Disk(member.id, member.incarnation, member.tier(Tier.COLD).generation)
+            for member in self.view.map.members
+            if counts_as_copy(member) and member is not self.view.me
+        }
+
+        # Many slots have the same holders, so each tuple of disks is built only once.
+        disks_by_holders = {
+            holders: tuple(disk_by_node[node] for node in holders if node in disk_by_node)
+            for holders in set(table)
+        }
+        return [disks_by_holders[holders] for holders in table]
+
+    def _recheck_changed_slots(self, previous_disks: Sequence[tuple[_Disk, ...]]) -> None:
+        """Schedule the slots to be checked again whose rows may now be missing on another disk."""
+        for slot, (previous, current) in enumerate(
+            zip(previous_disks, self._other_disks, strict=True)
+        ):
+            if current == previous:
+                continue
+
+            # If every disk had to have each row, only a new disk can be missing any. If one copy
+            # was enough, that copy may have been on a disk that has gone.
+            has_new_disk = not set(previous).issuperset(current)
+            if has_new_disk or not self._needs_all:
+                self._slots_to_recheck.add(slot)
+
+    def _find_slots_short_of_disks(self, table: Sequence[tuple[str, ...]]) -> None:
+        """Work out which of this node's slots have too few other disks, or none at all."""
+        view = self.view
+        held_slots = [slot for slot, holders in enumerate(table) if view.node in holders]
+
+        needed_disks = others_needed(view.me, view.map)
+        self.short_slots = {
+            slot for slot in held_slots if len(self._other_disks[slot]) < needed_disks
+        }
+
+        # Without replicas, the members that stand in for a failed disk have got nothing from it.
+        has_only_copies = view.map.copies == 1 and not self.store.is_disk_readable
+        self.sole_slots = {
+            slot for slot in held_slots if has_only_copies or not self._other_disks[slot]
+        }
 
     def tick(self, now: float) -> None:
+        """Continue the current pass of offers, or start a new one if rows may be missing a copy."""
         self._now = now
-        if not self._ledger_index.row_count:
-            self._doubted.clear()
-        if not (self._doubted or self._ledger_index.worths.lacking.count):
+        ledger = self._ledger_index
+        if not ledger.row_count:
+            self._slots_to_recheck.clear()
+
+        has_nothing_to_offer = not self._slots_to_recheck and not ledger.worths.lacking.count
+        if has_nothing_to_offer:
             self.copies = _Copies.COMPLETE
-            self._undecided.clear()
-            self._due = min(self._due, now + MIN_PAUSE_S)
-        if not self._can_offer or self._ledger_index.unloaded:
+            self._eviction_candidates.clear()
+            self._next_pass_at = min(self._next_pass_at, now + MIN_PAUSE_S)
+
+        if not self._can_offer or ledger.unloaded:
             self._pass.cancel()
         elif not self._pass.is_idle:
             self._pass.tick(now)
         elif self.lacking:
-            expected = self._rule.expected(now)  # when an outage gets long, more is admitted
-            if now >= self._due or expected != self._expected:
-                self._expected = expected
+            # Start early if an absent member is no longer expected, as peers then accept more.
+            expected_back = self.second_copies.expected(now)
+            if now >= self._next_pass_at or expected_back != self._members_expected_back:
+                self._members_expected_back = expected_back
                 self._pass.start(self._offer_all(), now)
 
     def _offer_all(self) -> Steps[None]:
-        began = self._now
-        confirmed = self._confirmed
-        worths = self._ledger_index.worths
-        self._undecided = {id: at for id, at in self._undecided.items() if worths.get(id)}
-        by_band = defaultdict[int, "array[int]"](partial(array, "Q"))
-        seen = 0
-        for slot in range(SLOTS):
-            if slot in self._doubted:
-                self._doubted.remove(slot)
-                worths.doubt_copies(slot)
-            lacking, count = worths.lacking_in(slot)
-            for id, band in lacking:
-                by_band[band].append(id)
-            if (seen := seen + count) >= TURN_ROWS:
-                seen = 0
-                yield [self._pass.next_tick]
-        ids = (id for band in sorted(by_band, reverse=True) for id in by_band[band])
-        left = Counter[int]()
-        for batch in self._batches(ids):
-            yield from self._pass.until(lambda: self._throttle.allows(self._now))
-            left.update((yield from self._place((yield from self._keys_of(batch)))))
-            if left:
-                self.copies = _Copies.LACKING
-        self.copies = _Copies.LACKING if left else _Copies.COMPLETE
-        self.too_large = left[RowState.TOO_LARGE]
-        # Under writes a full disk takes a few rows in each pass, which is no reason for the next.
-        gained = self._confirmed - confirmed
-        refused = left[RowState.FULL] + self.too_large
-        wasted_share = refused / (gained + left.total()) if gained else 1.0
-        pause_s = PAUSE_FACTOR * wasted_share * (self._now - began)
-        self._due = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
+        """Run one pass: offer each row that may be missing a copy, the most valuable ones first."""
+        started_at = self._now
+        resolved_before = self._resolved_count
 
-    def _settle(self, id: int) -> None:
+        # Forget the candidates for eviction whose rows no longer exist.
+        worths = self._ledger_index.worths
+        self._eviction_candidates = {
+            row_id: offer_at
+            for row_id, offer_at in self._eviction_candidates.items()
+            if worths.get(row_id)
+        }
+
+        row_ids = yield from self._find_rows_to_offer()
+        failures = Counter[int]()  # by `RowState`, the number of rows that still have no copy
+        for batch in self._split_into_batches(row_ids):
+            yield from self._pass.until(lambda: self._throttle.allows(self._now))
+            rows = yield from self._read_keys(batch)
+            failed_states = yield from self._offer_batch(rows)
+            failures.update(failed_states)
+            if failures:
+                self.copies = _Copies.LACKING
+
+        self.copies = _Copies.LACKING if failures else _Copies.COMPLETE
+        self.too_large = failures[RowState.TOO_LARGE]
+        self._schedule_next_pass(
+            duration_s=self._now - started_at,
+            resolved_count=self._resolved_count - resolved_before,
+            failures=failures,
+        )
+
+    def _find_rows_to_offer(self) -> Steps[Iterator[int]]:
+        """Return the ids of the rows that may be missing a copy, the most valuable ones first.
+
+        The scan pauses until the next tick after about TURN_ROWS rows, to let requests through.
+        """
+        worths = self._ledger_index.worths
+        # A band is a worth on a logarithmic scale. Arrays keep the many ids compact.
+        ids_by_band = defaultdict[int, "array[int]"](lambda: array("Q"))
+        rows_since_pause = 0
+
+        for slot in range(SLOTS):
+            if slot in self._slots_to_recheck:
+                self._slots_to_recheck.remove(slot)
+                worths.doubt_copies(slot)
+
+            rows_to_offer, examined_count = worths.lacking_in(slot)
+            for row_id, band in rows_to_offer:
+                ids_by_band[band].append(row_id)
+
+            rows_since_pause += examined_count
+            if rows_since_pause >= TURN_ROWS:
+                rows_since_pause = 0
+                yield [self._pass.next_tick]
+
+        return (
+            row_id for band in sorted(ids_by_band, reverse=True) for row_id in ids_by_band[band]
+        )
+
+    def _schedule_next_pass(
+        self, *, duration_s: float, resolved_count: int, failures: Counter[int]
+    ) -> None:
+        """Schedule the next pass of offers: the more time this one has wasted, the later.
+
+        Args:
+            duration_s: How long this pass took.
+            resolved_count: How many rows no longer need a copy.
+            failures: By `RowState`, how many rows are still missing a copy.
+        """
+        if resolved_count:
+            # Under writes, even a full disk takes a few rows in each pass. So look at the share of
+            # the rows that were refused, and not only at whether any row was taken.
+            refused_count = failures[RowState.FULL] + failures[RowState.TOO_LARGE]
+            wasted_share = refused_count / (resolved_count + failures.total())
+        else:
+            wasted_share = 1.0
+
+        pause_s = PAUSE_FACTOR * wasted_share * duration_s
+        self._next_pass_at = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
+
+    def _stop_offering(self, row_id: int) -> None:
         """Stop offering a persistent value to peers.
 
         The value has all its copies, needs none, or cannot get any.
         """
-        self._ledger_index.worths.note_copies(id, is_lacking=False)
-        self._background.progress.advance("rows", self.lacking)
+        self._ledger_index.worths.note_copies(row_id, is_lacking=False)
+        self.background.progress.advance("rows", self.lacking)
 
-    def _batches(self, ids: Iterable[int]) -> Iterator[list[int]]:
-        batch = list[int]()
+    def _split_into_batches(self, row_ids: Iterable[int]) -> Iterator[list[int]]:
+        """Group rows into batches whose number and total size are small enough for one offer."""
+        batch: list[int] = []
         size_bytes = 0
-        for id in ids:
-            batch.append(id)
-            size_bytes += bytes_in(self._ledger_index.worths.get(id))
-            most = min(OFFERED_STEPS * self._throttle.step(self._now).entries, MAX_OFFERED_ROWS)
-            if len(batch) >= most or size_bytes >= OFFERED_BYTES:
+        for row_id in row_ids:
+            batch.append(row_id)
+            size_bytes += bytes_in(self._ledger_index.worths.get(row_id))
+
+            # The size of a step depends on the load, which may change between two batches.
+            rows_per_step = self._throttle.step(self._now).entries
+            max_rows = min(OFFERED_STEPS * rows_per_step, MAX_OFFERED_ROWS)
+            if len(batch) >= max_rows or size_bytes >= OFFERED_BYTES:
                 yield batch
                 batch = []
                 size_bytes = 0
+
         if batch:
             yield batch
 
-    def _keys_of(self, ids: list[int]) -> Steps[dict[bytes, int]]:
+    def _read_keys(self, row_ids: list[int]) -> Steps[dict[bytes, int]]:
         """Read the keys of these persistent entries from disk, and return the entries' ids by key.
 
         Entries that are unreadable, or need not be offered to other nodes now, are left out.
         """
-        ledger = self._ledger_index
-        worths = self._ledger_index.worths
-        wanted = dict[int, NeedsFetch]()
-        for id in ids:
-            if not self._disks[id >> ROW_BITS]:
-                self._settle(id)
-            elif worths.get(id) and self._undecided.get(id, -inf) <= self._now:
-                wanted[id] = NeedsFetch(id >> ROW_BITS, address_of(id))
+        locations = self._locate_rows(row_ids)
+        fetched = yield from self._read_records(list(locations.values()))
+
+        ids_by_key = {}
+        for row_id, (slot, address) in locations.items():
+            record = fetched[address]
+            if not isinstance(record, Record):
+                continue  # The read has failed.
+
+            if self._is_current(record, slot, row_id):
+                ids_by_key[record.key] = row_id
+            else:
+                self._stop_offering(row_id)
+
+        return ids_by_key
+
+    def _locate_rows(self, row_ids: list[int]) -> dict[int, NeedsFetch]:
+        """Return, by id, the location on disk of each of these rows that should be offered now."""
+        locations: dict[int, NeedsFetch] = {}
+        for row_id in row_ids:
+            slot = _slot_of_row(row_id)
+            if not self._other_disks[slot]:
+                self._stop_offering(row_id)  # No other disk could take a copy.
+                continue
+
+            still_exists = self._ledger_index.worths.get(row_id)
+            offer_at = self._eviction_candidates.get(row_id, -inf)
+            if still_exists and offer_at <= self._now:
+                locations[row_id] = NeedsFetch(slot, address_of(row_id))
+
+        return locations
+
+    def _read_records(self, locations: list[NeedsFetch]) -> Steps[Fetched]:
+        """Read the keys and metadata at these locations on disk, and return them by address."""
         fetched = Fetched()
-        ended = list[float]()
-        now = self._now
-        reading = Reading([*wanted.values()], fetched, ended.append, now + TIMEOUT_S, heads=True)
-        self._reads.start(reading, now)
+        finish_times: list[float] = []  # gets its only item when the read has finished
+        reading = Reading(
+            locations, fetched, finish_times.append, self._now + TIMEOUT_S, heads=True
+        )
+        self.block_reads.start(reading, self._now)
+
         yield [self._pass.next_tick]
-        yield from self._pass.until(lambda: bool(ended))
-        rows = {}
-        for id, (slot, address) in wanted.items():
-            if isinstance(record := fetched[address], Record):
-                current_id, expires = ledger.find(record.key, slot) or (0, 0.0)
-                is_cleared = self._store.is_cleared(record.key, slot, record.version)
-                if current_id == id and expires > self._now and not is_cleared:
-                    rows[record.key] = id
-                else:
-                    self._settle(id)
-        return rows
+        yield from self._pass.until(lambda: bool(finish_times))
+        return fetched
 
-    def _place(self, rows: dict[bytes, int]) -> Steps[list[int]]:
-        """Offer persistent values to peers, and return why each unplaced value still lacks a copy.
+    def _is_current(self, record: Record, slot: int, row_id: int) -> bool:
+        """Return whether a row from disk is still current: not replaced, deleted or expired."""
+        current_row = self._ledger_index.find(record.key, slot)
+        is_cleared = self.store.is_cleared(record.key, slot, record.version)
+        if current_row is None or is_cleared:
+            return False
 
-        Each reason is a `RowState`. A leaving node offers refused values a second time, flagged as
-        the last copy. Unless this disk is going to return, the receiver then makes room for them as
-        it would for a client's write.
+        current_id, expires = current_row
+        return current_id == row_id and expires > self._now
+
+    def _offer_batch(self, rows: dict[bytes, int]) -> Steps[list[int]]:
+        """Offer persistent values to the other holders, given the values' row ids by key.
+
+        Return the peers' reply (a `RowState`) for each value that is still missing a copy.
         """
-        undecided = {k: id for k, id in rows.items() if self._undecided.get(id, inf) <= self._now}
-        left = yield from self._offer(rows, is_last=False)
-        self._decide(undecided, left)
-        if not (left and self.is_leaving):
-            return [*left.values()]
-        left = yield from self._offer({key: rows[key] for key in left}, is_last=True)
-        final = NO_ROOM if self._returns else (RowState.TOO_LARGE,)
-        for key in [key for key, state in left.items() if state in final]:
-            del left[key]  # waiting would not help
-            self._settle(rows[key])
-            if self._returns:
+        eviction_candidates = {
+            key: row_id
+            for key, row_id in rows.items()
+            if self._eviction_candidates.get(row_id, inf) <= self._now
+        }
+        failures = yield from self._offer_until_fetched(rows, is_last=False)
+        self._evict_refused(eviction_candidates, failures)
+
+        if failures and self.is_leaving:
+            failed_rows = {key: rows[key] for key in failures}
+            failures = yield from self._offer_last_copies(failed_rows)
+
+        return list(failures.values())
+
+    def _offer_last_copies(self, rows: dict[bytes, int]) -> Steps[dict[bytes, int]]:
+        """As a leaving node, offer refused values a second time, flagged as their last copies.
+
+        Unless this disk is going to return, the receiver then makes room for them as it would for a
+        client's write.
+
+        Returns:
+            By key, the `RowState` of each value that is worth offering again later.
+        """
+        failures = yield from self._offer_until_fetched(rows, is_last=True)
+
+        # Give up on the values for which waiting would not help.
+        final_states = NO_ROOM if self._will_return else (RowState.TOO_LARGE,)
+        hopeless_keys = [key for key, state in failures.items() if state in final_states]
+        for key in hopeless_keys:
+            del failures[key]
+            self._stop_offering(rows[key])
+            if self._will_return:
                 self.keeps_last_copies = True
             else:
                 self._ledger_index.counts["lost_in_handover"] += 1
-        return [*left.values()]
 
-    def _decide(self, rows: dict[bytes, int], left: dict[bytes, int]) -> None:
-        """Evict the local copies of recently written values that a peer has refused as it is full.
+        return failures
 
-        ``rows`` maps the keys that `evict_if_refused` scheduled to their ids. ``left`` has the
-        peers' reply for each key that still lacks a copy; the refused keys are removed from it.
+    def _evict_refused(self, candidates: dict[bytes, int], failures: dict[bytes, int]) -> None:
+        """Evict the local copies of recently written values that a full peer has refused.
+
+        Args:
+            candidates: By key, the ids of the rows that `evict_if_refused` has scheduled.
+            failures: The peers' reply for each key that is still missing a copy. The keys that are
+                given up here are removed from it.
         """
         ledger = self._ledger_index
-        for key, id in rows.items():
-            if left.get(key) == RowState.FULL and ledger.is_open:
-                del left[key]
-                self._confirmed += 1
-                # The key may have been written while the offer was under way.
-                if (found := ledger.find(key, id >> ROW_BITS)) and found[0] == id:
-                    self._evict(key, id >> ROW_BITS)
-            if key not in left:
-                self._undecided.pop(id, None)
+        for key, row_id in candidates.items():
+            if failures.get(key) == RowState.FULL and ledger.is_open:
+                del failures[key]
+                self._resolved_count += 1
+                self._evict_unless_rewritten(key, row_id)
 
-    def _offer(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, int]]:
-        """Offer these values repeatedly, until the peers have fetched those they want or time out.
+            if key not in failures:
+                self._eviction_candidates.pop(row_id, None)
 
-        This also keeps the next batch from starting too early.
+    def _evict_unless_rewritten(self, key: bytes, row_id: int) -> None:
+        """Evict a row, unless its key was written again while the row was being offered."""
+        slot = _slot_of_row(row_id)
+        current_row = self._ledger_index.find(key, slot)
+        if current_row is None:
+            return
+
+        current_id, _expires = current_row
+        if current_id == row_id:
+            self.evict(key, slot)
+
+    def _offer_until_fetched(
+        self, rows: dict[bytes, int], is_last: bool
+    ) -> Steps[dict[bytes, int]]:
+        """Offer values repeatedly, until the peers have fetched those they want, or stall.
+
+        Args:
+            rows: The values' row ids, by key.
+            is_last: Whether these are the last copies of a node that is leaving.
 
         Returns:
-            By key, the `RowState` of each row that still lacks a copy.
+            By key, the peers' reply (a `RowState`) for each value that is still missing a copy.
         """
-        until = self._now + PATIENCE_S
-        left = dict[bytes, int]()
-        worths = self._ledger_index.worths
-        while rows and self._now < until:
-            states = yield from self._ask(rows, is_last)
-            for key, id in rows.items():
-                left.pop(key, None)
-                lacks = states[key] - {RowState.HELD}
-                if RowState.HELD in states[key] and not (lacks and self._needs_all):
-                    self._settle(id)
-                    self._confirmed += 1
-                elif worths.get(id):
-                    left[key] = min(lacks, default=RowState.LACKING)  # the soonest to change
-            wanted = {key: rows[key] for key in left if RowState.WANTED in states[key]}
-            if len(wanted) < len(rows):
-                until = self._now + PATIENCE_S
-            rows = wanted
-            again_at = self._now + self._poll_s(rows)
-            while rows and self._now < max(again_at, self._throttle.due):
-                yield [self._pass.next_tick]
-        return left
+        failures: dict[bytes, int] = {}
+        give_up_at = self._now + PATIENCE_S
 
-    def _poll_s(self, rows: dict[bytes, int]) -> float:
+        while rows and self._now < give_up_at:
+            replies = yield from self._offer_once(rows, is_last)
+            self._record_replies(rows, replies, failures)
+
+            rows_in_transit = {
+                key: rows[key] for key in failures if RowState.WANTED in replies[key]
+            }
+            has_made_progress = len(rows_in_transit) < len(rows)
+            if has_made_progress:
+                give_up_at = self._now + PATIENCE_S
+            rows = rows_in_transit
+
+            # Give the peers time to fetch. This also keeps the next batch from starting too early.
+            ask_again_at = self._now + self._poll_interval_s(rows)
+            while rows and self._now < max(ask_again_at, self._throttle.due):
+                yield [self._pass.next_tick]
+
+        return failures
+
+    def _record_replies(
+        self, rows: dict[bytes, int], replies: dict[bytes, set[int]], failures: dict[bytes, int]
+    ) -> None:
+        """Stop offering the rows that now have enough copies, and list the rest in ``failures``.
+
+        Args:
+            rows: The ids of the rows that were offered, by key.
+            replies: By key, the different replies (`RowState`) that the peers gave.
+            failures: By key, why a row is still missing a copy. This is updated in place.
+        """
+        for key, row_id in rows.items():
+            failures.pop(key, None)
+            is_held_by_any = RowState.HELD in replies[key]
+            other_states = replies[key] - {RowState.HELD}
+            is_held_by_all = is_held_by_any and not other_states
+
+            has_enough_copies = is_held_by_all if self._needs_all else is_held_by_any
+            if has_enough_copies:
+                self._stop_offering(row_id)
+                self._resolved_count += 1
+            elif self._ledger_index.worths.get(row_id):  # The row still exists.
+                # The lowest state is the one that is likely to change soonest.
+                failures[key] = min(other_states, default=RowState.LACKING)
+
+    def _poll_interval_s(self, rows: dict[bytes, int]) -> float:
         """Return the seconds to wait before asking again whether peers have fetched these values.
 
         The wait is about half of the time that the transfer is expected to take.
         """
-        size_bytes = sum([bytes_in(self._ledger_index.worths.get(id)) for id in rows.values()])
-        takes_s = self._throttle.rest_s(work_of(size_bytes, len(rows)), self._now)
-        return max(min(takes_s, PATIENCE_S) / 2, POLL_S)
+        worths = self._ledger_index.worths
+        size_bytes = sum(bytes_in(worths.get(row_id)) for row_id in rows.values())
+        transfer_s = self._throttle.rest_s(work_of(size_bytes, len(rows)), self._now)
+        return max(min(transfer_s, PATIENCE_S) / 2, POLL_S)
 
-    def _ask(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
+    def _offer_once(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
         """Offer persistent values to the peers once, and return their replies (`RowState`) by key.
 
-        A peer that does not reply counts as LACKING. If ``is_last`` says that these are a leaving
-        node's last copies, each is offered to only one peer.
+        ``rows`` has the values' row ids. ``is_last`` marks the last copies of a leaving node.
         """
-        by_node = defaultdict[str, list[bytes]](list)
         worths = self._ledger_index.worths
-        for key, id in rows.items():
-            disks = self._disks[id >> ROW_BITS] if worths.get(id) else ()
+        keys_by_node = self._group_by_recipient(rows, is_last)
+
+        requests = []
+        for node, keys in keys_by_node.items():
+            offered_worths = tuple(worths.get(rows[key]) for key in keys)
+            offer = OfferRows(tuple(keys), offered_worths, is_last, returns=self._will_return)
+            requests.append(ask(self.peers, node, Kind.OFFER_ROWS, offer))
+            self._throttle.spend(work_of(checks=len(keys)), self._now)
+
+        replies = yield requests
+        # The replies may evict rows, so `tick` must first check that the ledger is still usable.
+        yield [self._pass.next_tick]
+
+        states_by_key = defaultdict[bytes, set[int]](set)
+        for keys, reply in zip(keys_by_node.values(), replies, strict=True):
+            states = b""
+            if reply is not None and isinstance(reply.fields, RowStates):
+                states = reply.fields.states
+            # A key for which the peer has not replied counts as LACKING.
+            for key, state in zip(keys, states.ljust(len(keys), _LACKING), strict=False):
+                states_by_key[key].add(state)
+
+        return states_by_key
+
+    def _group_by_recipient(self, rows: dict[bytes, int], is_last: bool) -> dict[str, list[bytes]]:
+        """Return the keys to offer to each peer. A last copy is offered to only one peer."""
+        keys_by_node = defaultdict[str, list[bytes]](list)
+        for key, row_id in rows.items():
+            if not self._ledger_index.worths.get(row_id):
+                continue  # The row no longer exists.
+
+            disks = self._other_disks[_slot_of_row(row_id)]
             if is_last:
                 disks = disks[:1]
-            for node, _, _ in disks:
-                by_node[node].append(key)
-        calls = []
-        for node, keys in by_node.items():
-            offered = tuple([worths.get(rows[key]) for key in keys])
-            offer = OfferRows(tuple(keys), offered, is_last, self._returns)
-            calls.append(ask(self._peers, node, Kind.OFFER_ROWS, offer))
-            self._throttle.spend(work_of(checks=len(keys)), self._now)
-        replies = yield calls
-        # The answers may evict rows, so `tick` must first see that the ledger is still usable.
-        yield [self._pass.next_tick]
-        states = defaultdict[bytes, set[int]](set)
-        for keys, reply in zip(by_node.values(), replies, strict=True):
-            said = reply.fields.states if reply and isinstance(reply.fields, RowStates) else b""
-            for key, state in zip(keys, said.ljust(len(keys), _LACKING), strict=False):
-                states[key].add(state)
-        return states
+            for disk in disks:
+                keys_by_node[disk.node].append(key)
+
+        return keys_by_node

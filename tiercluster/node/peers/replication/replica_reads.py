@@ -1,4 +1,4 @@
-"""An owner's questions to its replicas about entries that it lacks, and a replica's answers.
+"""Lets an owner that is missing entries read them, and lists of keys, from the slot's replicas.
 
 A replica has every acknowledged change of a key, deletes included. So its answer is the newest
 value, unless a change was on its way when the owner asked, or has been made since. The sender
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 
@@ -40,17 +40,18 @@ from tiercluster.node.common.tier_index import DIVERGENT, REMOTE
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.entries.completeness import Completeness
-from tiercluster.node.store.entries.entry_store import FAILED, LATER, Found, Keys
+from tiercluster.node.store.entries.entry_store import FAILED, LATER, Found, Keys, ReplicaEntries
 from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
-from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS, KeyHashes
+from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.selectors import any_selects
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import head_of
 
+from .positions import join_page_end, join_position, split_page_end, split_position
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
 from .uncommitted_suffix import UncommittedSuffix
@@ -58,6 +59,34 @@ from .uncommitted_suffix import UncommittedSuffix
 ASKED_KEYS = 1000  # in one message
 
 _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
+
+
+@dataclass(kw_only=True, slots=True)
+class _KeyListing:
+    """A request for one page of keys that has been sent to several replicas.
+
+    Attributes:
+        is_backfill: Whether the keys are listed for a backfill, rather than for a client's scan.
+        slots: The slots to list.
+        first: The position at which the page begins.
+        replica_count: How many replicas were asked.
+        replica_count_by_slot: How many replicas were asked about each slot.
+        unconfirmed_keys: For each key with a change that the replicas may not have received,
+            whether the key exists now.
+        unconfirmed_clears: The selectors of the prefix deletes that they may not have received.
+        pending_replies: How many replicas have yet to reply or time out.
+        pages: The pages that have arrived.
+    """
+
+    is_backfill: bool
+    slots: Sequence[int]
+    first: int
+    replica_count: int
+    replica_count_by_slot: Counter[int]
+    unconfirmed_keys: dict[bytes, bool]
+    unconfirmed_clears: tuple[bytes, ...]
+    pending_replies: int
+    pages: list[ReplicaPage] = field(default_factory=list)
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -76,7 +105,7 @@ class ReplicaReads:
 
     def __post_init__(self) -> None:
         self.timeout_multiplier = 1.0
-        self._whole: set[int] = set()  # see `have_all`
+        self._complete_on_replica: set[int] = set()  # see `have_all`
         self.forget = self.sender.unwatch
         self.is_new = self.replica_state.is_new
 
@@ -89,7 +118,7 @@ class ReplicaReads:
 
     def have_all(self, slot: int) -> bool:
         """Whether a replica said that the slot was complete, when it last listed its keys."""
-        return slot in self._whole and self.exist(slot)
+        return slot in self._complete_on_replica and self.exist(slot)
 
     def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
         """Fetch entries that this owner may have lost from the replicas, to avoid a cache miss.
@@ -103,58 +132,104 @@ class ReplicaReads:
         Returns:
             False if there is no replica to ask. ``then`` is not called in that case.
         """
-        entries = query.from_replicas
-        by_node = defaultdict[str, list[bytes]](list)
-        for key, slot in keys:
-            for node in self.sender.replicas_of(slot):
-                by_node[node].append(key)
-        batches = [
-            (node, node_keys[at : at + ASKED_KEYS])
-            for node, node_keys in by_node.items()
-            for at in range(0, len(node_keys), ASKED_KEYS)
-        ]
-        waiting = len(batches)
+        batches = self._batch_by_replica(keys)
+        pending_replies = len(batches)
         sent_at = now
 
-        def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
-            nonlocal waiting
-            if reply is None:
-                self.sender.contact.expect((node,), now)
-            silent_s = self.silent_s * self.timeout_multiplier
-            is_silent = reply is None and node in self.sender.contact.silent(now, silent_s)
-            unknown: list[Outcome] = [FAILED if is_silent else LATER] * len(asked)
-            found = _found(reply, len(asked), sent_at) or unknown
-            for key, outcome in zip(asked, found, strict=True):
-                if outcome is None or key not in entries:
-                    continue
-                if isinstance(outcome, Found) and outcome.tier_index == DIVERGENT:
-                    self._adopt(key, outcome, now)
-                elif not isinstance(entries[key], Found):
-                    entries[key] = (
-                        outcome._replace(tier_index=REMOTE)
-                        if isinstance(outcome, Found)
-                        else outcome
-                    )
-            waiting -= 1
-            if not waiting:
+        def on_reply(node: str, batch: list[bytes], reply: Reply | None, now: float) -> None:
+            nonlocal pending_replies
+            outcomes = self._outcomes_of(node, reply, len(batch), sent_at=sent_at, now=now)
+            self._record_outcomes(query.from_replicas, batch, outcomes, now)
+
+            pending_replies -= 1
+            if not pending_replies:
                 then(now)
 
-        # An answer is only as new as the question:
-        # 1. We lack a key, and ask the replica, which sends its value.
+        # Watch the keys, because a reply can be out of date when it arrives:
+        # 1. We are missing a key, and ask the replica, which sends its value.
         # 2. Meanwhile a client deletes the key here.
         # 3. The value arrives. A backfill would store it, and the key would be back.
-        self.sender.watch(entries, [key for _, asked in batches for key in asked])
-        for node, asked in batches:
-            must_be_sure = query.shows_out and query.doubts_absence
-            step_bytes = query.max_bytes if query.is_background else 0
-            fields = ReplicaGet(
-                tuple(asked), query.heads, query.shows_out, must_be_sure, step_bytes
-            )
-            done = partial(finish, node, asked)
-            timeout_s = min((query.until - now) / 2, TIMEOUT_S)
-            if not self.peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, timeout_s):
-                done(None, now)
+        self.sender.watch(query.from_replicas, [key for _, batch in batches for key in batch])
+
+        for node, batch in batches:
+            self._request_values(node, batch, query, partial(on_reply, node, batch), now)
         return bool(batches)
+
+    def _batch_by_replica(self, keys: Keys) -> list[tuple[str, list[bytes]]]:
+        """Return pairs of a replica and the keys to request from it in one message."""
+        keys_by_node = defaultdict[str, list[bytes]](list)
+        for key, slot in keys:
+            for node in self.sender.replicas_of(slot):
+                keys_by_node[node].append(key)
+
+        batches = []
+        for node, node_keys in keys_by_node.items():
+            for start in range(0, len(node_keys), ASKED_KEYS):
+                batches.append((node, node_keys[start : start + ASKED_KEYS]))
+        return batches
+
+    def _request_values(
+        self,
+        node: str,
+        keys: list[bytes],
+        query: Query,
+        on_reply: Callable[[Reply | None, float], None],
+        now: float,
+    ) -> None:
+        """Ask one replica for these keys. ``on_reply`` gets None if sending fails or times out."""
+        request = ReplicaGet(
+            keys=tuple(keys),
+            heads=query.heads,
+            is_backfill=query.shows_out,
+            must_be_sure=query.shows_out and query.doubts_absence,
+            step_bytes=query.max_bytes if query.is_background else 0,
+        )
+        time_left_s = query.until - now
+        timeout_s = min(time_left_s / 2, TIMEOUT_S)
+
+        is_sent = self.peers.send(
+            node, Kind.REPLICA_GET, request, b"", on_reply, now, min_timeout_s=timeout_s
+        )
+        if not is_sent:
+            on_reply(None, now)
+
+    def _outcomes_of(
+        self, node: str, reply: Reply | None, key_count: int, *, sent_at: float, now: float
+    ) -> list[Outcome]:
+        """Return an outcome for each key that was requested from a replica, given its reply.
+
+        Without a usable reply, every outcome is LATER (try again), or FAILED if the replica has
+        also stopped answering pings.
+        """
+        outcomes = _decode_outcomes(reply, key_count, sent_at)
+        if outcomes:
+            return outcomes
+
+        if reply is None:
+            contact = self.sender.contact
+            contact.expect((node,), now)  # Start timing the replica's silence.
+            if node in contact.silent(now, self.silent_s * self.timeout_multiplier):
+                return [FAILED] * key_count
+
+        return [LATER] * key_count
+
+    def _record_outcomes(
+        self, results: ReplicaEntries, keys: list[bytes], outcomes: list[Outcome], now: float
+    ) -> None:
+        """Merge one replica's outcomes into ``results``, where the first value found wins."""
+        for key, outcome in zip(keys, outcomes, strict=True):
+            # A key that has changed since the request is no longer in `results`.
+            if outcome is None or key not in results:
+                continue
+
+            if isinstance(outcome, Found) and outcome.tier_index == DIVERGENT:
+                self._adopt(key, outcome, now)
+            elif isinstance(results[key], Found):
+                continue  # Another replica has already supplied the value.
+            elif isinstance(outcome, Found):
+                results[key] = outcome._replace(tier_index=REMOTE)
+            else:
+                results[key] = outcome
 
     def _adopt(self, key: bytes, divergent_write: Found, now: float) -> None:
         """Store and replicate a previous owner's write that had reached only a replica.
@@ -165,7 +240,8 @@ class ReplicaReads:
         slot = slot_of(key)
         self.tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
         self.sender.adopt(slot, key, divergent_write)
-        # From now on this node cannot tell whether a write in doubt was applied:
+
+        # From now on, this node cannot tell whether a retried write was already applied:
         # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
         # 2. We cannot read our own copy of the counter, and adopt that replica's.
         # 3. The retry of the INCR finds its idempotency key unknown here, and would count again.
@@ -191,45 +267,102 @@ class ReplicaReads:
             most: The page size for each replica; 0 for the default.
         """
         if not self.sender.unpeered().isdisjoint(slots):
-            then(None, now)
+            then(None, now)  # A replica may be about to restore more keys from its disk.
             return
-        by_node = defaultdict[str, list[int]](list)
+
+        slots_by_node = defaultdict[str, list[int]](list)
         for slot in slots:
             for node in self.sender.replicas_of(slot):
-                by_node[node].append(slot)
-        asked_of = Counter(chain(*by_node.values()))  # how many replicas, by slot
-        pages: list[ReplicaPage | None] = []
-        # The changes that are on their way count, too. Otherwise:
-        # 1. The owner stores a key and sends it on. Then its tier fails.
-        # 2. The replica lists its keys before it has that one, and the slot counts as complete.
-        # 3. The replica confirms the write, the client is told that it is done, and reads miss.
-        changed = self.sender.unconfirmed_keys(set(slots), now)
-        late = {key: exists for key, exists in changed.items() if key.startswith(prefix)}
-        cleared = self.sender.unconfirmed_clears() if prefix else ()  # a backfill has no prefix
-
-        def finish(reply: Reply | None, now: float) -> None:
-            fields = reply.fields if reply else None
-            pages.append(fields if isinstance(fields, ReplicaPage) else None)
-            if len(pages) < len(by_node):
-                return
-            if not prefix and all(pages):
-                lacking = Counter(slot for page in pages if page for slot in page.lacking)
-                self.replica_state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
-                self._whole.difference_update(slots)
-                self._whole.update(s for page in pages if page for s in page.whole if s in asked_of)
-            page = _joined(pages, late, first, self.hashes)
-            is_in_doubt = page and cleared and any(any_selects(cleared, key) for key in page[0])
-            then(None if is_in_doubt else page, now)
-
-        for node, held in by_node.items():
-            asked = ReplicaKeys(prefix, tuple(held), *divmod(first, 1 << KEY_HASH_BITS), most)
-            if not self.peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
-                finish(None, now)
-        if not by_node:
+                slots_by_node[node].append(slot)
+        if not slots_by_node:
             then(([], END), now)
+            return
+
+        listing = self._begin_listing(prefix, slots, first, slots_by_node, now)
+
+        def on_reply(reply: Reply | None, now: float) -> None:
+            if reply is not None and isinstance(reply.fields, ReplicaPage):
+                listing.pages.append(reply.fields)
+            listing.pending_replies -= 1
+            if not listing.pending_replies:
+                then(self._finish_listing(listing), now)
+
+        for node, node_slots in slots_by_node.items():
+            first_slot, first_hash = split_position(first)
+            request = ReplicaKeys(
+                prefix, tuple(node_slots), slot=first_slot, key_hash=first_hash, most=most
+            )
+            if not self.peers.send(
+                node, Kind.REPLICA_KEYS, request, b"", on_reply, now, min_timeout_s=TIMEOUT_S
+            ):
+                on_reply(None, now)
+
+    def _begin_listing(
+        self,
+        prefix: bytes,
+        slots: Sequence[int],
+        first: int,
+        slots_by_node: dict[str, list[int]],
+        now: float,
+    ) -> _KeyListing:
+        """Prepare to collect pages of keys from the replicas in ``slots_by_node``."""
+        # Note the changes that are still on their way to the replicas. Otherwise:
+        # 1. The owner stores a key and replicates it. Then its tier fails.
+        # 2. The replica lists its keys before it has that key, and the slot counts as complete.
+        # 3. The replica confirms the write, the client is told that it is done, and reads miss.
+        changed_keys = self.sender.unconfirmed_keys(set(slots), now)
+        unconfirmed_keys = {
+            key: exists for key, exists in changed_keys.items() if key.startswith(prefix)
+        }
+
+        is_backfill = not prefix
+        return _KeyListing(
+            is_backfill=is_backfill,
+            slots=slots,
+            first=first,
+            replica_count=len(slots_by_node),
+            replica_count_by_slot=Counter(chain.from_iterable(slots_by_node.values())),
+            unconfirmed_keys=unconfirmed_keys,
+            unconfirmed_clears=() if is_backfill else self.sender.unconfirmed_clears(),
+            pending_replies=len(slots_by_node),
+        )
+
+    def _finish_listing(self, listing: _KeyListing) -> tuple[list[bytes], int] | None:
+        """Combine the pages of keys that the replicas have sent.
+
+        Returns:
+            The keys and the position of the next page, or None if the listing must be retried.
+        """
+        if len(listing.pages) < listing.replica_count:
+            return None  # Some replica has not sent a page.
+
+        if listing.is_backfill:
+            self._note_completeness(listing)
+
+        keys, end = _merge_pages(
+            listing.pages, listing.unconfirmed_keys, listing.first, self.hashes
+        )
+
+        # A replica may have listed keys that an unconfirmed prefix delete has removed.
+        clears = listing.unconfirmed_clears
+        if clears and any(any_selects(clears, key) for key in keys):
+            return None
+        return keys, end
+
+    def _note_completeness(self, listing: _KeyListing) -> None:
+        """Record which slots are complete on some replica, and which are incomplete on all."""
+        replica_counts = listing.replica_count_by_slot
+        incomplete_counts = Counter(slot for page in listing.pages for slot in page.lacking)
+        self.replica_state.lacked_by_all(
+            slot for slot, count in incomplete_counts.items() if count == replica_counts[slot]
+        )
+
+        self._complete_on_replica.difference_update(listing.slots)
+        for page in listing.pages:
+            self._complete_on_replica.update(slot for slot in page.whole if slot in replica_counts)
 
 
-def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
+def _decode_outcomes(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
     """Decode a replica's reply into an outcome for each of the ``count`` requested keys.
 
     TTLs count from the time of the request (``sent_at``), so that a delay cannot lengthen them.
@@ -238,48 +371,59 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
         For each key the entry, None for a miss, or LATER if the replica left the key out. The list
         is empty if the reply is missing or malformed.
     """
-    values = reply.fields if reply else None
-    if reply is None or not isinstance(values, Values):
+    if reply is None or not isinstance(reply.fields, Values):
         return []
-    columns = values.sizes, values.flags, values.versions, values.ttls, values.found_in
-    sizes = [max(size, 0) for size in values.sizes]
-    if {*map(len, columns)} != {count} or sum(sizes) != len(reply.body):
+
+    fields = reply.fields
+    columns = (fields.sizes, fields.flags, fields.versions, fields.ttls, fields.found_in)
+    value_sizes = [max(size, 0) for size in fields.sizes]  # A negative size means "no value".
+    if any(len(column) != count for column in columns) or sum(value_sizes) != len(reply.body):
         return []
-    return [
-        Found(version, flags, NEVER if ttl is None else sent_at + ttl, value, tier_index)
-        if size >= 0
-        else (None if size == MISS else LATER)
-        for size, flags, version, ttl, tier_index, value in zip(
-            *columns, values_of(reply.body, sizes), strict=True
-        )
-    ]
+
+    outcomes: list[Outcome] = []
+    values = values_of(reply.body, value_sizes)
+    for size, flags, version, ttl, tier_index, value in zip(
+        fields.sizes,
+        fields.flags,
+        fields.versions,
+        fields.ttls,
+        fields.found_in,
+        values,
+        strict=True,
+    ):
+        if size >= 0:
+            expires = NEVER if ttl is None else sent_at + ttl
+            outcomes.append(Found(version, flags, expires, value, tier_index))
+        elif size == MISS:
+            outcomes.append(None)
+        else:
+            outcomes.append(LATER)
+    return outcomes
 
 
-def _joined(
-    pages: list[ReplicaPage | None], late: dict[bytes, bool], first: int, hashes: KeyHashes
-) -> tuple[list[bytes], int] | None:
+def _merge_pages(
+    pages: list[ReplicaPage], unconfirmed_keys: dict[bytes, bool], first: int, hashes: KeyHashes
+) -> tuple[list[bytes], int]:
     """Merge the pages of keys that several replicas have listed.
 
     Args:
-        pages: Each replica's page, or None if it gave none.
-        late: For each key with a change that the replicas may lack, whether the key exists now.
-            This overrides the pages.
+        pages: Each replica's page.
+        unconfirmed_keys: For each key with a change that the replicas may not have received,
+            whether the key exists now. This overrides the pages.
         first: The position at which the pages begin.
         hashes: Gives the position of a key.
 
     Returns:
-        The keys and the position of the next page, which starts where the shortest page ends. None
-        if any page is missing.
+        The keys, and the position of the next page, which starts where the shortest page ends.
     """
-    given = [page for page in pages if page is not None]
-    if len(given) < len(pages):
-        return None
-    end = min(
-        END if page.slot < 0 else page.slot << KEY_HASH_BITS | page.key_hash for page in given
-    )
-    keys = [key for page in given for key in page.keys]
-    keys += [key for key in late if first <= hashes.position_of(key) < end]
-    return [key for key in dict.fromkeys(keys) if late.get(key, True)], end
+    end = min(join_page_end(page.slot, page.key_hash) for page in pages)
+
+    keys = [key for page in pages for key in page.keys]
+    keys += [key for key in unconfirmed_keys if first <= hashes.position_of(key) < end]
+
+    unique_keys = dict.fromkeys(keys)
+    existing_keys = [key for key in unique_keys if unconfirmed_keys.get(key, True)]
+    return existing_keys, end
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -303,73 +447,111 @@ class ReplicaAnswers:
     def __post_init__(self) -> None:
         self._throttle = self.background.throttle()
 
-    def get(self, asked: ReplicaGet, version: int, origin: Origin, now: float) -> Answer | None:
-        """As a replica, answer the owner's request for entries that it lacks.
+    def get(self, request: ReplicaGet, version: int, origin: Origin, now: float) -> Answer | None:
+        """As a replica, answer the owner's request for entries that the owner is missing.
 
-        A value is flagged if it is one of a previous owner's last writes, which the current owner
-        may never have received.
+        ``version`` is the version of the owner's map.
 
         Returns:
-            The answer, or None if it will follow after a disk read. The slots' holders are checked
-            again after that read.
+            The answer, or None if it will follow after a disk read.
         """
-        slots = slots_of(asked.keys)
-        count = len(asked.keys)
-        divergent_writes = [*map(self.uncommitted.is_divergent, asked.keys)]
-
-        def answer(outcomes: list[Outcome], now: float) -> Answer:
-            if not self.may_answer(slots, version):
-                return _NO_REPLICA
-            sizes = [MISS if outcome is None else LEFT_OUT for outcome in outcomes]
-            gathering = Gathering(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
-            for index, outcome in enumerate(outcomes):
-                if isinstance(outcome, Found) and divergent_writes[index]:
-                    gathering.fill(index, outcome._replace(tier_index=DIVERGENT))
-                elif isinstance(outcome, Found):
-                    value = head_of(outcome.value, outcome.flags) if asked.heads else outcome.value
-                    gathering.fill(index, outcome._replace(value=value))
-            if asked.step_bytes:
-                self._throttle.spend(work_of(sum(map(len, gathering.values)), checks=count), now)
-            return gathering.answer(now, MAX_VALUE_BYTES)
-
+        slots = slots_of(request.keys)
         if not self.may_answer(slots, version):
             return _NO_REPLICA
-        keys = list(zip(asked.keys, slots, strict=True))
-        until = now + TIMEOUT_S / 2
-        heads = asked.heads and not any(divergent_writes)
-        max_bytes = PORTION_BYTES
-        if asked.step_bytes:
-            max_bytes = min(asked.step_bytes, self._throttle.step(now).size_bytes)
-        shows_out = asked.must_be_sure or (asked.is_backfill and not self.gives_up(now))
-        query = Query(keys, answer, origin, until, heads, max_bytes, shows_out=shows_out)
+
+        # A divergent write comes from a previous owner, and the current owner may never have seen
+        # it. The owner will store such a value, so it is always sent in full.
+        is_divergent = [self.uncommitted.is_divergent(key) for key in request.keys]
+
+        def on_lookup_done(outcomes: list[Outcome], now: float) -> Answer:
+            if not self.may_answer(slots, version):  # The map may have changed during a disk read.
+                return _NO_REPLICA
+            return self._build_answer(request, outcomes, is_divergent, now)
+
+        if request.step_bytes:  # This is background work, which is done in limited steps.
+            max_bytes = min(request.step_bytes, self._throttle.step(now).size_bytes)
+        else:
+            max_bytes = PORTION_BYTES
+
+        query = Query(
+            keys=list(zip(request.keys, slots, strict=True)),
+            act=on_lookup_done,
+            origin=origin,
+            until=now + TIMEOUT_S / 2,
+            heads=request.heads and not any(is_divergent),
+            max_bytes=max_bytes,
+            shows_out=request.must_be_sure or (request.is_backfill and not self.gives_up(now)),
+        )
         return self.lookup.run(query, now)
 
-    def keys(self, asked: ReplicaKeys, version: int, origin: Origin, now: float) -> Answer | None:
-        """Answer an owner's request for a page of keys.
+    def _build_answer(
+        self, request: ReplicaGet, outcomes: list[Outcome], is_divergent: list[bool], now: float
+    ) -> Answer:
+        """Encode the outcomes of a lookup as the answer to an owner's request for entries.
 
-        The page also names the slots in which this node lacks entries for good, so that the owner
-        can count a loss.
+        ``is_divergent`` says for each key whether its value is a previous owner's write, which the
+        current owner may never have received. Such values are flagged in the answer.
+        """
+        count = len(request.keys)
+        sizes = [MISS if outcome is None else LEFT_OUT for outcome in outcomes]
+        gathering = Gathering(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
+
+        for index, outcome in enumerate(outcomes):
+            if not isinstance(outcome, Found):
+                continue
+            if is_divergent[index]:
+                gathering.fill(index, outcome._replace(tier_index=DIVERGENT))
+            elif request.heads:  # The owner wants only the metadata.
+                gathering.fill(index, outcome._replace(value=head_of(outcome.value, outcome.flags)))
+            else:
+                gathering.fill(index, outcome)
+
+        if request.step_bytes:  # Charge background work to its time budget.
+            size_bytes = sum(len(value) for value in gathering.values)
+            self._throttle.spend(work_of(size_bytes, checks=count), now)
+
+        return gathering.answer(now, MAX_VALUE_BYTES)
+
+    def keys(self, request: ReplicaKeys, version: int, origin: Origin, now: float) -> Answer | None:
+        """Answer an owner's request for a page of keys. ``version`` is that of the owner's map.
 
         Returns:
-            A refusal, or None if the answer goes through the outbox.
+            A refusal, or None if the answer will follow through the outbox.
         """
-        slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
+        slots = sorted({slot for slot in request.slots if 0 <= slot < SLOTS})
+        if not self.may_answer(slots, version):
+            return _NO_REPLICA
 
-        def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
+        def on_listed(page: tuple[list[bytes], int] | None, now: float) -> None:
             if page is None or not self.may_answer(slots, version):
                 self.outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
-            after = (-1, 0) if end == END else divmod(end, 1 << KEY_HASH_BITS)
-            lacking = tuple(filter(self.completeness.lacks_for_good, slots))
-            whole = tuple(slot for slot in slots if slot not in self.completeness.incomplete)
-            self.outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after, whole), b""))
+            self.outbox.answer(origin, (OK, self._build_page(slots, keys, end), b""))
 
-        if not self.may_answer(slots, version):
-            return _NO_REPLICA
-        first = asked.slot << KEY_HASH_BITS | asked.key_hash
-        most = min(asked.most or PAGE, PAGE)
-        gives_up = bool(asked.prefix) or self.gives_up(now)  # a backfill has no prefix
-        listing = Listing(asked.prefix, slots, first, most=most, gives_up=gives_up)
-        self.walk.keys(listing, listed, now)
+        # Only a backfill, which has no prefix, waits for tiers that are out of service.
+        is_backfill = not request.prefix
+        listing = Listing(
+            prefix=request.prefix,
+            slots=slots,
+            first=join_position(request.slot, request.key_hash),
+            most=min(request.most, PAGE) if request.most else PAGE,
+            gives_up=not is_backfill or self.gives_up(now),
+        )
+        self.walk.keys(listing, on_listed, now)
         return None
+
+    def _build_page(self, slots: list[int], keys: list[bytes], end: int) -> ReplicaPage:
+        """Build the reply for a page of keys that ends at the position ``end``.
+
+        The reply also names the slots in which this node has permanently lost entries, so that the
+        owner can count a loss.
+        """
+        next_slot, next_hash = split_page_end(end)
+        return ReplicaPage(
+            keys=tuple(keys),
+            lacking=tuple(slot for slot in slots if self.completeness.lacks_for_good(slot)),
+            slot=next_slot,
+            key_hash=next_hash,
+            whole=tuple(slot for slot in slots if slot not in self.completeness.incomplete),
+        )

@@ -1,4 +1,4 @@
-"""Which slots this node keeps entries of, as owner or replica, and which entries it may trust.
+"""Tracks which slots this node stores, as owner or replica, and which entries may be stale.
 
 An owner answers a write only when all replicas have it. So a node that has kept a slot without a
 gap has no entry older than the newest acknowledged write, and may serve its entries as soon as it
@@ -40,7 +40,7 @@ from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.common.tier_index import DIVERGENT
 from tiercluster.node.store.entries.completeness import Completeness
 from tiercluster.node.store.entries.entry_store import NOBODYS
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import Member, TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
 WATCH_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
@@ -143,7 +143,7 @@ class ReplicaState:
         self._map = TierMap()
         # This process's incarnation while it stores any slot; otherwise empty.
         self.incarnation = ""
-        self._signature: object = None
+        self._holders_signature: object = None
         self.table: Choices = ((),) * SLOTS
         self.residents: Choices = self.table
         self.since_version = 0  # of the map that last changed the table
@@ -152,8 +152,8 @@ class ReplicaState:
         self.epoch = 1
         self._completeness = completeness or Completeness()
         self.since = [0] * SLOTS
-        self._began = OrderedDict[int, float]()  # when the newest epochs began
-        self._noted = 0
+        self._epoch_began_at = OrderedDict[int, float]()  # when the newest epochs began
+        self._last_timed_epoch = 0
         self.dedup_window = DeduplicationWindow(node)
         self.slots_lost = 0
         self.begun: set[int] = set()
@@ -175,16 +175,16 @@ class ReplicaState:
 
     def owner_of(self, slot: int) -> str:
         """Return the id of the slot's owner, or "" if it has none."""
-        kept_by = self.table[slot]
-        return kept_by[0] if kept_by else ""
+        slot_holders = self.table[slot]
+        return slot_holders[0] if slot_holders else ""
 
     def wanted(self, now: float = math.inf) -> dict[str, list[int]]:
         """Return the incomplete slots whose backfill should be requested now, by their owner."""
-        by_owner: dict[str, list[int]] = {}
+        slots_by_owner: dict[str, list[int]] = {}
         for slot in self._completeness.due(now):
-            by_owner.setdefault(self.owner_of(slot), []).append(slot)
-        by_owner.pop(self._node, None)
-        return by_owner
+            slots_by_owner.setdefault(self.owner_of(slot), []).append(slot)
+        slots_by_owner.pop(self._node, None)
+        return slots_by_owner
 
     # --- the map --------------------------------------------------------------------------------
 
@@ -194,56 +194,93 @@ class ReplicaState:
         Returns:
             Whether the table of holders may have changed.
         """
-        old, self._map = self._map, new
+        old = self._map
+        self._map = new
         self.begun = set()
+
         me = new.member(self._node)
-        if me is None or not (me.serves or me.is_backfilling) or me.process != self._process_id:
+        if me is None or me.process != self._process_id or not (me.serves or me.is_backfilling):
             return self._drop_all()
-        signature = new.holders_signature
-        has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))
+
+        # A gap means that this node has skipped maps in which it may have lost slots.
+        has_gap = not new.follows(old) and not new.leaves_slots_with(self._node, old)
+
         # The incarnation does not show every time that this node held nothing:
         # 1. Our last tier fails, and the others acknowledge writes without us.
         # 2. Another tier returns with its entries, and we hold the same slots again.
         # 3. A snapshot brings us that map only.
-        if is_new := me.incarnation != self.incarnation or 0 < old.version < me.emptied_in:
+        was_emptied = 0 < old.version < me.emptied_in
+        starts_empty = me.incarnation != self.incarnation or was_emptied
+        if starts_empty:
             self._drop_all()
             self.incarnation = me.incarnation
-        elif signature == self._signature and not has_gap:
+        elif new.holders_signature == self._holders_signature and not has_gap:
             return False
-        self._signature = signature
-        self.since_version = new.version
-        if {m.incarnation for m in old.up} - {m.incarnation for m in new.up}:
-            self._completeness.doubt_expected()
-        before = self.table
-        self._use_holders(new, me.visits)
-        # Members that were backfilling together with this node may lack the same entries.
-        was_backfilling = any(m.is_backfilling and m.id == self._node for m in old.members)
-        sources = {m.incarnation for m in old.members if not (was_backfilling and m.is_backfilling)}
-        lost = self._lost_slots(before, sources, has_gap, old.copies)
-        if is_new and me.serves and new.copies > 1 and new.founded not in ("", me.incarnation):
-            # The node serves at once, so no member was left to backfill it.
-            lost = [slot for slot, kept_by in enumerate(self.table) if kept_by[0] == self._node]
-        self._compare(before, has_gap, old)
-        self.count_lost(lost)
-        self._write_off_partly_stored(before)
+
+        self._change_holders(old, me, has_gap=has_gap, starts_empty=starts_empty)
         return True
 
-    def _write_off_partly_stored(self, before: Choices) -> None:
+    def _change_holders(
+        self, old: TierMap, me: Member, *, has_gap: bool, starts_empty: bool
+    ) -> None:
+        """Switch to the holders in the current map, and count the slots whose data is lost.
+
+        Args:
+            old: The previous map.
+            me: This node's record in the current map.
+            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            starts_empty: Whether this node has just joined, or has otherwise lost all its slots.
+        """
+        new = self._map
+        self._holders_signature = new.holders_signature
+        self.since_version = new.version
+
+        departed = {member.incarnation for member in old.up} - {
+            member.incarnation for member in new.up
+        }
+        if departed:
+            self._completeness.doubt_expected()
+
+        old_table = self.table
+        self._use_holders(new, me.visits)
+
+        joins_existing_cluster = starts_empty and new.founded not in ("", me.incarnation)
+        if joins_existing_cluster and me.serves and new.copies > 1:
+            # The node serves at once, which means that no member was left to backfill it.
+            lost_slots = [slot for slot in range(SLOTS) if self.owner_of(slot) == self._node]
+        else:
+            lost_slots = self._find_lost_slots(old_table, old, has_gap=has_gap)
+
+        self._compare(old_table, has_gap, old)
+        self.count_lost(lost_slots)
+        self._write_off_partly_stored(old_table)
+
+    def _write_off_partly_stored(self, old_table: Choices) -> None:
         """Record data loss where a departed node had values that did not fit on this node's disk.
 
-        ``before`` lists the nodes that stored each slot under the previous tier map.
+        ``old_table`` lists the nodes that stored each slot under the previous tier map.
         """
-        gone = {m.id for m in self._map.members if not m.serves and m.may_keep_last_copies}
+        absent_members = {
+            member.id
+            for member in self._map.members
+            if not member.serves and member.may_keep_last_copies
+        }
+
+        def has_lost_a_holder(slot: int) -> bool:
+            departed_holders = set(old_table[slot]).difference(self.table[slot])
+            return not absent_members.isdisjoint(departed_holders)
+
         self._completeness.note_unaccounted(
-            slot
-            for slot in self._completeness.partly_stored
-            if gone.intersection(before[slot]).difference(self.table[slot])
+            slot for slot in self._completeness.partly_stored if has_lost_a_holder(slot)
         )
 
     def _use_holders(self, tier_map: TierMap, visits: Iterable[int]) -> None:
+        """Take each slot's holders from a map. ``visits`` are the slots that this node visits."""
         self.table = holders_and_guests(tier_map)
         self.residents = holders(tier_map)
-        self._completeness.use_visits(s for s in visits if self._node not in self.residents[s])
+        self._completeness.use_visits(
+            slot for slot in visits if self._node not in self.residents[slot]
+        )
 
     def resume(
         self, held_under: TierMap, saved: Mapping[int, int], incomplete: Iterable[int]
@@ -262,134 +299,228 @@ class ReplicaState:
         assert me is not None
         self._map = held_under
         self.incarnation = me.incarnation
-        self._signature = None
+        self._holders_signature = None
         self._use_holders(held_under, me.visits)
+
+        # A slot that was not saved gets the new epoch as its minimum, which hides its old entries.
         self.epoch += 1
-        for slot, kept_by in enumerate(self.table):
-            if self._node in kept_by:
+        for slot, slot_holders in enumerate(self.table):
+            if self._node in slot_holders:
                 self.min_epochs[slot] = saved.get(slot, self.epoch)
                 self._forget_writes(slot, CopyEvent.RESUMED)
-        held = {slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != NOBODYS}
-        self._completeness.lose(held - (saved.keys() - incomplete))
+
+        held_slots = {
+            slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != NOBODYS
+        }
+        complete_slots = saved.keys() - incomplete
+        self._completeness.lose(held_slots - complete_slots)
 
     def count_lost(self, slots: Iterable[int]) -> None:
         """Add these slots to ``slots_lost``, because no node can supply their missing entries."""
         self.slots_lost += self._completeness.write_off(slots)
 
     def lacked_by_all(self, slots: Iterable[int]) -> None:
-        """Handle slots whose replicas have all reported that they permanently lack entries.
+        """Handle slots whose replicas have all reported that they have permanently lost entries.
 
-        Count such a slot as lost if this node permanently lacks entries of it, too.
+        Count such a slot as lost if this node has permanently lost entries of it, too.
         """
-        # The map cannot tell whether a remaining holder has all entries:
+        # The map alone cannot tell whether a remaining holder has all entries:
         # 1. A restarts. B is its temporary replica, and copies nothing. A returns, and backfills.
-        # 2. The owner dies. A and B both lack entries, and each counts on the other.
-        # 3. B's backfill completes the slot with what the two have, and the loss would go
-        #    unreported.
-        if self._map.copies == 1:  # a guest makes up for a loss that is not counted
+        # 2. The owner dies. A and B are both missing entries, and each counts on the other.
+        # 3. B's backfill completes the slot with what the two have, and the loss goes unreported.
+        if self._map.copies == 1:
+            # Without replicas, losses are expected and not counted. So skip the slots whose extra
+            # holder is only a guest: a returning member that is handing its values over.
             slots = [slot for slot in slots if self.table[slot] == self.residents[slot]]
-        self.count_lost(filter(self._completeness.lacks_for_good, slots))
 
-    def _lost_slots(
-        self, before: Choices, incarnations: set[str], has_gap: bool, copies: int
-    ) -> list[int]:
+        self.count_lost(slot for slot in slots if self._completeness.lacks_for_good(slot))
+
+    def _find_lost_slots(self, old_table: Choices, old: TierMap, *, has_gap: bool) -> list[int]:
         """Return the slots that are incomplete here, and whose other copies are all gone.
 
-        A slot that is new to this node is counted only if the node owns it. With ``replicas = 1``,
-        losing the only copy is expected and not counted.
-
         Args:
-            before: Each slot's holders in the previous map.
-            incarnations: The incarnations that may have had the entries.
+            old_table: Each slot's holders in the previous map.
+            old: The previous map.
             has_gap: Whether this node has skipped maps in which it may not have been a replica.
-            copies: The number of copies that the previous map required.
         """
-        lost = []
-        stayed = {m.id for m in self._map.members if m.incarnation in incarnations}
-        for slot, was in enumerate(before):
-            kept_by = self.table[slot]
-            if self._node in was:
-                is_void = has_gap and was[0] != self._node
-                lacks = (is_void or self._completeness.may_lack(slot)) and self._node in kept_by
-            else:
-                lacks = kept_by[:1] == (self._node,)
-            is_second_fault = len(was) > (1 if copies == 1 else 0)
-            if lacks and is_second_fault and stayed.intersection(was, kept_by) <= {self._node}:
-                lost.append(slot)
-        return lost
+        sources = self._surviving_sources(old)
+        # In a cluster without replicas, losing the only copy is expected, and is not counted.
+        min_old_holders = 2 if old.copies == 1 else 1
+
+        lost_slots = []
+        for slot, old_holders in enumerate(old_table):
+            if len(old_holders) < min_old_holders:
+                continue
+            if not self._needs_entries(slot, old_holders, has_gap=has_gap):
+                continue
+
+            other_sources = sources.intersection(old_holders, self.table[slot]) - {self._node}
+            if not other_sources:
+                lost_slots.append(slot)
+
+        return lost_slots
+
+    def _surviving_sources(self, old: TierMap) -> set[str]:
+        """Return the members that have run since the ``old`` map, and could supply entries."""
+        was_backfilling = any(
+            member.is_backfilling and member.id == self._node for member in old.members
+        )
+
+        # Members that were backfilling together with this node may be missing the same entries.
+        incarnations = {
+            member.incarnation
+            for member in old.members
+            if not (was_backfilling and member.is_backfilling)
+        }
+        return {member.id for member in self._map.members if member.incarnation in incarnations}
+
+    def _needs_entries(self, slot: int, old_holders: Sequence[str], *, has_gap: bool) -> bool:
+        """Return whether this node depends on other holders for a slot's entries after a new map.
+
+        A slot that is new to this node counts only if the node owns it. ``has_gap`` says that this
+        node has skipped maps in which it may not have been a replica.
+        """
+        if self._node not in old_holders:
+            return self.owner_of(slot) == self._node
+        if self._node not in self.table[slot]:
+            return False
+
+        was_owner = old_holders[0] == self._node
+        may_have_missed_writes = has_gap and not was_owner
+        return may_have_missed_writes or self._completeness.may_lack(slot)
 
     def _drop_all(self) -> bool:
         """Stop storing all slots, and return whether this process stored any until now."""
         if not self.incarnation:
             return False
+
         self.incarnation = ""
-        self._signature = None
-        self._use_holders(TierMap(), ())
+        self._holders_signature = None
+        self._use_holders(TierMap(), visits=())
+
         self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
         self.min_epochs = [NOBODYS] * SLOTS
         self._completeness.release(range(SLOTS))
         return True
 
-    def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
-        """Update this node's copy of each slot after the owners or replicas have changed.
-
-        An affected copy is dropped, or starts from scratch. If another replica has merely become
-        the owner, the entries stay, but the writes seen so far no longer serve to recognize
-        retries.
+    def _compare(self, old_table: Choices, has_gap: bool, old: TierMap) -> None:
+        """Compare each slot's old and new holders, and update this node's copy of the slot.
 
         Args:
-            before: Each slot's previous holders.
+            old_table: Each slot's previous holders.
             has_gap: Whether this node has skipped maps in which it may not have been a replica.
             old: The previous map.
         """
-        if self.table is before and not has_gap:
+        if self.table is old_table and not has_gap:
             return
-        epoch = self.epoch + 1
+
+        next_epoch = self.epoch + 1  # All the slots that this map affects share one new epoch.
         has_skipped = not self._map.follows(old)
-        for slot, kept_by in enumerate(self.table):
-            if kept_by == before[slot] and not has_gap:
+
+        for slot, slot_holders in enumerate(self.table):
+            if slot_holders == old_table[slot] and not has_gap:
                 continue
-            if self._node not in kept_by:
+            if self._node not in slot_holders:
                 self._release(slot)
-            elif event := self._event_for(slot, before[slot], has_gap, has_skipped, old):
-                self.epoch = epoch
-                if event is CopyEvent.OWNER_REPLACED:
-                    self._forget_writes(slot, event)
-                else:
-                    self._begin(slot, event)
+                continue
+
+            event = self._event_for(
+                slot, old_table[slot], old, has_gap=has_gap, has_skipped=has_skipped
+            )
+            if event is None:
+                continue
+
+            self.epoch = next_epoch
+            if event is CopyEvent.OWNER_REPLACED:
+                # The entries stay, but the writes seen so far no longer help to recognize retries.
+                self._forget_writes(slot, event)
+            else:
+                self._begin(slot, event)  # The copy starts from scratch.
 
     def _event_for(
-        self, slot: int, was: tuple[str, ...], has_gap: bool, has_skipped: bool, old: TierMap
+        self,
+        slot: int,
+        old_holders: tuple[str, ...],
+        old: TierMap,
+        *,
+        has_gap: bool,
+        has_skipped: bool,
     ) -> CopyEvent | None:
         """Return how the new map affects this node's copy of a slot, or None if it does not.
 
-        This node must hold the slot in the new map. ``was`` lists the slot's holders in the ``old``
-        map, the owner first.
+        Args:
+            slot: A slot that this node holds in the new map.
+            old_holders: The slot's holders in the previous map, the owner first.
+            old: The previous map.
+            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            has_skipped: Whether this node has skipped any map.
         """
-        node = self._node
-        kept_by = self.table[slot]
-        owner = kept_by[0]
-        # A replica must begin anew after skipped maps, even if the table looks the same:
+        owner = self.owner_of(slot)
+        is_gained = self._node not in old_holders or self._is_outdated_by_skip(
+            old_holders[0], owner, has_gap=has_gap, has_skipped=has_skipped
+        )
+        if is_gained:
+            return self._gained_event(slot, old_holders, has_skipped=has_skipped)
+
+        if owner not in old_holders:
+            # The new owner was not a replica of the old one, so it cannot resend the last changes
+            # to make the replicas equal. It takes its entries from only one of them instead.
+            remaining_holders = [node for node in self.table[slot] if node in old_holders]
+            source = _choose_source_replica(remaining_holders, slot, old_holders[0], old)
+            if source != self._node:
+                return CopyEvent.WRITES_MISSED
+
+        if _may_differ_from_owner(self._node, old_holders, owner):
+            return CopyEvent.OWNER_REPLACED
+        return None
+
+    def _is_outdated_by_skip(
+        self, old_owner: str, owner: str, *, has_gap: bool, has_skipped: bool
+    ) -> bool:
+        """Return whether this node's copy of a slot may have missed writes during skipped maps.
+
+        Args:
+            old_owner: The slot's owner in the previous map that this node applied.
+            owner: The slot's owner now.
+            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            has_skipped: Whether this node has skipped any map.
+        """
+        # A replica must start over after a gap, even if the holders look the same:
         # 1. We replicate a slot of A, and fall behind with the map.
         # 2. A marks us out of sync, acknowledges writes without us, and takes us back.
         # 3. A snapshot brings us the last map only, in which nothing seems to have changed.
         # An owner can ignore skipped maps: no other node can have served the slot before the owner
         # had confirmed the map that moved it.
-        is_void = has_gap and not (owner == node and was[:1] == (node,))
-        # A new owner's uncommitted suffix covers only a change of owner that both nodes have seen.
-        is_void |= has_skipped and owner not in (node, *was[:1])
-        stayed = [holder for holder in kept_by if holder in was]
-        if node not in was or is_void:
-            others_may_have = bool(was and kept_by[1:] if has_skipped else stayed)
-            if owner != node or others_may_have:
-                return CopyEvent.GAINED
-            is_replicated = self._map.copies != 1
-            return CopyEvent.GAINED_EMPTY if is_replicated else CopyEvent.GAINED_UNREPLICATED
-        if owner not in was and node != _source(stayed, slot, was[0], old):
-            # The new owner was no replica of the old one. It has no uncommitted suffix that would
-            # make the replicas equal, so it takes its entries from only one of them.
-            return CopyEvent.WRITES_MISSED
-        return CopyEvent.OWNER_REPLACED if _may_differ(node, was, owner) else None
+        is_still_owner = old_owner == self._node and owner == self._node
+        if has_gap and not is_still_owner:
+            return True
+
+        # The changes that a new owner resends cover only a change of owner that both nodes saw.
+        has_another_owner = owner not in (self._node, old_owner)
+        return has_skipped and has_another_owner
+
+    def _gained_event(
+        self, slot: int, old_holders: tuple[str, ...], *, has_skipped: bool
+    ) -> CopyEvent:
+        """Return the event for a copy that starts from scratch, by whether others have entries.
+
+        ``has_skipped`` says that this node has skipped maps since the one with ``old_holders``.
+        """
+        owner, *replicas = self.table[slot]
+        if owner != self._node:
+            return CopyEvent.GAINED
+
+        if has_skipped:
+            # Any of the replicas may have received entries in the meantime.
+            others_may_have_entries = bool(old_holders and replicas)
+        else:
+            others_may_have_entries = any(node in old_holders for node in self.table[slot])
+
+        if others_may_have_entries:
+            return CopyEvent.GAINED
+        if self._map.copies == 1:
+            return CopyEvent.GAINED_UNREPLICATED
+        return CopyEvent.GAINED_EMPTY
 
     # --- transitions ----------------------------------------------------------------------------
 
@@ -427,13 +558,18 @@ class ReplicaState:
         Hide the entries that may be stale (invariant I3), and mark the slot for a backfill if other
         holders may have entries.
         """
-        # The entries that this node still has of the slot must not come back:
-        # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
-        # 2. The key is deleted, and nobody tells us.
-        # 3. We keep the slot again. A backfill sends only what exists, so the old entry survives.
-        self.min_epochs[slot] = 0 if self.states[slot] is CopyState.NEVER_KEPT else self.epoch
+        if self.states[slot] is CopyState.NEVER_KEPT:
+            self.min_epochs[slot] = 0  # This process has stored nothing that needs to be hidden.
+        else:
+            # The entries that this node still has of the slot must not come back:
+            # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
+            # 2. The key is deleted, and nobody tells us.
+            # 3. We keep the slot again. A backfill sends only what exists, so our entry survives.
+            self.min_epochs[slot] = self.epoch
+
         self._forget_writes(slot, event)
         self.begun.add(slot)
+
         self._completeness.note_unknown((slot,))
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
             self._completeness.complete_alone((slot,))
@@ -449,11 +585,18 @@ class ReplicaState:
         been applied without this node seeing it.
         """
         self.dedup_window.use_table(self.table, now)
-        if self.epoch > self._noted:
-            self._noted = self.epoch
-            self._began[self.epoch] = now
-            while now - next(iter(self._began.values())) >= NEW_S:
-                self._began.popitem(last=False)
+        if self.epoch <= self._last_timed_epoch:
+            return
+
+        self._last_timed_epoch = self.epoch
+        self._epoch_began_at[self.epoch] = now
+
+        # Forget the epochs that began so long ago that clients no longer retry writes from then.
+        while True:
+            oldest_began_at = next(iter(self._epoch_began_at.values()))
+            if now - oldest_began_at < NEW_S:
+                break
+            self._epoch_began_at.popitem(last=False)
 
     def has_table_of(self, version: int) -> bool:
         """Return whether that tier map version surely has the same owners and replicas as ours."""
@@ -464,7 +607,11 @@ class ReplicaState:
 
         That is possible for NEW_S after a `CopyEvent`, such as a change of owner.
         """
-        return any(now - self._began.get(self.since[slot], -math.inf) < NEW_S for slot in slots)
+        for slot in slots:
+            last_event_at = self._epoch_began_at.get(self.since[slot], -math.inf)
+            if now - last_event_at < NEW_S:
+                return True
+        return False
 
     def began_empty(self, slots: Sequence[int]) -> bool:
         """Return whether all these slots started empty here, in a cluster without replicas.
@@ -510,35 +657,47 @@ class ReplicaState:
         self.note_time(now)
 
 
-def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
-    """Choose which replica keeps its copy of a slot whose new owner had no copy.
+def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: TierMap) -> str:
+    """Choose the one replica that keeps its copy of a slot whose new owner has no copy.
 
-    The replicas may differ in the last writes of the previous owner, ``owner``, so all others start
-    from scratch. The choice avoids the following replicas, the worst first:
-
-    - Returning members that are only temporary extra replicas.
-    - Replicas that were out of sync or catching up, with that owner or an earlier choice of owner.
-    - Replicas whose disk does not count as a copy.
-    - Replicas in the previous owner's failure domain or on its machine, which may be dead too.
+    The replicas may differ in the last writes of ``old_owner``, so all the others start from
+    scratch. The choice is the replica that is most likely to be alive and complete.
     """
-    order = ring_of(old).preference(slot)
-    owners = set(order[: order.index(owner) + 1])
-    behind = {m.id for m in old.members if not owners.isdisjoint(m.out_of_sync + m.catching_up)}
-    lost = old.member(owner)
-    beside = {m.id for m in old.members if lost and m.domain == lost.domain}
-    near = {m.id for m in old.members if lost and m.machine == lost.machine}
+    # Returning members that are only temporary extra replicas.
     guests = set(replicas).difference(holders(old)[slot]) if old.guests else set()
-    doubts = guests, behind, old.unplaced, beside, near
-    return min(replicas, key=lambda node: [node in some for some in doubts])
+
+    # Members that were behind the old owner, or behind an earlier choice of owner.
+    preference = ring_of(old).preference(slot)
+    possible_owners = set(preference[: preference.index(old_owner) + 1])
+    behind = {
+        member.id
+        for member in old.members
+        if not possible_owners.isdisjoint(member.out_of_sync + member.catching_up)
+    }
+
+    # Members that may have failed together with the old owner.
+    same_domain: set[str] = set()
+    same_machine: set[str] = set()
+    owner_member = old.member(old_owner)
+    if owner_member is not None:
+        same_domain = {member.id for member in old.members if member.domain == owner_member.domain}
+        same_machine = {
+            member.id for member in old.members if member.machine == owner_member.machine
+        }
+
+    # The worst group comes first. The disk of an unplaced member does not count as a copy.
+    groups_to_avoid = (guests, behind, old.unplaced, same_domain, same_machine)
+    return min(replicas, key=lambda node: [node in group for group in groups_to_avoid])
 
 
-def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
-    """Return whether the new owner may have writes that ``node`` lacks.
+def _may_differ_from_owner(node: str, old_holders: tuple[str, ...], owner: str) -> bool:
+    """Return whether a slot's new owner may have writes that the replica ``node`` is missing.
 
-    That is so if both were replicas of a lost owner, whose last writes may have reached only one of
-    them.
+    That is so if both were replicas of the previous owner, whose last writes may have reached only
+    one of them.
     """
-    return owner not in (node, was[0]) and was[0] != node and owner in was
+    old_owner, *old_replicas = old_holders
+    return node not in (owner, old_owner) and owner in old_replicas
 
 
 class DeduplicationWindow:
@@ -557,12 +716,13 @@ class DeduplicationWindow:
         self._node = node
         self.since = [math.inf] * SLOTS
         self._table: Choices = ((),) * SLOTS
-        self._moved_at = [-math.inf] * SLOTS  # when each slot last changed owner
-        self._closed: dict[str, list[int]] | None = None  # see `closed`; None if outdated
-        self._sole_since = [math.inf] * SLOTS  # since when only the present owner can serve
+        self._owner_changed_at = [-math.inf] * SLOTS  # by slot
+        self._closed_slots: dict[str, list[int]] | None = None  # see `closed`; None if stale
+        # Since when only the present owner can serve.
+        self._sole_owner_since = [math.inf] * SLOTS
         # Since when only the previous owner could serve, and this node had its stream.
-        self._sure_since = [math.inf] * SLOTS
-        self._is_agreed = False  # no slot has changed owner since `owners_agreed`
+        self._saw_last_owner_since = [math.inf] * SLOTS
+        self._are_owners_agreed = False  # no slot has changed owner since `owners_agreed`
         self.written_at = -math.inf  # when a client's write last came in a stream
 
     def ready_at(self, agreed_at: float) -> float:
@@ -576,7 +736,8 @@ class DeduplicationWindow:
         # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
         # 2. We backfill, get the value without its idempotency key, and take the slot over.
         # 3. The owner answers MOVED. We cannot tell whether the retry was applied, so it fails.
-        return max(agreed_at, min(agreed_at, self.written_at) + WATCH_S)
+        observe_until = min(agreed_at, self.written_at) + WATCH_S
+        return max(agreed_at, observe_until)
 
     def note_write(self, now: float) -> None:
         """Record that a client's write has come in a stream."""
@@ -587,9 +748,9 @@ class DeduplicationWindow:
 
         From now on, only the owners in the current table can serve.
         """
-        if not self._is_agreed:
-            self._is_agreed = True
-            self._sole_since = [min(since, now) for since in self._sole_since]
+        if not self._are_owners_agreed:
+            self._are_owners_agreed = True
+            self._sole_owner_since = [min(since, now) for since in self._sole_owner_since]
 
     def is_sure(self, slots: Iterable[int], began: float) -> bool:
         """Return whether this node would have seen a write first sent at ``began``, if applied.
@@ -600,7 +761,9 @@ class DeduplicationWindow:
         If so, an unknown retry is safe to apply even just after a change of owner, when
         `shard.retries` would otherwise refuse it.
         """
-        return all(began > max(self._sure_since[slot], self.since[slot]) for slot in slots)
+        return all(
+            began > max(self._saw_last_owner_since[slot], self.since[slot]) for slot in slots
+        )
 
     def begin(self, slot: int) -> None:
         """Record that this node can no longer recognize every retried write to a slot.
@@ -609,40 +772,48 @@ class DeduplicationWindow:
         slot's owner starts a new period in which all writes are seen.
         """
         self.since[slot] = math.inf
-        self._closed = None
+        self._closed_slots = None
 
     def use_table(self, table: Choices, now: float) -> None:
-        """Adjust the deduplication windows to a new table of holders.
-
-        Shorten the windows of slots whose owner has changed, so that none covers more than one
-        change of owner. Open the windows of this node's own slots, which need no message from
-        another node.
+        """Adjust the slots' deduplication windows to a new table of holders.
 
         A slot's window is the period during which this node has seen every write to the slot.
         """
         if table is not self._table:
-            for slot, (was, kept_by) in enumerate(zip(self._table, table, strict=True)):
-                if was[:1] != kept_by[:1]:
-                    self.since[slot] = max(self.since[slot], self._moved_at[slot])
-                    self._moved_at[slot] = now
-                    self._sure_since[slot] = max(self.since[slot], self._sole_since[slot])
-                    self._sole_since[slot] = math.inf
-                    self._is_agreed = False
+            for slot, (old_holders, new_holders) in enumerate(zip(self._table, table, strict=True)):
+                has_new_owner = old_holders[:1] != new_holders[:1]
+                if has_new_owner:
+                    self._note_new_owner(slot, now)
+
             self._table = table
-            self._closed = None
+            self._closed_slots = None
+
+        # The windows of this node's own slots open without a message from another node.
         self.message_from(self._node, now)
+
+    def _note_new_owner(self, slot: int, now: float) -> None:
+        """Shorten a slot's window, so that it covers only the latest change of owner."""
+        self.since[slot] = max(self.since[slot], self._owner_changed_at[slot])
+        self._owner_changed_at[slot] = now
+        self._saw_last_owner_since[slot] = max(self.since[slot], self._sole_owner_since[slot])
+
+        # The previous owner may still be serving, until `owners_agreed` is called.
+        self._sole_owner_since[slot] = math.inf
+        self._are_owners_agreed = False
 
     def closed(self) -> dict[str, list[int]]:
         """Return the slots stored here whose writes may not all reach this node yet, by owner.
 
         A message from the owner ends that uncertainty (see `message_from`).
         """
-        if self._closed is None:
-            self._closed = {}
-            for slot, kept_by in enumerate(self._table):
-                if self.since[slot] == math.inf and self._node in kept_by:
-                    self._closed.setdefault(kept_by[0], []).append(slot)
-        return self._closed
+        if self._closed_slots is None:
+            self._closed_slots = {}
+            for slot, slot_holders in enumerate(self._table):
+                if self.since[slot] == math.inf and self._node in slot_holders:
+                    owner = slot_holders[0]
+                    self._closed_slots.setdefault(owner, []).append(slot)
+
+        return self._closed_slots
 
     def message_from(self, owner: str, now: float) -> None:
         """Record that this node sees every write to this owner's slots from ``now`` on.

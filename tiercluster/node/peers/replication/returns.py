@@ -1,4 +1,4 @@
-"""Tells other nodes when entries that were unreadable during a resync can be fetched again.
+"""Tells other nodes when entries that a backfill had to skip, as unreadable, can be fetched again.
 
     1. A and B hold x, and both disks are out. B has lost x, or C takes its place.
     2. The backfill waits for A's disk for a while, and then completes the slot without x.
@@ -24,10 +24,16 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
+from tiercluster.node.store.tables.packed_index import PackedIndex
 
 from .replica_state import ReplicaState
 
 AGAIN_S = 0.5  # between two attempts
+
+
+def _count_entries(index: PackedIndex, slots: set[int]) -> int:
+    """Return how many entries an index has in these slots."""
+    return sum(len(leaf.key_hashes) for slot in slots for leaf in index.leaves.get(slot, ()))
 
 
 class Returns(Job):
@@ -45,69 +51,87 @@ class Returns(Job):
         self._completeness = store.completeness
         self._state = state
         self._peers = peers
-        self._due = 0.0
-        self._untold: set[int] = set()  # slots with entries that can be read, here or on a replica
-        self._unanswered: list[tuple[int, ...]] = []  # the slots of each message under way
+        self._next_notice_at = 0.0
+        # The slots whose skipped entries are readable again, here or on a replica.
+        self._slots_to_announce: set[int] = set()
+        self._unanswered_notices: list[tuple[int, ...]] = []  # the slots of each notice
         # The slots that were passed over in this rebalance. A notice may come too late for them:
         # 1. B reports that it has all its slots, but lacks x, because our disk is out.
         # 2. The disk returns, and we tell B. Before it has fetched x, its report ends the move.
-        self._moving: set[int] = set()
+        self._skipped_in_rebalance: set[int] = set()
 
     @property
     def has_passed_over(self) -> bool:
         """Whether slots could move to a node that lacks some of their entries."""
-        return bool(self._completeness.passed_over or self._moving)
+        return bool(self._completeness.passed_over or self._skipped_in_rebalance)
 
     def use_map(self) -> set[int]:
         """Return the slots that may have moved away without their rows, for `visits`."""
-        moved = self._moving.difference(self._store.kept)
+        moved = self._skipped_in_rebalance.difference(self._store.kept)
         if not self._view.map.old_ring:
-            self._moving.clear()
-        return moved | self._leave_unreadable()
+            self._skipped_in_rebalance.clear()
+        return moved | self._write_off_unreadable()
 
-    def _leave_unreadable(self) -> set[int]:
+    def _write_off_unreadable(self) -> set[int]:
         """Count as lost the entries that are stuck in a failed tier when their slot moves away.
 
-        A node that still serves keeps the persistent ones. Return their slots.
+        Returns:
+            The slots whose persistent entries are not lost, because this node is still serving and
+            can hand them over once its disk is back.
         """
         store = self._store
-        slots = self._completeness.passed_over
-        if not slots or not store.has_entries_out:
+        skipped_slots = self._completeness.passed_over
+        if not skipped_slots or not store.has_entries_out:
             return set()
-        gone = set(slots).difference(store.kept)
-        self._completeness.end_passed_over(gone)
-        self._state.count_lost(gone)
-        kept = gone if self._view.me in self._view.map.serving else set()
-        for index, lost in (store.packed.index, gone), (store.ledger_index.index, gone - kept):
-            leaves = (leaf for slot in lost for leaf in index.leaves.get(slot, ()))
-            store.left["unreadable"] += sum(len(leaf.key_hashes) for leaf in leaves)
-        return kept
+
+        moved_slots = set(skipped_slots).difference(store.kept)
+        self._completeness.end_passed_over(moved_slots)
+        self._state.count_lost(moved_slots)
+
+        is_serving = self._view.me in self._view.map.serving
+        recoverable_slots = moved_slots if is_serving else set()
+        store.left["unreadable"] += _count_entries(store.packed.index, moved_slots)
+        store.left["unreadable"] += _count_entries(
+            store.ledger_index.index, moved_slots - recoverable_slots
+        )
+        return recoverable_slots
 
     def tick(self, now: float) -> None:
-        passed_over = self._completeness.passed_over
-        if passed_over and self._view.map.old_ring and self._store.has_entries_out:
-            self._moving |= passed_over
-        if passed_over and self._has_all_back:
-            self._untold |= passed_over.intersection(self._store.kept)
-            self._completeness.end_passed_over(tuple(passed_over))
-        slots = self._untold
-        if not slots or now < self._due or not self._state.incarnation:
-            return
-        self._due = now + AGAIN_S
-        by_node = defaultdict[str, list[int]](list)
-        for slot in sorted(slots):
-            for node in self._to_tell(slot):
-                by_node[node].append(slot)
-        slots.clear()
-        for node, held in by_node.items():
-            self._tell(node, tuple(held), now)
+        """Notice when skipped entries have become readable, and tell the other holders."""
+        skipped_slots = self._completeness.passed_over
+        if skipped_slots:
+            is_rebalancing = bool(self._view.map.old_ring)
+            if is_rebalancing and self._store.has_entries_out:
+                self._skipped_in_rebalance |= skipped_slots
+
+            if self._can_announce:
+                self._slots_to_announce |= skipped_slots.intersection(self._store.kept)
+                self._completeness.end_passed_over(tuple(skipped_slots))
+
+        if self._slots_to_announce and now >= self._next_notice_at and self._state.incarnation:
+            self._next_notice_at = now + AGAIN_S
+            self._announce_slots(now)
+
+    def _announce_slots(self, now: float) -> None:
+        """Send each affected node one notice, with the slots in which there is more to fetch."""
+        slots_by_node = defaultdict[str, list[int]](list)
+        for slot in sorted(self._slots_to_announce):
+            for node in self._recipients_for(slot):
+                slots_by_node[node].append(slot)
+        self._slots_to_announce.clear()
+
+        for node, slots in slots_by_node.items():
+            self._send_notice(node, tuple(slots), now)
 
     def has_told(self, slots: set[int]) -> bool:
         """Return whether all notices of recovered entries in these slots have been acknowledged."""
-        return all(map(slots.isdisjoint, (self._untold, *self._unanswered)))
+        if not slots.isdisjoint(self._slots_to_announce):
+            return False
+        return all(slots.isdisjoint(notice_slots) for notice_slots in self._unanswered_notices)
 
     @property
-    def _has_all_back(self) -> bool:
+    def _can_announce(self) -> bool:
+        """Whether all entries are readable, and it is useful for other nodes to fetch them."""
         store = self._store
         return not (store.has_entries_out or store.is_loading or self._is_taking_over)
 
@@ -115,48 +139,68 @@ class Returns(Job):
     def _is_taking_over(self) -> bool:
         """Whether this node is about to become the only holder of its slots.
 
-        Their present owners would then fetch its entries in vain.
+        It would then be pointless for their present owners to fetch its entries.
         """
         me = self._view.me
         return self._view.map.copies == 1 and me is not None and me.is_backfilling
 
-    def _to_tell(self, slot: int) -> tuple[str, ...]:
-        # A node that has just lost the slot still passes the news on:
+    def _recipients_for(self, slot: int) -> tuple[str, ...]:
+        """Return whom to notify about a slot: its replicas if this node owns it, else its owner."""
+        # A node that has just lost the slot still passes the notice on:
         # 1. A restores x, and tells us, the owner. B has been backfilled without x.
-        # 2. A takes the slot back before we have told B, which would stay without x.
+        # 2. A takes the slot back before we have notice B, which would stay without x.
         holders = self._state.table[slot]
         if len(holders) <= 1:
             return ()
-        return holders[1:] if holders[0] == self._view.node else holders[:1]
 
-    def _tell(self, node: str, slots: tuple[int, ...], now: float) -> None:
-        to = self._view.members[node].incarnation
-        fields = StartBackfill(self._view.node, self._state.incarnation, to, slots, has_more=True)
-        self._unanswered.append(slots)
-        if not self._peers.send(node, Kind.BACKFILL, fields, b"", partial(self._told, slots), now):
-            self._told(slots, None, now)
+        owner, *replicas = holders
+        if owner == self._view.node:
+            return tuple(replicas)
+        return (owner,)
 
-    def _told(self, slots: tuple[int, ...], reply: Reply | None, now: float) -> None:
-        self._unanswered.remove(slots)
+    def _send_notice(self, node: str, slots: tuple[int, ...], now: float) -> None:
+        """Tell a node that there are more entries to fetch in these slots."""
+        notice = StartBackfill(
+            node=self._view.node,
+            incarnation=self._state.incarnation,
+            to=self._view.members[node].incarnation,
+            slots=slots,
+            has_more=True,
+        )
+        self._unanswered_notices.append(slots)
+
+        on_reply = partial(self._on_notice_reply, slots)
+        is_sent = self._peers.send(node, Kind.BACKFILL, notice, b"", on_reply, now)
+        if not is_sent:
+            on_reply(None, now)
+
+    def _on_notice_reply(self, slots: tuple[int, ...], reply: Reply | None, now: float) -> None:
+        """Schedule a notice to be sent again, unless it has been acknowledged."""
+        self._unanswered_notices.remove(slots)
         if reply is None or not isinstance(reply.fields, Ack):
-            self._untold.update(slots)
+            self._slots_to_announce.update(slots)
 
-    def heard(self, told: StartBackfill, version: int) -> Answer:
+    def heard(self, notice: StartBackfill, version: int) -> Answer:
         """Handle another holder's notice that it has entries which this node was never sent.
 
         Args:
-            told: The notice, with the slots.
+            notice: The notice, with the slots.
             version: The version of the sender's map.
 
         Returns:
             An acknowledgment, or a request to retry if the two maps may name different holders.
         """
         table = self._state.table
-        node = self._view.node
-        are_held = all(0 <= slot < SLOTS and node in table[slot] for slot in told.slots)
-        is_agreed = are_held and self._state.has_table_of(version)
-        if not is_agreed or told.to != self._state.incarnation:
+        this_node = self._view.node
+
+        holds_all = all(0 <= slot < SLOTS and this_node in table[slot] for slot in notice.slots)
+        agrees_on_holders = holds_all and self._state.has_table_of(version)
+        if not agrees_on_holders or notice.to != self._state.incarnation:
             return NOT_NOW
-        self._completeness.expect(told.slots)
-        self._untold.update(s for s in told.slots if table[s][0] == node)
+
+        self._completeness.expect(notice.slots)
+
+        # An owner passes the notice on to its replicas.
+        owned_slots = [slot for slot in notice.slots if self._state.owner_of(slot) == this_node]
+        self._slots_to_announce.update(owned_slots)
         return ACK

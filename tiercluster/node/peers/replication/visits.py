@@ -58,7 +58,7 @@ class Visits(Job):
     def __post_init__(self) -> None:
         self.brought: set[int] = set()
         # The owner of each slot of which this node is a temporary replica.
-        self._owners: dict[int, str] = {}
+        self._visited_owners: dict[int, str] = {}
         # The questions still to ask; None until the other nodes have been told of the restored
         # values.
         self._questions: _Questions | None = None
@@ -73,8 +73,11 @@ class Visits(Job):
         """
         if not self.brought or self.store.has_entries_out:
             return ()
-        residents = self.replica_state.residents
-        return tuple(sorted(s for s in self.brought if self.view.node not in residents[s]))
+
+        regular_holders = self.replica_state.residents
+        return tuple(
+            sorted(slot for slot in self.brought if self.view.node not in regular_holders[slot])
+        )
 
     def bring(self, slots: Iterable[int]) -> None:
         """Record that this node has persistent values of these slots which others may lack."""
@@ -86,79 +89,103 @@ class Visits(Job):
         A new owner may not have been told of the values that this node has restored from its disk.
         """
         completeness = self.store.completeness
-        before = self._owners
-        self._owners = {slot: self.replica_state.owner_of(slot) for slot in completeness.visited}
+        previous_owners = self._visited_owners
+        self._visited_owners = {
+            slot: self.replica_state.owner_of(slot) for slot in completeness.visited
+        }
         self._questions = None
-        for slot, _ in self._owners.items() - before.items():
+
+        with_new_owner = self._visited_owners.items() - previous_owners.items()
+        for slot, _owner in with_new_owner:
             self.brought.add(slot)
             if slot not in self.store.ledger_index.suspended:
-                completeness.pass_over((slot,))
+                completeness.pass_over((slot,))  # This makes `Returns` notify the new owner.
 
     def tick(self, now: float) -> None:
-        """Ask the next node whether it has fetched the values that this node returned with.
+        """Ask the next holder whether it has fetched the values that this node returned with.
 
-        Once all have, this node stops being a temporary replica of those slots.
+        Once all holders have, this node stops being a guest (a temporary replica) of those slots.
         """
         if not self.brought:
             return
+
         store = self.store
-        self.brought &= store.ledger_index.suspended.keys() | self._owners.keys()
-        slots = self.brought.intersection(self._owners)
-        if not slots:
+        self.brought &= store.ledger_index.suspended.keys() | self._visited_owners.keys()
+        visited_slots = self.brought.intersection(self._visited_owners)
+        if not visited_slots:
             return
-        unrestored = (*store.ledger_index.restoring, *store.completeness.passed_over)
-        if not (slots.isdisjoint(unrestored) and self.returns.has_told(slots)):
+
+        # The values must first be restored here, and the holders must have been told of them.
+        unfinished_slots = (*store.ledger_index.restoring, *store.completeness.passed_over)
+        are_values_available = visited_slots.isdisjoint(unfinished_slots)
+        if not are_values_available or not self.returns.has_told(visited_slots):
             self._questions = None
-        elif self._questions is None:
-            self._questions = self._questions_about(slots)
-        elif not self._questions:
-            self._leave(slots)
+            return
+
+        if self._questions is None:
+            self._questions = self._build_questions(visited_slots)
+        elif not self._questions:  # Every holder has said yes.
+            self._leave(visited_slots)
         elif not self._is_asking and now >= self._ask_at:
-            self._ask(self._questions, now)
+            self._ask_next_question(self._questions, now)
 
     def _leave(self, slots: set[int]) -> None:
         """Stop being a temporary replica of these slots, unless values could not be restored there.
 
-        Only a resynchronization with the owner shows which of those values are lost. So this node
-        requests one, and stays until `losses` has counted them.
+        Only a backfill from the owner shows which of those values are lost. So this node requests
+        one, and stays until the lost values have been counted.
         """
         store = self.store
-        refused = {slot for slot, rows in store.ledger_index.suspended.items() if rows.is_refused}
-        uncounted = store.missing.slots.keys() - store.completeness.incomplete
-        store.completeness.use_visits(store.completeness.visited - refused)
-        self.brought -= slots - refused - uncounted
+        unrestorable_slots = {
+            slot
+            for slot, suspension in store.ledger_index.suspended.items()
+            if suspension.is_refused
+        }
+        slots_with_uncounted_losses = store.missing.slots.keys() - store.completeness.incomplete
 
-    def _questions_about(self, slots: set[int]) -> _Questions:
+        store.completeness.use_visits(store.completeness.visited - unrestorable_slots)
+        self.brought -= slots - unrestorable_slots - slots_with_uncounted_losses
+
+    def _build_questions(self, slots: set[int]) -> _Questions:
         """Build the queue of requests that ask each node whether it has fetched these slots.
 
         The owners come first, because they tell the replicas that there is more to fetch.
         """
-        relied = {member.id for member in relied_on(self.view.map.serving)}
-        owned = defaultdict[str, list[int]](list)
-        replicated = defaultdict[str, list[int]](list)
+        # Wait only for the replicas on which planned work, such as a drain, depends anyway.
+        required_nodes = {member.id for member in relied_on(self.view.map.serving)}
+
+        slots_by_owner = defaultdict[str, list[int]](list)
+        slots_by_replica = defaultdict[str, list[int]](list)
         for slot in sorted(slots):
             owner, *replicas = self.replica_state.residents[slot]
-            owned[owner].append(slot)
-            for node in relied.intersection(replicas):
-                replicated[node].append(slot)
-        asked = *owned.items(), *sorted(replicated.items())
-        return deque((node, HasFetched(tuple(held))) for node, held in asked)
+            slots_by_owner[owner].append(slot)
+            for replica in required_nodes.intersection(replicas):
+                slots_by_replica[replica].append(slot)
 
-    def _ask(self, questions: _Questions, now: float) -> None:
+        recipients = [*slots_by_owner.items(), *sorted(slots_by_replica.items())]
+        return deque((node, HasFetched(tuple(node_slots))) for node, node_slots in recipients)
+
+    def _ask_next_question(self, questions: _Questions, now: float) -> None:
+        """Ask the first holder in the queue whether it has fetched this node's values."""
         node, question = questions[0]
-        answered = partial(self._answered, questions)
-        self._is_asking = True
-        if not self.peers.send(node, Kind.HAS_FETCHED, question, b"", answered, now):
-            answered(None, now)
+        on_answer = partial(self._on_answer, questions)
 
-    def _answered(self, questions: _Questions, reply: Reply | None, now: float) -> None:
+        self._is_asking = True
+        is_sent = self.peers.send(node, Kind.HAS_FETCHED, question, b"", on_answer, now)
+        if not is_sent:
+            on_answer(None, now)
+
+    def _on_answer(self, questions: _Questions, reply: Reply | None, now: float) -> None:
+        """Move on to the next holder if this one has fetched the values; else ask again later."""
         self._is_asking = False
-        if reply is not None and isinstance(reply.fields, Ack):
-            questions.popleft()
-            if questions and questions is self._questions:  # an idle shard seldom ticks
-                self._ask(questions, now)
-        else:
+        if reply is None or not isinstance(reply.fields, Ack):
             self._ask_at = now + ASK_AGAIN_S
+            return
+
+        questions.popleft()
+        # Do not wait for the next tick, because an idle shard seldom ticks.
+        if questions and questions is self._questions:
+            self._ask_next_question(questions, now)
 
     def answer(self, question: HasFetched, version: int) -> Answer:
         """Tell a guest (a temporary replica) whether this holder has fetched all its entries.
@@ -171,11 +198,16 @@ class Visits(Job):
             An acknowledgment if the guest may leave, and otherwise a request to ask again.
         """
         slots = set(question.slots)
-        is_peered = self.replica_state.has_table_of(version) and slots.isdisjoint(
-            self.sender.unpeered()
-        )
+        if not self.replica_state.has_table_of(version):
+            return NOT_NOW
+
+        # The replicas must have received the slots' change logs, and the notices of new entries.
+        if not slots.isdisjoint(self.sender.unpeered()) or not self.returns.has_told(slots):
+            return NOT_NOW
+
         is_relied_on = self.view.me in relied_on(self.view.map.serving)
-        is_fetching = is_relied_on and not slots.isdisjoint(self.store.completeness.incomplete)
-        if is_peered and self.returns.has_told(slots) and not is_fetching:
-            return ACK
-        return NOT_NOW
+        is_still_fetching = not slots.isdisjoint(self.store.completeness.incomplete)
+        if is_relied_on and is_still_fetching:
+            return NOT_NOW
+
+        return ACK
