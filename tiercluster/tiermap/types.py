@@ -198,9 +198,9 @@ class ReasonCode(StrEnum):
     PROBED = "probed"  # it has passed its first probe
     RECOVERED = "recovered"
     RESTARTED = "restarted"  # its node has restarted
-    DRAIN_REQUESTED = "drain_requested"  # the drain waits until other members have the data
-    DRAIN_FORCED = "drain_forced"  # the drain waits only while data is being copied
-    DRAIN_GIVEN_UP = "drain_given_up"  # a forced drain no longer waits
+    DRAIN_REQUESTED = "drain_requested"
+    DRAIN_FORCED = "drain_forced"
+    DRAIN_GIVEN_UP = "drain_given_up"
     DRAINED = "drained"
     RESTORED = "restored"
     DISK_UNPLACED = "disk_unplaced"  # only in events: a failed disk no longer counts as a replica
@@ -245,6 +245,14 @@ class AdminState(StrEnum):
     IN = "IN"
     DRAINING = "DRAINING"
     OUT = "OUT"
+
+
+class DrainMode(StrEnum):
+    """How long the drain of a tier waits for other members to copy the tier's data."""
+
+    NORMAL = "normal"  # until they have all of it
+    FORCED = "forced"  # for as long as the copying makes progress
+    GIVEN_UP = "given_up"  # not at all: a forced drain has stalled, or nobody can take the data
 
 
 class NodeState(StrEnum):
@@ -330,6 +338,7 @@ class TierRecord:
     evidence: Evidence = ()
     is_read_only: bool = False  # it counts as DOWN, but its node still reads it (`DiskReadOnly`)
     reason_code: ReasonCode | None = None  # None until the first change
+    drain_mode: DrainMode | None = None  # None unless the tier is DRAINING
 
     @property
     def is_usable(self) -> bool:
@@ -347,7 +356,7 @@ class TierRecord:
     @property
     def is_forced(self) -> bool:
         """Whether the tier is in a forced drain, and still waits for others to copy its data."""
-        return self.admin is AdminState.DRAINING and self.reason_code is ReasonCode.DRAIN_FORCED
+        return self.drain_mode is DrainMode.FORCED
 
     @property
     def is_readable(self) -> bool:

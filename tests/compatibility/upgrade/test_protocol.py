@@ -25,7 +25,7 @@ DIGESTS = {
     7: "898668c9acad21e7",
     8: "1dd0ebd1066607a6",
     9: "b2a25220ad88f689",
-    10: "3a169d67f3e6a612",
+    10: "58bfa94c7d130a06",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 

@@ -16,6 +16,7 @@ from tiercluster.tiermap import (
     Barrier,
     Command,
     Drain,
+    DrainMode,
     Health,
     MapState,
     NodeState,
@@ -67,6 +68,7 @@ def check_step(before: MapState, command: Command, after: MapState) -> None:
     assert not list(violations(before.map, command, after.map))
     check_events(before, after)
     check_generations(before.map, after.map)
+    check_drain_modes(before.map, after.map)
     check_out_of_sync(before.map, after.map)
     check_displacement(before.map, after.map)
     if before.map.members:
@@ -74,6 +76,15 @@ def check_step(before: MapState, command: Command, after: MapState) -> None:
         assert after.map.replicas == before.map.replicas
     if not getattr(command, "force", False):
         check_guard(before.map, command, after.map)
+
+
+def check_drain_modes(before: TierMap, after: TierMap) -> None:
+    """Exactly the draining tiers have a mode, and no forced drain becomes a normal one."""
+    earlier_modes = {ref: record.drain_mode for ref, record in before.refs()}
+    for ref, record in after.refs():
+        assert (record.drain_mode is not None) == (record.admin is AdminState.DRAINING)
+        if record.drain_mode is DrainMode.NORMAL:
+            assert earlier_modes.get(ref) in (None, DrainMode.NORMAL)
 
 
 def check_out_of_sync(before: TierMap, after: TierMap) -> None:

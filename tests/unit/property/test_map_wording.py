@@ -83,6 +83,17 @@ def test_rewording_changes_no_decision_about_a_forced_drain(text: str) -> None:
     assert codes == [OutcomeCode.DONE, OutcomeCode.NOOP] * 2
 
 
+def test_a_forced_drain_stays_forced_when_its_tier_fails() -> None:
+    drain = Drain(id="drain", by="op", node="n1", tiers=(Tier.COLD,), force=True)
+    failure = TierFailed(id="failed", by="n1", ref=N1_COLD, generation=1, reason="EIO")
+
+    state = apply(apply(serving_cluster(), drain), failure)
+
+    record = state.map.members[0].tier(Tier.COLD)
+    assert record.reason == "EIO"
+    assert record.is_forced
+
+
 @pytest.mark.parametrize("text", TEXTS)
 @pytest.mark.parametrize("is_slow", [False, True])
 def test_rewording_makes_no_tier_slow_and_no_stop_clean(text: str, is_slow: bool) -> None:

@@ -42,7 +42,7 @@ from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.parts.replicator import Replicator
-from tiercluster.tiermap import TIERS, AdminState, ReasonCode, relied_on
+from tiercluster.tiermap import TIERS, AdminState, DrainMode, relied_on
 
 REPORT_AGAIN_S = 2.0
 # Delay after a handover: each drained tier makes a new map, which would slow the new owners.
@@ -308,7 +308,7 @@ class Drains(Job):
         those lost during the drain.
         """
         record = self._tier_health.tiers[drain.tier_index].record
-        is_given_up = record is not None and record.reason_code is ReasonCode.DRAIN_GIVEN_UP
+        is_given_up = record is not None and record.drain_mode is DrainMode.GIVEN_UP
         is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
         if (
             drain.tier_index == COLD and self.reconciler.lacking

@@ -20,6 +20,7 @@ from tiercluster.tiermap.commands import (
 from tiercluster.tiermap.types import (
     TIERS,
     AdminState,
+    DrainMode,
     Health,
     Member,
     NodeState,
@@ -255,7 +256,12 @@ def _stop_waiting_for_copies(member: Member, tiers: tuple[Tier, ...]) -> Member:
     """
     reason = "drain forced; no other node takes what is left"
     given_up_records = [
-        replace(record, reason=reason, reason_code=ReasonCode.DRAIN_GIVEN_UP)
+        replace(
+            record,
+            drain_mode=DrainMode.GIVEN_UP,
+            reason=reason,
+            reason_code=ReasonCode.DRAIN_GIVEN_UP,
+        )
         for record in member.tiers
         if record.tier in tiers and record.is_forced
     ]
@@ -292,26 +298,35 @@ def _start_tier_drain(record: TierRecord, member: Member, command: Drain) -> Tie
 
     if record.admin is AdminState.DRAINING:
         # Repeating the command can only turn a normal drain into a forced one.
-        was_forced = record.reason_code in (ReasonCode.DRAIN_FORCED, ReasonCode.DRAIN_GIVEN_UP)
-        if command.force and not was_forced:
-            return replace(record, reason="drain forced", reason_code=ReasonCode.DRAIN_FORCED)
+        if command.force and record.drain_mode is DrainMode.NORMAL:
+            return replace(
+                record,
+                drain_mode=DrainMode.FORCED,
+                reason="drain forced",
+                reason_code=ReasonCode.DRAIN_FORCED,
+            )
         return record
 
     # OUT tells an operator that the disk may be pulled. A running node keeps even a failed tier
     # open, to probe it. So the tier stays DRAINING until the node reports that it has closed it.
     if member.state is not NodeState.UP:
         admin = AdminState.OUT
+        mode = None
         code = ReasonCode.DRAINED
         reason = "drain requested; nothing there could be read"
     elif command.force:
         admin = AdminState.DRAINING
+        mode = DrainMode.FORCED
         code = ReasonCode.DRAIN_FORCED
         reason = "drain forced"
     else:
         admin = AdminState.DRAINING
+        mode = DrainMode.NORMAL
         code = ReasonCode.DRAIN_REQUESTED
         reason = "drain requested"
-    return replace(record, admin=admin, reason=reason, reason_code=code, evidence=())
+    return replace(
+        record, admin=admin, drain_mode=mode, reason=reason, reason_code=code, evidence=()
+    )
 
 
 def drained(tier_map: TierMap, command: Drained) -> Verdict:
@@ -339,6 +354,7 @@ def _finish_drain(record: TierRecord, command: Drained) -> TierRecord:
     return replace(
         record,
         admin=AdminState.OUT,
+        drain_mode=None,
         reason="drained",
         reason_code=ReasonCode.DRAINED,
         evidence=command.evidence,
@@ -389,6 +405,7 @@ def _mark_restored(record: TierRecord, health: Health, generation: int) -> TierR
         record,
         health=health,
         admin=AdminState.IN,
+        drain_mode=None,
         generation=generation,
         suspect=record.suspect and health is Health.UP,
         reason="restore requested",

@@ -165,6 +165,7 @@ def take_out_of_service(
         replace(
             record,
             admin=AdminState.OUT,
+            drain_mode=None,
             reason=f"drained when its node went {state}",
             reason_code=ReasonCode.DRAINED,
             evidence=(),

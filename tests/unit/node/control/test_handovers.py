@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.node.control import handovers
-from tiercluster.tiermap import Drain, DrainStalled, ReasonCode, Restore, Tier
+from tiercluster.tiermap import Drain, DrainMode, DrainStalled, Restore, Tier
 
 from .coordinator_world import World
 
@@ -32,7 +32,7 @@ def test_a_forced_drain_gives_up_only_when_its_progress_ends(world: World, sende
         world.run(0.6 * LIMIT_S)
     assert world.tier().is_forced
     world.run(0.6 * LIMIT_S)
-    assert world.tier().reason_code is ReasonCode.DRAIN_GIVEN_UP
+    assert world.tier().drain_mode is DrainMode.GIVEN_UP
 
 
 def test_forcing_a_drain_that_is_stuck_ends_it_at_once(world: World) -> None:
@@ -40,7 +40,7 @@ def test_forcing_a_drain_that_is_stuck_ends_it_at_once(world: World) -> None:
     world.run(2 * LIMIT_S)
     assert not world.of(DrainStalled)
     drain(world, force=True)
-    assert world.tier().reason_code is ReasonCode.DRAIN_GIVEN_UP
+    assert world.tier().drain_mode is DrainMode.GIVEN_UP
 
 
 def test_a_cancelled_drain_does_not_shorten_the_next(world: World) -> None:

@@ -20,7 +20,7 @@ from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.selectors import Selection
-from tiercluster.tiermap import TIERS, AdminState, Health, NodeState, ReasonCode, Tier
+from tiercluster.tiermap import TIERS, AdminState, DrainMode, Health, NodeState, ReasonCode, Tier
 from tiercluster.values.serialization import PERSISTENT
 
 MAX_SENT_BYTES = MAX_AHEAD_BYTES + PORTION_BYTES + MiB
@@ -248,14 +248,10 @@ def left_behind(cluster: Cluster, node: str) -> set[int]:
 def test_a_forced_drain_waits_until_it_gives_up_and_says_what_it_left() -> None:
     cluster, _ = backfilled()
     cluster.fail("n2", Tier.COLD)
-    cluster.set_tier(
-        "n1", Tier.COLD, admin=AdminState.DRAINING, reason_code=ReasonCode.DRAIN_FORCED
-    )
+    cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, drain_mode=DrainMode.FORCED)
     cluster.run_until_stable()
     assert not drained(cluster)
-    cluster.set_tier(
-        "n1", Tier.COLD, admin=AdminState.DRAINING, reason_code=ReasonCode.DRAIN_GIVEN_UP
-    )
+    cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, drain_mode=DrainMode.GIVEN_UP)
     cluster.run_until_stable()
     assert drained(cluster) == ["n1"]
     assert left_behind(cluster, "n1") == {cluster["n1"].counter("tier_lost")} != {0}
