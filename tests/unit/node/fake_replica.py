@@ -111,7 +111,7 @@ class Replicas(ReplicationSender):
             self.peer.rows[key] = *row[:2], expires, row[3]
 
     def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
-        self._strike(prefix)
+        self._invalidate_watches(prefix)
         if self.peer is not None:
             self.peer.rows = {
                 k: row for k, row in self.peer.rows.items() if not k.startswith(prefix)
