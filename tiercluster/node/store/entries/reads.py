@@ -124,7 +124,7 @@ class ReadCounts(Job):
         return counts
 
     def tick(self, now: float) -> None:
-        """Count the buffered reads. Every QUIET_S, retire idle namespaces if counters are scarce."""
+        """Count the buffered reads. Every QUIET_S, retire idle namespaces if there are too many."""
         self._count_buffered_reads()
         self._hot.tick(now)
 

@@ -283,22 +283,18 @@ class Tiering(Job):
         # Hot path: this runs after every write, so both steps are written out in one function.
         # First, move entries out of the hot tier until it is within its limit.
         hot_limit_bytes = hot.capacity - self._index_in_hot
-        while (
-            policy.size_bytes > hot_limit_bytes
-            and self._demotions_left
-            and (position := policy.victim())
-        ):
+        while policy.size_bytes > hot_limit_bytes and self._demotions_left:
+            position = policy.victim()
+            if not position:
+                break
             victim = hot.entry(position)
             demotion_cost = 1 + len(victim.value) // DEMOTED_BYTES
             self._demotions_left = max(self._demotions_left - demotion_cost, 0)
 
             slot = slot_of(victim.key)
             pin_queue = pinned_for(victim.key, victim.flags, victim.value)
-            if (
-                pin_queue
-                and position not in policy.pinned
-                and store.is_visible(victim.key, slot, now)
-            ):
+            may_be_pinned = pin_queue and position not in policy.pinned
+            if may_be_pinned and store.is_visible(victim.key, slot, now):
                 policy.pin(position, pin_queue)
             elif admission and policy.is_new(position) and not admission.admits(victim.key):
                 self._evict_or_demote(victim, slot, now)
@@ -709,8 +705,9 @@ class SecondChance(Job):
     def _choose_entries(self) -> tuple[_Locations, int, int]:
         """Choose the entries to save from eviction in the next blocks of the disk log.
 
-        The result has the entries' locations, the serial number of the block at which to continue,
-        and the unpacked size of the blocks that must be read.
+        Returns:
+            The entries' locations, the serial of the block at which to continue, and the unpacked
+            size of the blocks that must be read.
         """
         log = self._log
         locations = _Locations()

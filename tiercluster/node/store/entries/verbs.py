@@ -649,6 +649,8 @@ class Verbs:
         def final_answer() -> Answer:
             if store.is_disk_writable:
                 return build_answer(versions)
+
+            # The disk has failed. A value that was meant for it is lost, unless a replica keeps it.
             for index in cold_indexes:
                 is_gone = store.tier_of(keys[index], slots[index], now) == GONE
                 if is_gone and not replication.can_keep(slots[index], needs_disk=False):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.unit.node.shard_world import World, key
 from tiercluster.cluster.protocol.messages import Mode, Store, Stored
-from tiercluster.node.store.entries.verbs import ROOM_EACH
+from tiercluster.node.store.entries.verbs import KEYS_PER_ROOM_CHECK
 from tiercluster.tiermap import Tier
 
 Write = tuple[int, bytes, int, float | None]  # name, value, flags, TTL
@@ -22,7 +22,7 @@ def test_a_bulk_write_of_several_parts_equals_its_single_writes() -> None:
     """Keys come twice, within a part and across parts. One value is too large for hot."""
     writes: list[Write] = [
         (number % 100, b"%d" % number * (number % 7), number % 5, (None, 5.0, 50.0)[number % 3])
-        for number in range(2 * ROOM_EACH + 30)
+        for number in range(2 * KEYS_PER_ROOM_CHECK + 30)
     ]
     writes[-1] = 1000, bytes(100_000), 1, None
     bulk, single = World(), World()

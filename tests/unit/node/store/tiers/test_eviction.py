@@ -177,7 +177,7 @@ def test_ghosts_survive_the_growth_of_their_table_which_rehashes_none(
     ghosts, keys = Ghosts(), [b"%d" % number for number in range(100)]
     for key in keys:
         ghosts.remember(key, 500)
-    monkeypatch.setattr(Ghosts, "_put", put := Mock())
+    monkeypatch.setattr(Ghosts, "_insert", put := Mock())
     ghosts.remember(b"one more", 1000)
     assert put.call_count == 1
     assert all(map(ghosts.pop, keys))
