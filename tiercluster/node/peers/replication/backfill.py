@@ -51,7 +51,8 @@ from .replica_reads import ReplicaReads
 from .sender import ReplicationSender
 
 MAX_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not wait long
-OUTAGE_S = 30.0  # a tier that is out may have the only copies, and is waited for this long
+# How long to wait for a tier that is out of service, because it may have the only copies.
+OUTAGE_S = 30.0
 # The time between two scans of this node's incomplete slots, unless it loses more entries.
 OWN_SCAN_INTERVAL_S = 0.25
 PAGE_S = 0.0005  # the work of listing a page, beside that for each key

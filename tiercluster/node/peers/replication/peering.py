@@ -128,8 +128,8 @@ class Peering(Job):
 
         Args:
             version: The map version under which the disk was written.
-            unsettled: By slot, the changes that another holder may have lacked then.
-            logs: The saved logs. No node may have served their slots since they were saved.
+            unsettled: By slot, the changes that another holder may have been missing at that time.
+            logs: The saved logs. The caller must ensure that no node has served their slots since.
         """
         self._saved_logs = {log.slot: log for log in logs}
         self._last_held_version = version

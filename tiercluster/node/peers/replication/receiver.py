@@ -733,6 +733,7 @@ class ReplicationReceiver(Job):
         return ACK
 
     def counters(self) -> Counters:
+        """Return the receiver's metrics, as pairs of a name and a value."""
         return (
             ("copies_taken", self._applied_ops),
             ("copies_not_taken", self._refused),

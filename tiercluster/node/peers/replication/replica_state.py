@@ -555,7 +555,7 @@ class ReplicaState:
     def _begin(self, slot: int, event: CopyEvent) -> None:
         """Start this node's copy of a slot from scratch, after a GAINED event or WRITES_MISSED.
 
-        Hide the entries that may be stale (invariant I3), and mark the slot for a backfill if other
+        Hide the entries that may be stale, and mark the slot for a backfill if other
         holders may have entries.
         """
         if self.states[slot] is CopyState.NEVER_KEPT:

@@ -107,7 +107,7 @@ class OwnedSlots:
 
 
 class ReplicationSender(Job):
-    """Sends this node's writes to its replicas, and delays responses until they confirm (I4).
+    """Sends this node's writes to its replicas, and delays responses until they confirm.
 
     - ``is_pressed``: some replica has reported that it is behind with storing entries.
     - ``uncommitted``: the changes that this node has, and another holder of their slot may lack.
@@ -243,7 +243,7 @@ class ReplicationSender(Job):
     def _check_invariants(self) -> None:
         """Raise `InvariantError` if the streams do not fit the map.
 
-        A replica without a stream would silently miss writes (I4), and an answer that waits for no
+        A replica without a stream would silently miss writes, and an answer that waits for no
         message would wait forever.
         """
         require(self._streams.keys() == self.owned.peers.keys(), "each replica has a stream")
@@ -281,8 +281,8 @@ class ReplicationSender(Job):
         """
         self._incarnation = incarnation
         for source, ops, clear in changes:
-            # Position 1: the owner sends the change again at position 0, and reports 1 or more once
-            # all replicas have confirmed it.
+            # A position counts the bytes that an owner has queued. The owner resends this change at
+            # position 0, so all replicas have it once position 1 is reported as replicated.
             self.uncommitted.add(source, position=1, ops=ops, clear=clear)
 
     def _remember_unconfirmed(self, lost_slots: set[int]) -> None:
@@ -424,6 +424,7 @@ class ReplicationSender(Job):
         return {op.version for op in ops if op.kind != OP_COPY}
 
     def _unconfirmed_messages(self) -> list[Message]:
+        """Return the messages of all streams that their replicas have not confirmed yet."""
         return [message for stream in self._streams.values() for message in stream.unconfirmed]
 
     # --- peering --------------------------------------------------------------------------------
@@ -757,7 +758,7 @@ class ReplicationSender(Job):
     def hold(self, origin: Origin, answer: Answer) -> None:
         """Delay an answer until the replicas have confirmed everything queued so far.
 
-        Thus no client sees a change that could be lost with this node (invariant I4).
+        That way, no client sees a change that could be lost with this node.
         """
         # Messages are confirmed in order, so it is enough to wait for each stream's newest one.
         wait_lists = [
@@ -771,15 +772,16 @@ class ReplicationSender(Job):
     # --- the streams ----------------------------------------------------------------------------
 
     def flush(self, now: float) -> None:
-        """Send what was queued since the last flush, as far as the window allows."""
+        """Send each replica the messages that were queued since the last flush, or must be resent."""
         self.now = now
         for stream in self._streams.values():
             if stream.position != self._position:
                 stream.advance(self._position)
             if not stream.unconfirmed:
                 continue
+
             for message in stream.to_send():
-                if message.sent_at:
+                if message.sent_at:  # It has been sent before.
                     self.resent += 1
                 stream.sent(message, now)
                 self._send(stream, message, now)
@@ -907,15 +909,17 @@ class ReplicationSender(Job):
 
         Writes would wait for such a replica until the replica is marked out of sync.
         """
-        behind = {
+        silent_members = self.contact.silent(now, after_s)
+        overdue_replicas = {
             stream.node
             for stream in self._streams.values()
             if stream.is_sending
             and self.contact.is_overdue(stream.node, stream.waiting_since, now, after_s)
         }
-        return frozenset(self.contact.silent(now, after_s) | behind)
+        return frozenset(silent_members | overdue_replicas)
 
     def counters(self) -> Counters:
+        """Return the sender's metrics, as pairs of a name and a value."""
         return (
             ("copies_sent", self.sent),
             ("copies_resent", self.resent),
