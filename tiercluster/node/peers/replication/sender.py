@@ -772,7 +772,7 @@ class ReplicationSender(Job):
     # --- the streams ----------------------------------------------------------------------------
 
     def flush(self, now: float) -> None:
-        """Send each replica the messages that were queued since the last flush, or must be resent."""
+        """Send each replica the messages that are newly queued, or that must be resent."""
         self.now = now
         for stream in self._streams.values():
             if stream.position != self._position:
