@@ -148,8 +148,6 @@ def test_random_edits_of_modules(
 ) -> None:
     """Each run is from another checkout."""
     monkeypatch.chdir(tmp_path)
-    # On a busy machine, a run can take so long that its miss is explained in a warning.
-    monkeypatch.setattr("tiercluster.memoize.calls.costly_misses.LONG_RUN_S", float("inf"))
     for at in range(10):
         monkeypatch.setenv(f"EDITED_p{at}", "")  # so that it is removed afterwards
     program = Program(seed)

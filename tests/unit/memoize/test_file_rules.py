@@ -564,15 +564,6 @@ def test_the_output_of_an_inner_hit_may_be_overwritten(project: Project) -> None
     assert app.f.explain().changed == ("output file last.txt",)
 
 
-def test_a_costly_miss_names_the_output_that_was_overwritten(
-    project: Project, monkeypatch: Patch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr("tiercluster.memoize.calls.costly_misses.LONG_RUN_S", 0)
-    app = defined(project, "Path(BEST).write_text(str(n))", above="BEST = 'best.txt'")
-    app.f(1), app.f(2), app.f(1)
-    assert "after a change of output file best.txt" in caplog.text
-
-
 def test_a_directory_that_is_only_made_is_no_input(project: Project) -> None:
     app = defined(project, "os.makedirs('data/parts', exist_ok=True)")
     app.f()

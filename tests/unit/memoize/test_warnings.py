@@ -1,10 +1,9 @@
-"""Warnings are short and say what to do, and a costly miss says why."""
+"""Warnings are complete and say what to do, and normal behaviour gets none."""
 
 from __future__ import annotations
 
 import ast
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -12,9 +11,7 @@ import tiercluster
 from tests.harness.projects import Project
 from tiercluster.calls.api import NOT_CACHED, Swallowed
 from tiercluster.common.messages import MAX_WARNING_CHARS
-from tiercluster.errors import SerializationError, Unavailable
-from tiercluster.memoize.calls import costly_misses
-from tiercluster.memoize.catalog.catalog import Catalog
+from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat, Caveats
 
 from .programs import program
@@ -57,99 +54,25 @@ def test_every_caveat_has_a_remedy_unless_it_quotes_an_error() -> None:
 
 
 APP = """
-import os
+import time
 from caches import cache
 RATE = 1
 @cache.{}
-def f(items, step=abs):
-    return [(step(item) * RATE, os.getenv("REGION")) for item in items]
+def f(items):
+    time.sleep(1.05)
+    return [item * RATE for item in items]
 """
 
 
-@pytest.fixture
-def costly(monkeypatch: Patch) -> None:
-    """Let every run count as costly."""
-    monkeypatch.setattr(costly_misses, "LONG_RUN_S", 0.0)
-
-
-@pytest.mark.usefixtures("costly")
-@pytest.mark.parametrize("decorator", ["cached", "cached(lock=True)", "batched"])
-@pytest.mark.parametrize("label", ["global app.RATE", "environment variable REGION"])
-def test_a_costly_miss_names_the_changed_input_once(
-    project: Project, caplog: Log, monkeypatch: Patch, decorator: str, label: str
+@pytest.mark.slow
+@pytest.mark.parametrize("decorator", ["cached", "batched"])
+def test_recomputing_a_costly_result_after_a_change_is_silent(
+    project: Project, caplog: Log, decorator: str
 ) -> None:
     app = project.load(APP.format(decorator))
-    for rate in (1, 2, 3):
-        if "RATE" in label:
-            app.RATE = rate
-        else:
-            monkeypatch.setenv("REGION", str(rate))
-        app.f([1, 2])
-    (line,) = caplog.messages
-    assert line.startswith(f"app.f was computed again after a change of {label}. ")
-    assert "untracked" not in line
-
-
-@pytest.mark.usefixtures("costly")
-def test_new_arguments_and_lost_results_are_computed_in_silence(
-    project: Project, cache: tiercluster.Client, caplog: Log
-) -> None:
-    app = project.load(APP.format("cached") + "steps = [lambda x: x, lambda x: -x]")
-    for step in app.steps:
-        app.f([1], step)
-    app.RATE = 2
-    app.f([2])
-    cache.delete(app.f.key_for([2]))
-    app.f([2])
-    app.f.refresh([2])
+    for app.RATE in (1, 2):
+        assert app.f([1]) == [app.RATE]
     assert caplog.messages == []
-
-
-@pytest.mark.usefixtures("costly")
-def test_searches_are_limited_and_their_failure_costs_no_result(
-    project: Project, monkeypatch: Patch
-) -> None:
-    def fail(*arguments: object) -> Any:
-        searches.append(arguments)
-        raise Unavailable("down")
-
-    searches: list[object] = []
-    monkeypatch.setattr(Catalog, "read_related_records", fail)
-    f = project.load(APP.format("cached")).f
-    most = costly_misses.MAX_SEARCHES
-    for item in range(2 * most):
-        f([item])
-    assert (len(searches), len(f.results())) == (most + 1, 2 * most)
-
-
-@pytest.mark.usefixtures("costly")
-@pytest.mark.parametrize("decorator", ["cached", "batched"])
-def test_a_requested_recomputation_is_silent(
-    project: Project, caplog: Log, monkeypatch: Patch, decorator: str
-) -> None:
-    for version in (1, 2):
-        f = project.load(APP.format(f"{decorator}(version={version})")).f
-        f([1])
-    monkeypatch.setenv("REGION", "other")
-    f.refresh([1])
-    assert caplog.messages == []
-
-
-def test_neither_an_old_invalidation_nor_new_items_hide_a_costly_miss(
-    project: Project, caplog: Log, monkeypatch: Patch
-) -> None:
-    f = project.load(APP.format("batched")).f
-    for region in "ab":
-        monkeypatch.setenv("REGION", region)
-        f([1])
-    f.refresh([1])
-    monkeypatch.setattr(costly_misses, "LONG_RUN_S", 0.0)
-    for item in range(costly_misses.MAX_SEARCHES):
-        f([100 + item])
-    monkeypatch.setenv("REGION", "c")
-    f(range(5))
-    (line,) = caplog.messages
-    assert "environment variable REGION" in line
 
 
 KIT = {

@@ -9,7 +9,7 @@ single_flight   computing a missing value once while other callers wait; also `g
 variants        several results of one call, for colleagues and branches that differ
 former_names    the names under which a script has stored results before
 bypassing       running uncached where the checks cost more than a run, as `payoff` decides
-explanations    why a call misses; `costly_misses` reports that without being asked
+explanations    why a call misses
 previews        the arguments of a call, as listings show them
 autoreload      following the reloads of IPython
 """

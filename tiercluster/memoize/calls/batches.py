@@ -747,10 +747,6 @@ class BatchedCalls(CachedCalls):
         # `CacheFill` reserves the keys, calls this, and then stores the results that it returns.
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
             run = yield from self._run_batch(batch, whole_call, item_calls)
-            can_store_any = any(item_metadata)
-            if can_store_any and mode == switches.ON:
-                costly_misses = self._decorated.costly_misses
-                yield from costly_misses.warn_if_recomputed(item_calls, run.cost_s, total_missing)
             return self._results_to_store(run, item_calls, item_metadata, total_missing)
 
         fill = CacheFill(self._decorated.context, item_calls, LockState(), self._ttl_s, mode=mode)

@@ -76,7 +76,6 @@ from tiercluster.values.serialization import (
 from . import claims
 from .bypassing import KeepReason, PayoffMonitor, payoff_for, warn_about_slow_download
 from .claims import Claim
-from .costly_misses import CostlyMisses
 from .explanations import Explainer
 from .former_names import FormerNames
 from .payoff import NOTICEABLE_CHECK_S
@@ -297,8 +296,7 @@ class CachedCalls:
             has_previews=caching.previews,
             hidden_types=tuple(self.tracking.hash_by),
         )
-        costly_misses = CostlyMisses(self._explainer, self.caveats)
-        self._decorated = Decorated(function, caching, context, costly_misses)
+        self._decorated = Decorated(function, caching, context)
 
     def _reason_to_keep_caching(self) -> KeepReason | None:
         """Return why the function must stay cached even if that is slower than running it."""
@@ -981,7 +979,6 @@ class Decorated(NamedTuple):
     function: Callable[..., Any]
     caching: Caching
     context: StoreContext
-    costly_misses: CostlyMisses
 
 
 class _TimedResult(NamedTuple):
@@ -1125,9 +1122,6 @@ class CallLoader:
             (trace,) = yield from run.build_traces(call_after_run, timed.value)
         except TierclusterError as error:
             return self._context.report_not_stored(timed.value, error)
-
-        if self._mode == switches.ON:  # a refresh is meant to recompute, so it needs no warning
-            yield from self._decorated.costly_misses.warn_if_recomputed([self.call], timed.cost_s)
 
         metadata = metadata._replace(cost_s=timed.cost_s, busy_s=timed.busy_s, trace=trace)
         return Storable(timed.value, call_after_run, metadata)

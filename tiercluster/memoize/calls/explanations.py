@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -12,11 +12,11 @@ from tiercluster.calls.api import Api
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.catalog.catalog import Catalog, RelatedRecords, shorten_digests
+from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
 from tiercluster.memoize.catalog.records import Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason
 from tiercluster.memoize.catalog.versions import python_release_of
-from tiercluster.memoize.inputs.traces import Input, Kind, Trace, unpack_trace
+from tiercluster.memoize.inputs.traces import Input, Trace, unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -325,50 +325,6 @@ class Explainer:
         detail = f"the most similar call differs in {listed(changed)}" if changed else ""
         return self.explanation("never computed", detail, changed)
 
-    def find_changes_since_result(self, call: Call, min_cost_s: float) -> Procedure[list[str]]:
-        """Name the inputs that have changed since these arguments last had a costly result.
-
-        A result is costly if it took at least ``min_cost_s``. The list is empty if there was no
-        such result, or if it has merely expired, or was evicted or invalidated.
-        """
-        # The catalog keeps a record of each earlier result, even after the result itself is gone.
-        history = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
-        had_costly_result = any(record.cost_s >= min_cost_s for record in history.records)
-        if not had_costly_result:
-            return []
-
-        stored_results = yield from self._read_stored_results(call)
-        if self._was_result_removed(call, history, stored_results):
-            return []
-
-        # If the key still has results, the change is in a file or variable that they have read.
-        if stored_results:
-            return (yield from self._find_why_outdated(call, stored_results.values()))
-
-        # Otherwise the key itself has changed, because of the code, a global or a file in it.
-        changed = yield from self._compare_with_most_similar(call, history.records)
-        return _without_kind(SymbolKind.ARGUMENT, changed)
-
-    def _was_result_removed(
-        self, call: Call, history: RelatedRecords, stored_results: Mapping[bytes, Envelope]
-    ) -> bool:
-        """Return whether a call has missed because of an invalidation, an eviction or its TTL."""
-        # If a result is stored despite an invalidation, it was computed afterwards.
-        if history.is_invalidated and not stored_results:
-            return True
-
-        had_result = any(record.key == encode_key(call.key) for record in history.records)
-        still_has_result = self._api.space.encode_key(call.key) in stored_results
-        return had_result and not still_has_result
-
-    def _find_why_outdated(self, call: Call, entries: Collection[Envelope]) -> Procedure[list[str]]:
-        """Name the inputs that made these stored results unusable, after the function ran again."""
-        changed = yield from self._find_fewest_changed_inputs(call, entries)
-        if changed:
-            return changed
-        # Nothing differs now, so the new run must have restored an output file that had changed.
-        return _output_files_of(entries)
-
     def _compare_with_most_similar(
         self, call: Call, records: Sequence[Record]
     ) -> Procedure[list[str]]:
@@ -442,13 +398,6 @@ def _sort_for_comparison(records: Iterable[Record], python: str | None) -> list[
 def _is_large_and_not_pickled(entry: Envelope) -> bool:
     is_large = entry.flags == MANIFEST
     return is_large and read_manifest(entry.data).flags != SIGNED  # pickles are always signed
-
-
-def _output_files_of(entries: Iterable[Envelope]) -> list[str]:
-    """Return the labels of the files that the runs of these results have written or tested for."""
-    traces = [unpack_trace(entry.metadata.trace) or Trace() for entry in entries]
-    inputs = [recorded for trace in traces for recorded in trace.inputs]
-    return sorted({file.label for file in inputs if file.kind in (Kind.OUTPUT, Kind.PRESENCE)})
 
 
 def _changed_call_inputs(record: Record, inputs: Digests, python: str | None) -> list[str]:

@@ -230,7 +230,6 @@ class Variants:
         # No variant is usable, so the caller will compute a new result.
         if decode_errors:
             self._warn_unreadable(decode_errors[0])
-        call.has_unusable_results = bool(stored)  # lets a costly miss be explained afterwards
 
         oldest_first = {number: stored[number] for number in reversed(newest_first)}
         our_checkout = self._scheme.input_checker.location_hash()

@@ -42,7 +42,6 @@ class Call:
         files: The hash of each file in the key, by path.
         absent: The paths in the key that do not exist.
         is_watched: Whether a run records the files and environment variables that it uses.
-        has_unusable_results: Whether the call has missed although it has stored variants.
         reaches_after: The function's code and variables after the run, if those have changed.
         modules: The modules that define the objects in the arguments. Set after the run.
         loads: What the run has loaded on first use into the arguments.
@@ -67,7 +66,6 @@ class Call:
     files: Mapping[str, bytes] = MappingProxyType({})
     absent: Sequence[str] = ()
     is_watched = True
-    has_unusable_results = False
 
     reaches_after: Sequence[Reach] = ()
     modules: frozenset[str] = frozenset()
