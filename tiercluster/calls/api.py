@@ -18,7 +18,6 @@ from math import inf
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from tiercluster.common.clock import monotonic
-from tiercluster.common.messages import MAX_TITLE_CHARS, MAX_WARNING_CHARS, abridged
 from tiercluster.common.threads import fork_lock
 from tiercluster.common.units import Duration
 from tiercluster.errors import (
@@ -1729,16 +1728,14 @@ class Swallowed:
 
 
 def _log_swallowed_error(error: TierclusterError, consequence: str, subject: str) -> None:
-    """Log ``subject: Error: message (consequence)`` on one line, shortening a long message."""
+    """Log ``subject: Error: message (consequence)`` on one line."""
     error_name = public_name(error)
     if subject:
-        # The errors of a cached function contain advice, so leave as much room as possible for it.
-        prefix = f"{abridged(subject, MAX_TITLE_CHARS)}: {error_name}: "
+        prefix = f"{subject}: {error_name}: "
         suffix = f" ({consequence})"
     else:
         prefix = f"{error_name}: "
         suffix = f" ({consequence}; further errors are only counted in client.stats())"
 
     single_line = " ".join(str(error).split())
-    message = abridged(single_line, MAX_WARNING_CHARS - len(prefix) - len(suffix))
-    _log.warning("%s%s%s", prefix, message, suffix)
+    _log.warning("%s%s%s", prefix, single_line, suffix)

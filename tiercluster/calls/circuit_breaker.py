@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from tiercluster.common.clock import monotonic
-from tiercluster.common.messages import abridged
 from tiercluster.common.threads import fork_lock
 from tiercluster.common.units import short_time
 from tiercluster.errors import (
@@ -167,7 +166,7 @@ class CircuitBreaker:
             self._outage_message = f"the cache cannot be used: {error}"
 
         summary = "the cache cannot be used, so all calls of cached functions miss for now"
-        _log.warning("%s", abridged(f"{summary}. {public_name(error)}: {error}"))
+        _log.warning("%s. %s: %s", summary, public_name(error), error)
         self.recover_soon()
 
     def has_room(self, size_bytes: int) -> bool:

@@ -6,11 +6,10 @@ See docs/design/calls.md#warnings.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tiercluster.common.messages import MAX_TITLE_CHARS, MAX_WARNING_CHARS, abridged
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
 
@@ -18,7 +17,6 @@ from .catalog.reports import escape_unprintable
 
 MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not repeat
 MAX_SUBJECTS: Final = 12  # subjects that one sentence names; the others are only counted
-MIN_SUBJECT_CHARS: Final = 40  # a long subject is not shortened below this
 UNNOTICED: Final = "will not notice changes of {}"  # the caveats that ``depends_on`` answers
 
 _log = logging.getLogger("tiercluster")
@@ -53,7 +51,7 @@ class Caveats:
     """
 
     def __init__(self, function: str, source: object) -> None:
-        self.function = abridged(escape_unprintable(function), MAX_TITLE_CHARS)
+        self.function = escape_unprintable(function)
         self._source = source
         self._pending: list[Caveat] = []
 
@@ -81,60 +79,23 @@ class Caveats:
         self.warn(*pending)
 
     def warn(self, *caveats: Caveat) -> None:
-        """Log these caveats now, in as few warnings as they fit in."""
-        max_chars = MAX_WARNING_CHARS - len(f"{self.function} ")
-        for message in _format_warnings(caveats, max_chars):
-            _log.warning("%s %s", self.function, message)
+        """Log these caveats now. Those that differ only in their subjects share one warning."""
+        groups: dict[tuple[str, str], list[Caveat]] = {}
+        for caveat in caveats:
+            groups.setdefault((caveat.what, caveat.remedy), []).append(caveat)
+
+        for group in groups.values():
+            _log.warning("%s %s", self.function, _format_warning(group))
 
 
-_Group = Sequence[Caveat]  # caveats that differ only in their subjects, and share a sentence
-
-
-def _format_warnings(caveats: Iterable[Caveat], max_chars: int) -> list[str]:
-    """Combine caveats into as few messages of at most ``max_chars`` characters as possible."""
-    # Caveats that differ only in their subjects are grouped, to share one sentence.
-    groups: dict[tuple[str, str], list[Caveat]] = {}
-    for caveat in caveats:
-        groups.setdefault((caveat.what, caveat.remedy), []).append(caveat)
-
-    # Add each group to the last message if it fits, or else start a new message.
-    messages: list[list[_Group]] = []
-    for group in groups.values():
-        if messages and len(_format_message([*messages[-1], group])) <= max_chars:
-            messages[-1].append(group)
-        else:
-            messages.append([group])
-
-    return [_format_within_limit(message, max_chars) for message in messages]
-
-
-def _format_within_limit(groups: Sequence[_Group], max_chars: int) -> str:
-    """Format one message in at most ``max_chars`` characters, keeping its advice."""
-    # Shorten the list of subjects, as in "a, b and 3 more", until the message fits.
-    for max_subjects in range(MAX_SUBJECTS, 0, -1):
-        text = _format_message(groups, max_subjects)
-        if len(text) <= max_chars:
-            return text
-
-    # Even a single subject is too long, so shorten it.
-    first_caveat = groups[0][0]
-    subject = escape_unprintable(first_caveat.subject)
-    excess_chars = len(text) - max_chars
-    short_subject = abridged(subject, max(len(subject) - excess_chars, MIN_SUBJECT_CHARS))
-    return abridged(text.replace(subject, short_subject, 1), max_chars)
-
-
-def _format_message(groups: Sequence[_Group], max_subjects: int = MAX_SUBJECTS) -> str:
-    sentences = [_format_group(group, max_subjects) for group in groups]
-    return escape_unprintable(". It also ".join(sentences))
-
-
-def _format_group(group: _Group, max_subjects: int) -> str:
+def _format_warning(group: Sequence[Caveat]) -> str:
     """Return a text such as "will not notice a, b and 3 more", followed by the remedy."""
-    subjects = ", ".join(caveat.subject for caveat in group[:max_subjects])
-    if len(group) > max_subjects:
-        subjects += f" and {len(group) - max_subjects} more"
+    subjects = ", ".join(caveat.subject for caveat in group[:MAX_SUBJECTS])
+    if len(group) > MAX_SUBJECTS:
+        subjects += f" and {len(group) - MAX_SUBJECTS} more"
 
     caveat = group[0]
-    problem = caveat.what.replace("{}", subjects, 1)
-    return ". ".join(part for part in (problem, caveat.remedy) if part)
+    text = caveat.what.replace("{}", subjects, 1)
+    if caveat.remedy:
+        text += f". {caveat.remedy}"
+    return escape_unprintable(text)

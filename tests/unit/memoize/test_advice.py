@@ -18,7 +18,6 @@ from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
 from tiercluster import Client, constant
 from tiercluster.common.clock import monotonic
-from tiercluster.common.messages import abridged
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
@@ -156,7 +155,6 @@ def advised(caplog: Log, about: str = "") -> set[str]:
     (warning,) = caplog.messages
     caplog.clear()
     assert about in warning
-    assert "It also" not in warning
     return {"".join(found) for found in OPTION.findall(warning)}
 
 
@@ -383,11 +381,3 @@ def test_a_fixed_duration_ends_the_warning_about_a_lost_lock(
     assert advised(caplog, "lock was lost") == {"lock"}
     first = call(3 * SINGLE_FLIGHT_LOCK_S)
     assert (call(3 * SINGLE_FLIGHT_LOCK_S), caplog.messages) == (first, [])
-
-
-@pytest.mark.parametrize("most", range(40, 70))
-def test_a_long_text_is_cut_between_words(most: int) -> None:
-    text = "the global shop.prices /home/someone/projects/shop/data/prices.csv has changed, " * 3
-    short = abridged(text, most)
-    assert len(short) <= most
-    assert set(re.findall(r"\w+", short)) <= set(re.findall(r"\w+", text))

@@ -10,7 +10,6 @@ import pytest
 import tiercluster
 from tests.harness.projects import Project
 from tiercluster.calls.api import NOT_CACHED, Swallowed
-from tiercluster.common.messages import MAX_WARNING_CHARS
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat, Caveats
 
@@ -20,25 +19,24 @@ Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture
 
 
-@pytest.mark.parametrize("length", [1, 30, 1000])
-@pytest.mark.parametrize("count", [1, 3, 100])
-def test_any_caveats_fit_three_lines_and_keep_their_remedies(
-    caplog: Log, length: int, count: int
-) -> None:
-    caveats = Caveats("f" * length, object())
-    for kind in range(5):
-        for at in range(count):
-            subject = f"{at}\n" * length
-            caveats.add(Caveat(f"has flaw {kind} in {{}}", subject, f"Do {kind}", f"name{at}"))
+def test_each_problem_gets_one_complete_line(caplog: Log) -> None:
+    name = "f" * 100
+    path = "/data" * 100
+    caveats = Caveats(name, object())
+    caveats.add(Caveat("reads {}", path, "Do this"), Caveat("writes {}", "a\nb", "Do that"))
+    caveats.add(Caveat("reads {}", "more", "Do this"))
     caveats.log()
-    assert all(len(text) <= MAX_WARNING_CHARS and "\n" not in text for text in caplog.messages)
-    assert all(f"flaw {kind}" in caplog.text and f"Do {kind}" in caplog.text for kind in range(5))
+    assert caplog.messages == [
+        f"{name} reads {path}, more. Do this",
+        f"{name} writes a\\nb. Do that",
+    ]
 
 
-def test_a_long_error_fits_three_lines_and_keeps_its_advice(caplog: Log) -> None:
-    Swallowed().note(SerializationError("bad\n" * 999 + "; do this"), NOT_CACHED, "f" * 999)
+def test_a_long_error_is_logged_in_full(caplog: Log) -> None:
+    Swallowed().note(SerializationError("bad\n" * 999 + "do this"), NOT_CACHED, "f" * 999)
     (text,) = caplog.messages
-    assert (len(text) <= MAX_WARNING_CHARS, "\n" in text, "do this" in text) == (True, False, True)
+    assert text.startswith("f" * 999)
+    assert "bad " * 999 + "do this" in text
 
 
 @pytest.mark.slow

@@ -18,7 +18,6 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api, Unlogged
 from tiercluster.common.interrupts import raise_wrapped_interrupt
-from tiercluster.common.messages import abridged
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent
 from tiercluster.errors import CannotWrite, SerializationError
@@ -145,7 +144,7 @@ class ResultCodec(ValueCodec):
             return self._draft_pickle(value, encoded_key)
         except SerializationError as error:
             # Without memory addresses, the text is the same at each call, and is shown only once.
-            reason = abridged(_ADDRESS.sub("", str(error)))
+            reason = _ADDRESS.sub("", str(error))
             self._caveats.add(Caveat("returns a result that is not cached: {}", reason))
             raise _NotStored(reason) from error
 
