@@ -110,6 +110,7 @@ nav:
       - Effects on your process and disk: reference/footprint.md
       - Python API:
           - Overview: reference/api/overview.md
+          - Connecting: reference/api/connect.md
           - Client: reference/api/client.md
           - AsyncClient: reference/api/async-client.md
           - Local cache: reference/api/local.md

@@ -27,6 +27,7 @@ settings.register_profile(
 settings.load_profile("tests")
 # The tests must neither use the developer's secret, nor create one in the home directory.
 os.environ.pop("TIERCLUSTER_HMAC_KEY", None)
+os.environ.pop("TIERCLUSTER_CREDENTIALS", None)
 os.environ["XDG_STATE_HOME"] = f"{tempfile.gettempdir()}/tiercluster-tests-state-{system.geteuid()}"
 os.environ["TIERCLUSTER_CACHED"] = "strict"  # or a bug would only be a warning
 gc.set_threshold(50_000, 20, 100)  # collecting the tests makes many long-lived objects

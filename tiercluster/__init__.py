@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from tiercluster.client.archives.imports import Imported, import_archive
     from tiercluster.client.async_client import AsyncClient
     from tiercluster.client.client import Client
+    from tiercluster.client.connect import async_connect, connect
     from tiercluster.client.files import AsyncFile
     from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
     from tiercluster.client.local import async_local, local
@@ -45,9 +46,11 @@ __all__ = [
     "Stats",
     "TierStatus",
     "__version__",
+    "async_connect",
     "async_local",
     "cached_off",
     "cached_refresh",
+    "connect",
     "constant",
     "errors",
     "export_archive",
@@ -76,9 +79,11 @@ _HOMES = {
     "Serializer": "values.serialization",
     "Stats": "calls.results",
     "TierStatus": "calls.results",
+    "async_connect": "client.connect",
     "async_local": "client.local",
     "cached_off": "memoize.switches",
     "cached_refresh": "memoize.switches",
+    "connect": "client.connect",
     "constant": "memoize.reach.declarations",
     "export_archive": "client.archives.exports",
     "import_archive": "client.archives.imports",

@@ -41,8 +41,8 @@ def test_a_member_that_wants_keys_is_not_taken_for_one_that_is_down(with_keys: s
     text = what_get_raises(with_keys, timeout=10)
     assert text == (
         f"the node at {with_keys} responds, but requires credentials, and this client was given "
-        "none (see `tiercluster keygen --client NAME --token`; in Python, only from_env reads "
-        "TIERCLUSTER_CREDENTIALS). If that is a tunnel, nothing may be listening at its far end"
+        "none (set TIERCLUSTER_CREDENTIALS to the token from `tiercluster keygen --client NAME "
+        "--token`). If that is a tunnel, nothing may be listening at its far end"
     )
 
 

@@ -26,7 +26,7 @@ REPORT = "an expensive report for 2026\n"
 WITH_A_WORKER = """
 import argparse, concurrent.futures, multiprocessing, tiercluster
 
-cache = tiercluster.Client.from_env(nodes="10.0.0.1:7701", timeout=30)
+cache = tiercluster.connect()
 
 @cache.cached
 def only_pickle_stores():
@@ -46,6 +46,7 @@ if __name__ == "__main__":
 class Machines:
     def __init__(self, directory: Path, port: int, stack: ExitStack) -> None:
         self.directory, self._port, self._stack = directory, port, stack
+        self.exports = ""  # the guide's commands that set a laptop's variables
 
     def here(self, code: str) -> str:
         """With this test's addresses."""
@@ -57,7 +58,8 @@ class Machines:
 
     def python(self, machine: str, code: str, line: str) -> str:
         (self.directory / "job.py").write_text(self.here(code))
-        return self.sh(machine, "python ../job.py 2>log", TIERCLUSTER_CREDENTIALS=line)
+        exports = self.exports.replace("TOKEN", line)
+        return self.sh(machine, f"{exports}\npython ../job.py 2>log")
 
     def start(self, machine: str, command: str) -> Process:
         start = partial(spawn, *self._command(machine, f"exec {command}", {}))
@@ -82,7 +84,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_path: Path) -> None:
-    begin, job, export, join, wait, leave = left_to(
+    begin, machines.exports, job, export, join, wait, leave = left_to(
         "test_the_guide_leads_to_a_hit_and_to_three_voters"
     )
     keygen, start = begin.splitlines()
@@ -119,7 +121,8 @@ def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_pa
 
     with Client(nodes, credentials=line, timeout=WAIT_TIMEOUT_S) as client:
         assert client.get_many(values) == values
-    assert machines.python("colleague", job.replace("10.0.0.1:7701", nodes), line) == REPORT
+    machines.exports = machines.exports.replace("10.0.0.1:7701", nodes)
+    assert machines.python("colleague", job, line) == REPORT
     assert not any(line[20:40] in log.read_text() for log in tmp_path.glob("n?.err"))
 
 

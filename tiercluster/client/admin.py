@@ -26,6 +26,7 @@ from tiercluster.cluster.seeds import seeds_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp
 from tiercluster.cluster.session.session import Pool
 from tiercluster.common.clock import monotonic
+from tiercluster.common.credentials import credentials_or_default
 from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Refused, Unavailable, UnknownRef
 from tiercluster.operations.operations import Operation
@@ -82,8 +83,10 @@ class Admin:
         client_keys: CurveKeys | None = None
         if isinstance(credentials, CurveKeys):
             client_keys = credentials
-        elif credentials:
-            client_keys = load_client_keys(credentials)
+        else:
+            credentials_text = credentials_or_default(credentials)
+            if credentials_text:
+                client_keys = load_client_keys(credentials_text)
 
         self._timeout = check_timeout(timeout)
         self._pool = Pool(seeds_of(nodes, proxy), client_keys)

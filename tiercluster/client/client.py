@@ -119,7 +119,9 @@ class Client(BaseClient[Connection]):
             function can override this. With None, values are persistent if they are large, or took
             a second or more to compute.
         credentials: The token that ``tiercluster keygen --client NAME --token`` prints, or that
-            client's directory. An empty string is the same as None.
+            client's directory. It defaults to ``TIERCLUSTER_CREDENTIALS``. A client with
+            credentials never connects without them, so pass ``""`` to ignore that variable for a
+            cluster that uses none.
         hmac_key: A secret of at least 16 bytes. It defaults to ``TIERCLUSTER_HMAC_KEY``, or else to
             the secret in the ``credentials`` token. With a secret, cached functions use signed
             pickles for results that ``"cbor"`` cannot store. Anyone who has the secret can run code

@@ -54,7 +54,7 @@ def make_cluster_store(
 ) -> ClusterStore:
     """Validate these arguments of `Client`, and return the store that they describe."""
     seeds = seeds_of(nodes, proxy)
-    client_keys = load_client_keys(credentials) if credentials.strip() else None
+    client_keys = load_client_keys(credentials) if credentials else None
     return ClusterStore(seeds, check_timeout(timeout), client_keys, disk_cache)
 
 

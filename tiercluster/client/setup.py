@@ -18,7 +18,7 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
-from tiercluster.common.credentials import credentials_in, hmac_key_in
+from tiercluster.common.credentials import credentials_or_default, hmac_key_in
 from tiercluster.common.units import Duration
 from tiercluster.errors import NeedsCluster
 from tiercluster.memoize.catalog.listings import Listing
@@ -34,7 +34,6 @@ from tiercluster.operations.operations import Patience
 from tiercluster.operations.options import (
     DEFAULT_DISK_CACHE_SIZE,
     DEFAULT_NODES,
-    FromEnvironment,
     OnError,
     OnErrorName,
     Options,
@@ -117,14 +116,15 @@ class BaseClient(StandsFor, Generic[C]):
     ) -> None:
         # This only validates the arguments and creates objects. The first call connects.
         disk_options = disk_cache_options(disk_cache, disk_cache_size)
-        credentials_text = "" if credentials is None else os.fsdecode(credentials)
 
         cluster_store = None
         if isinstance(nodes, Store):  # `tiercluster.local` passes a ready-made store
             self._store = nodes
+            credentials_text = ""
         else:
             from .cluster import make_cluster_store  # noqa: PLC0415 - `local` needs no sockets
 
+            credentials_text = credentials_or_default(credentials)
             cluster_store = make_cluster_store(
                 nodes, proxy, credentials_text, timeout, disk_options
             )
@@ -519,11 +519,8 @@ def _unpickled(client_class: type[BaseClient[C]], arguments: dict[str, Any]) -> 
     """Recreate a pickled client from its constructor arguments."""
     arguments = dict(arguments)
 
-    # Replace the placeholders for a serializer module, and for credentials that were not pickled.
     if isinstance(arguments["serializer"], _Module):
         arguments["serializer"] = import_module(arguments["serializer"].name)
-    if isinstance(arguments["credentials"], FromEnvironment):
-        arguments["credentials"] = credentials_in(os.environ)
 
     # A worker unpickles a client for every task, and must not open new connections each time.
     client = client_class(**arguments)

@@ -18,7 +18,7 @@ from tiercluster.operations import interface
 from tiercluster.operations.interface import Commit, Namespaces, Store
 from tiercluster.operations.key_slots import SLOTS, slot_of
 from tiercluster.operations.operations import GetOp, Operation, PeekOp, Place, Use
-from tiercluster.operations.options import DiskCacheOptions, FromEnvironment
+from tiercluster.operations.options import DiskCacheOptions
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.tiermap import NodeState, TierMap, TierState
@@ -103,7 +103,7 @@ class ClusterStore(Store):
     def arguments(self) -> dict[str, Any]:
         arguments = {
             "nodes": tuple(self.seeds),
-            "credentials": self.keys and _credentials_for_copy(self.keys),
+            "credentials": _credentials_for_copy(self.keys),
         }
         proxy = proxy_of(self.seeds)
         return arguments | {"proxy": f"socks5://{proxy}"} if proxy else arguments
@@ -308,16 +308,18 @@ def _failed_parts(tier_map: TierMap) -> list[str]:
     return names
 
 
-def _credentials_for_copy(keys: CurveKeys) -> str | FromEnvironment:
+def _credentials_for_copy(keys: CurveKeys | None) -> str | None:
     """Return what a pickled client needs to find its credentials.
 
     A pickle may be stored, so it holds the keys themselves only if they are neither in a directory
     nor in the environment.
     """
+    if keys is None:
+        return ""  # no credentials, even if the copy's environment has some
     if keys.directory:
         return keys.directory
     inherited = credentials_in(os.environ) or ""
     with suppress(ValueError):  # a damaged line, which is not this client's
         if is_line(inherited) and load_client_keys(inherited) == keys:
-            return FromEnvironment()
+            return None  # the copy reads its own environment
     return line_of(keys)

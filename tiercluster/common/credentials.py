@@ -47,6 +47,16 @@ def credentials_in(environ: Mapping[str, str]) -> str | None:
     return environ.get(VARIABLE, "").strip() or None
 
 
+def credentials_or_default(credentials: str | os.PathLike[str] | None) -> str:
+    """Return a client's ``credentials`` argument as text, or ``TIERCLUSTER_CREDENTIALS`` for None.
+
+    An empty result means that the client has no credentials.
+    """
+    if credentials is None:
+        return credentials_in(os.environ) or ""
+    return os.fsdecode(credentials).strip()
+
+
 def is_line(credentials: str) -> bool:
     """Return whether the text looks like encoded keys, even damaged, rather than a directory."""
     return bool(_LINE.search(credentials)) and not os.path.exists(credentials)

@@ -10,7 +10,7 @@ from typing import Any
 from tiercluster import Client, local
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.setup import api_of, with_codec
-from tiercluster.common.credentials import hmac_key_in
+from tiercluster.common.credentials import credentials_or_default, hmac_key_in
 from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import SerializationError
 from tiercluster.operations.local_directory import LocalDirectory
@@ -84,7 +84,9 @@ def client_arguments(
         if "url" in given:
             raise ValueError("got two URLs: pass either `url` or a URL in place of nodes, not both")
         given["url"] = given.pop("nodes")
-    from_url = _without_blanks(arguments_of_url(given.pop("url"))) if "url" in given else {}
+    from_url = arguments_of_url(given.pop("url")) if "url" in given else {}
+    if not from_url.get("namespace"):  # a URL without a path keeps the adapter's default
+        from_url.pop("namespace", None)
     arguments = {"namespace": namespace, "serializer": serializer, **from_url, **given}
     directory = None
     if is_directory(given.get("nodes")):
@@ -92,7 +94,9 @@ def client_arguments(
         arguments["directory"] = directory.parent
     elif "size" in given:
         raise ValueError("`size` is only for a directory: a cluster's size is set on its nodes")
-    of_line = hmac_key_in(os.fsdecode(arguments.get("credentials", "")))
+    of_line = b""
+    if directory is None:
+        of_line = hmac_key_in(credentials_or_default(arguments.get("credentials")))
     secret = arguments.pop("hmac_key", None)
     is_safe = arguments["serializer"] in SAFE_SERIALIZERS
     if secret is None:

@@ -204,7 +204,7 @@ class Store(Protocol):
 
     def arguments(self) -> dict[str, Any]:
         """Return the arguments of `Client` by which a pickled copy finds the store."""
-        return {"nodes": self, "credentials": None}
+        return {"nodes": self}
 
     def identity_for_keys(self) -> object:
         """Return the value that identifies this store when a client is hashed into a cache key."""

@@ -49,10 +49,6 @@ class OnError(StrEnum):
     MISS = "miss"
 
 
-class FromEnvironment:
-    """A marker in a pickled client: read the credentials from ``TIERCLUSTER_CREDENTIALS``."""
-
-
 class DiskCacheOptions(NamedTuple):
     """The location and size of a client's disk cache.
 

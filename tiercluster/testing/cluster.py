@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from tiercluster.client.admin import Admin
 
 TIMEOUT_S = 10.0  # of a client's call: a busy CI machine is no reason for a test to fail
+# The user's TIERCLUSTER_CREDENTIALS are for another cluster.
+CLIENT_DEFAULTS: dict[str, Any] = {"timeout": TIMEOUT_S, "credentials": ""}
 TIERS = ("hot", "warm", "cold")
 
 
@@ -120,13 +122,14 @@ class Cluster(Nodes):
         """Return a new client, which the caller must close.
 
         Args:
-            **options: Arguments of `Client`. ``timeout`` defaults to 10 seconds.
+            **options: Arguments of `Client`. ``timeout`` defaults to 10 seconds, and
+                ``TIERCLUSTER_CREDENTIALS`` is ignored.
         """
-        return tiercluster.Client(self.addresses, **{"timeout": TIMEOUT_S, **options})
+        return tiercluster.Client(self.addresses, **(CLIENT_DEFAULTS | options))
 
     def async_client(self, **options: Any) -> AsyncClient:
         """Like `client`, but return an `AsyncClient`."""
-        return tiercluster.AsyncClient(self.addresses, **{"timeout": TIMEOUT_S, **options})
+        return tiercluster.AsyncClient(self.addresses, **(CLIENT_DEFAULTS | options))
 
     def log(self, node: str = "n1") -> str:
         """Return everything that a node has logged, as one JSON object per line."""
@@ -222,7 +225,7 @@ class Cluster(Nodes):
     def _admin(self, nodes: Sequence[str]) -> Admin:
         from tiercluster.client.admin import Admin  # noqa: PLC0415 - see the top
 
-        return Admin(map(self.address, nodes), TIMEOUT_S)
+        return Admin(map(self.address, nodes), TIMEOUT_S, credentials="")
 
     def _set_fault(self, ref: str, kind: str) -> None:
         node, _, tier = ref.partition("/")

@@ -36,7 +36,8 @@ def tiercluster_url(tiercluster_node: Cluster) -> Iterator[str]:
     from .cluster import TIMEOUT_S  # noqa: PLC0415 - see the top
 
     namespace = f"test-{os.urandom(6).hex()}"
-    yield f"tier://{tiercluster_node.addresses}/{namespace}?timeout={TIMEOUT_S:g}"
+    # Empty credentials keep a client from using TIERCLUSTER_CREDENTIALS.
+    yield f"tier://{tiercluster_node.addresses}/{namespace}?credentials=&timeout={TIMEOUT_S:g}"
     with tiercluster_node.client(namespace=namespace) as client:
         client.clear()
 

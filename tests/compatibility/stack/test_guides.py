@@ -43,7 +43,7 @@ if __name__ == "__main__":
 """
 RAY = """
 check(lambda function, point: ray.get(ray.remote(lambda x: function(x)).remote(point)))
-awaiting = tiercluster.AsyncClient.from_env(timeout=30)
+awaiting = tiercluster.async_connect()
 
 @ray.remote
 class Stamper:
@@ -75,7 +75,7 @@ SCRIPTS = {
 def test_the_script_of_a_guide_does_what_it_says(library: str, tmp_path: Path) -> None:
     page, checks = SCRIPTS[library]
     code = python_of(DOCS / page) + checks
-    run_isolated(library, code, tmp_path, nodes=int("from_env" in code))
+    run_isolated(library, code, tmp_path, nodes=1)
 
 
 def test_the_dataset_of_the_pytorch_guide_is_computed_once(tmp_path: Path) -> None:

@@ -328,7 +328,7 @@ class Machine:
         """Connect to the shards, after rereading the credentials, which may have been rotated."""
         directory = self._settings.credentials
         keys = load_node_keys(directory, self._settings.id).for_links if directory else None
-        return Admin(self._seeds, credentials=keys)
+        return Admin(self._seeds, credentials=keys or "")
 
     def _delete(self, number: int) -> None:
         settings = self._layout.nodes[number]

@@ -236,10 +236,10 @@ class Link:
             return ""
         if self._keys is None:
             return (
-                f"requires credentials, and this client was given none (see {HOW_TO_GET}; in "
-                "Python, only from_env reads TIERCLUSTER_CREDENTIALS)"
+                "requires credentials, and this client was given none (set "
+                f"TIERCLUSTER_CREDENTIALS to the token from {HOW_TO_GET})"
             )
-        return "rejects these credentials"
+        return "rejects these credentials (if it needs none, unset TIERCLUSTER_CREDENTIALS)"
 
     # --- keys -----------------------------------------------------------------------------------
 

@@ -66,8 +66,8 @@ class Show:
         addresses = ",".join(plan.listen for plan in self.cluster)
         requests = trace()[:REQUESTS]
         with (
-            Admin(tuple(addresses.split(","))) as admin,
-            Client(addresses, namespace="results", timeout=TIMEOUT_S) as client,
+            Admin(tuple(addresses.split(",")), credentials="") as admin,
+            Client(addresses, namespace="results", timeout=TIMEOUT_S, credentials="") as client,
         ):
             self._fill(client)
             with playing(addresses, self.stage, requests) as workers:
@@ -173,7 +173,7 @@ class Show:
 
 def key_of(addresses: str, ref: TierRef) -> str:
     """Find a key that is currently routed to this tier."""
-    with Client(addresses) as client:
+    with Client(addresses, credentials="") as client:
         for number in range(10_000):
             if client.explain(f"watched{number}").tiers.get(str(ref.tier)) == str(ref):
                 return f"watched{number}"

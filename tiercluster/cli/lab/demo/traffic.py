@@ -17,9 +17,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from tiercluster.cli.clients import open_client
-from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.lab.load import LoadClient, Tally, running
+from tiercluster.client.client import Client
 from tiercluster.common.clock import monotonic
 
 SMALLEST = 1000  # characters in the shortest value
@@ -180,7 +179,7 @@ def playing(addresses: str, stage: Stage, requests: Sequence[str]) -> Iterator[l
     database = Database()
     workers = [DemoClient(database, stage, share) for share in shares(requests, PLAYERS)]
     workers.append(DemoClient(database, stage, requests, is_auditor=True))
-    with running(workers, lambda: open_client(Invocation(addresses), "", TIMEOUT_S)) as futures:
+    with running(workers, lambda: Client(addresses, timeout=TIMEOUT_S, credentials="")) as futures:
         yield workers
     for future in futures:
         future.result()
