@@ -610,3 +610,20 @@ def test_nobody_gets_the_paths_or_rows_of_a_colleague(
         (project.checkout / "a.txt").symlink_to(tmp_path / name / "a.csv")
         assert app.f() == app.f.__wrapped__()
         assert app.f.explain()
+
+
+@pytest.mark.parametrize("folder", ["os.path.expanduser('~/.cache')", "n"])
+def test_the_user_s_cache_directory_as_a_whole_is_not_an_input(
+    project: Project, monkeypatch: Patch, tmp_path: Path, folder: str
+) -> None:
+    caches = tmp_path / "home" / ".cache"
+    caches.mkdir(parents=True)
+    (caches / "first.whl").write_text("1")
+    monkeypatch.setenv("HOME", str(caches.parent))
+    argument = caches if folder == "n" else 0
+
+    app = defined(project, f"os.path.exists({folder})")
+    app.f(argument)
+    (caches / "first.whl").write_text("22")
+    (caches / "second.whl").write_text("2")
+    assert app.f.explain(argument)

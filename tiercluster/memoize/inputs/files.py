@@ -41,7 +41,9 @@ EMPTY: Final = blake3().digest(DIGEST_BYTES)
 EXISTENCE_TESTS: Final = frozenset(("exists", "lexists", "isfile", "is_file", "isdir", "is_dir"))
 
 # Directory entries that tools create, and that never hold the user's data.
-_TOOL_ENTRY = re.compile(r"__pycache__|\.git|\.DS_Store|\.ipynb_checkpoints|tiercluster-\d+")
+_TOOL_ENTRY = re.compile(
+    r"__pycache__|\.git|\.DS_Store|\.ipynb_checkpoints|tiercluster-(file-hashes-)?\d+"
+)
 # Data disks that are mounted below system directories.
 _DATA_MOUNTS = ("/run/media/", "/System/Volumes/")
 _INSTALLATION_FOLDERS = tuple(
@@ -340,6 +342,12 @@ def working_directory() -> str:
         return slashed(os.getcwd())
     except OSError:
         return ""
+
+
+def user_cache_directories() -> list[str]:
+    """Return the directories, such as ``~/.cache``, in which all programs keep their caches."""
+    directories = [os_path.expanduser("~/.cache"), os.environ.get("XDG_CACHE_HOME")]
+    return [os_path.abspath(directory) for directory in directories if directory]
 
 
 def is_kernel_path(path: str) -> bool:

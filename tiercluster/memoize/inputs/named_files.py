@@ -31,7 +31,13 @@ from tiercluster.memoize.code.path_uses import (
 from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
 from tiercluster.values.classes import attributes
 
-from .files import Listing, contains_system_folder, is_searchable, matches_glob
+from .files import (
+    Listing,
+    contains_system_folder,
+    is_searchable,
+    matches_glob,
+    user_cache_directories,
+)
 from .folders import NO_SUFFIX, file_type_of, names_that_may_exist
 from .value_strings import MAX_SEARCHED, HeldString, held_strings, is_plain_record, text_of
 
@@ -438,7 +444,7 @@ class CallStrings:
     @cached_property
     def _data_directories(self) -> list[str]:
         """The named directories, without general ones like the project unless passed as a Path."""
-        path_arguments = set(map(slashed, self.argument_paths))
+        path_arguments = set(map(slashed, self.argument_paths)).difference(user_cache_directories())
         return [
             directory
             for directory in self.named_directories
@@ -695,12 +701,13 @@ class CallStrings:
 
 
 def is_specific_path(path: str) -> bool:
-    """Return False for a general directory such as the project, the user's home or ``/tmp``.
+    """Return False for a general directory such as the project, ``~``, ``~/.cache`` or ``/tmp``.
 
     Nearly all paths begin with one of those or with one of their parents, so mentioning them does
     not mean that a function reads everything inside.
     """
     general_directories = [os_path.abspath(""), os_path.expanduser("~"), SHARED_TEMP]
+    general_directories += user_cache_directories()
     if sys.path and sys.path[0]:
         general_directories.append(sys.path[0])  # the directory of the script
 
