@@ -82,7 +82,10 @@ CASES = {
     "a session that is partly hidden": Case(
         SESSION.format(pool="threading.local()", wrap=""),
         "S.get()",
-        {"hash_by": "hash_by={Session: lambda session: session.host}"},
+        {
+            "hash_by": "hash_by={Session: lambda session: session.host}",
+            "untracked": "untracked=['S']",
+        },
     ),
     "a session that changes": Case(
         SESSION.format(pool="None", wrap=""),

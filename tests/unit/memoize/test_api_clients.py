@@ -165,10 +165,10 @@ def test_a_setting_with_the_name_of_a_secret_counts(start: Start, name: str) -> 
     "above",
     [
         "C = sqlite3.connect(':memory:')\nC.close()",
-        "C = redis.Redis()",
         "C = session()\nC.pool = sqlite3.connect(':memory:')\nC.pool.close()",
     ],
 )
+@pytest.mark.usefixtures("lenient")
 def test_a_database_warns_even_inside_a_client(start: Start, caplog: Log, above: str) -> None:
     start(above, "return bool(C)").f()
     assert "the global app.C" in caplog.text
@@ -276,10 +276,18 @@ def test_only_a_client_of_a_store_warns(start: Start, caplog: Log, method: str, 
     assert (f"the data behind the {place}" in caplog.text) == (method != "invoke_model")
 
 
-def test_credentials_that_renew_themselves_warn(start: Start, caplog: Log) -> None:
+def test_a_database_client_is_hashed_by_its_address(start: Start, caplog: Log) -> None:
+    apps = [start(f"C = redis.Redis('cache', db={db})", "return bool(C)") for db in (0, 0, 1)]
+    first, same, other = (app.f.key_for() for app in apps)
+    assert first == same != other
+    assert caplog.messages == []
+
+
+@pytest.mark.usefixtures("lenient")
+def test_a_client_whose_credentials_renew_themselves_has_no_key(start: Start, caplog: Log) -> None:
     app = start("C = None", "return bool(C)")
     app.C = made("Client", headers={}, credentials=made("Provider", refresh=len))
-    assert runs(app, 0, 0) == 1
+    assert runs(app, 0, 0) == 2
     assert "its account is unknown" in caplog.text
 
 
@@ -406,7 +414,7 @@ def made(name: str, **held: Any) -> Any:
 def test_a_native_object_is_found_in_the_private_parts_of_a_client() -> None:
     native = threading.local()
     client = made("Client", _part=made("Part", _inner=made("Part", _all=[native])))
-    assert clients.Settings(client).others == [native]
+    assert clients.Settings(client).foreign_objects == [native]
 
 
 def test_headers_are_found_only_to_a_limited_depth() -> None:

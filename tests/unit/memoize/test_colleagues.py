@@ -422,7 +422,7 @@ def test_the_refresh_switch_leaves_no_older_result_in_another_slot(
         ("", "HERE.name"),
         ("", "os.path.basename(os.getcwd())"),
         ("", 'Path(__file__).with_name("data.csv").read_text()'),
-        ("", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
+        ("hash_by={sqlite3.Connection: bool}", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
         ("untracked=['DB']", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
         ("ignore=['db']", 'db.execute("SELECT * FROM t").fetchone()[0]'),
         ("", 'subprocess.check_output("pwd", text=True)[-6:-1]'),

@@ -548,15 +548,17 @@ def test_a_request_for_a_module_leaves_the_callers_variables_alone(project: Proj
     assert project.load(program("import base, importlib", body), FILES).f() == []
 
 
-def test_a_variable_without_a_hash_gets_the_same_warning_in_a_plugin(
+@pytest.mark.usefixtures("lenient")
+def test_a_variable_without_a_hash_in_a_plugin_keeps_the_result_from_being_stored(
     project: Project, caplog: Log
 ) -> None:
     files = {
         "plugin.py": "import base\ndef apply(x): return next(base.NUMBERS)",
         "base.py": "NUMBERS = (n for n in range(3))",
     }
-    load_app(project, "import_module", files).f()
-    assert "will not notice all changes of the global base.NUMBERS" in caplog.text
+    app = load_app(project, "import_module", files)
+    assert app.f() != app.f()
+    assert "the global base.NUMBERS cannot be hashed" in caplog.text
 
 
 def test_a_variable_counts_that_is_set_between_two_calls(project: Project) -> None:

@@ -58,11 +58,13 @@ class Retrying:
         self._calls += 1
         return self.__wrapped__() + self._options['n']
 class Precision:
-    def __init__(self, digits): self.digits, self._local = digits, threading.local()
+    def __init__(self, digits): self.digits = digits
     def __enter__(self): self.before = os.urandom(8)
     def __exit__(self, *_): ...
     def __call__(self):
         with self: return self.digits
+def rounding(precision):
+    return lambda function: functools.wraps(function)(lambda: precision and function())
 """
 LIBRARY = {"kit.py": KIT, "kit.dist-info/RECORD": "kit.py,,"}
 
@@ -145,12 +147,10 @@ def test_what_is_pickled_as_the_way_to_find_it_has_no_key() -> None:
         memory.unlink()
 
 
-def test_a_client_in_a_global_counts_by_its_class_alone(project: Project, caplog: Log) -> None:
-    apps = [given(project, f"[kit.Session({n}), 1]", body="return len(given)") for n in (1, 2)]
-    assert apps[0].f.key_for() == apps[1].f.key_for()
-    assert "will not notice all changes of the global app.given" in caplog.text
-    apps[1].given[1] = 2
-    assert apps[0].f.key_for() != apps[1].f.key_for()
+def test_a_client_without_an_address_in_a_global_has_no_key(project: Project) -> None:
+    app = given(project, "[kit.Session(1), 1]", body="return len(given)")
+    with pytest.raises(SerializationError, match=r"the global app\.given cannot be hashed"):
+        app.f.key_for()
 
 
 def test_one_object_twice_differs_from_two_unless_it_is_hashed_by_value() -> None:
@@ -202,7 +202,9 @@ def test_a_graph_that_is_too_large_has_no_key(
     app = given(project, "[kit.Plain(n) for n in range(4)]", body="return len(given)")
     assert app.f(app.given) == app.f(app.given) == 4
     assert len(app.RUNS) == 2
-    assert caplog.text.count("more than 3 objects") == 2, "as a global and as an argument"
+    assert "app.given cannot be hashed (it consists of more than 3 objects" in caplog.text
+    with pytest.raises(SerializationError, match="more than 3 objects"):
+        key(app.given)
 
 
 @pytest.mark.parametrize("name", ["x", "given"])
@@ -319,15 +321,15 @@ def test_a_seed_that_is_none_is_named(project: Project, caplog: Log) -> None:
 
 @pytest.mark.parametrize(("size", "is_seen"), [(2, True), (9, False)])
 def test_a_large_callable_that_is_partly_unseen_counts_by_its_class(
-    project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch, size: int, is_seen: bool
+    project: Project, monkeypatch: pytest.MonkeyPatch, size: int, is_seen: bool
 ) -> None:
     monkeypatch.setattr(descriptions, "MAX_PARTLY_SEEN", 5)
-    app = given(project, "kit.Precision(1)", body="return bool(given)")
-    app.given.units = [app.kit.Plain(n) for n in range(size)]
+    above = "precision = kit.Precision(1)\nprecision.rows = iter([])"
+    app = given(project, "kit.rounding(precision)(lambda: 1)", above, body="return given()")
+    app.precision.units = [app.kit.Plain(n) for n in range(size)]
     before = app.f.key_for()
-    app.given.digits = 2
+    app.precision.digits = 2
     assert (app.f.key_for() != before) is is_seen
-    assert "will not notice all changes" in caplog.text
 
 
 @pytest.mark.parametrize("make", [ThreadPoolExecutor, threading.Condition, logging.StreamHandler])

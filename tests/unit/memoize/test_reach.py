@@ -187,7 +187,6 @@ def test_a_function_may_count_its_calls_in_a_global(
         ("import random\nn = random.Random(1)", "n.random()"),
         ("import numpy\nn = numpy.random.default_rng(1)", "n.random()"),
         ("import random\nn = random.Random(1)", "(lambda rng: rng.random())(n)"),
-        ("import itertools\nn = itertools.count()", "next(n)"),
     ],
 )
 def test_its_own_changes_of_what_it_reads_do_not_count_and_are_named(
@@ -224,11 +223,9 @@ def test_a_result_is_not_stored_if_others_changed_a_global_meanwhile(
 @pytest.mark.parametrize(
     ("above", "read", "name"),
     [
-        ("import queue\nPOOL = [queue.Queue(), 1]", "len(POOL)", "POOL"),
         ("N = 1", "globals()['N']", "globals"),
         ("import kit\nclass C(kit.Model): age = kit.Field()", "bool(C)", "kit"),
         ("import duckdb", "duckdb.sql('with t as (from stock) from t')", "stock"),
-        ("class C: rows = iter([])", "bool(C())", "rows"),
     ],
 )
 def test_what_cannot_be_seen_is_named_once_with_a_way_to_accept_it(
@@ -579,6 +576,7 @@ flags, session = Flags(), Session()
         ("from kit import flags", "flags.rate", "flags"),
     ],
 )
+@pytest.mark.usefixtures("lenient")
 def test_a_proxy_of_a_library_is_named_in_a_warning(
     project: Project, caplog: Log, above: str, read: str, name: str
 ) -> None:
@@ -588,6 +586,7 @@ def test_a_proxy_of_a_library_is_named_in_a_warning(
         assert [name in one for one in caplog.messages] == [True]
 
 
+@pytest.mark.usefixtures("lenient")
 def test_a_warning_is_not_repeated_when_the_script_is_rerun(project: Project, caplog: Log) -> None:
     app = project.load(source := program("ROWS = iter([])", "return bool(ROWS)"))
     for _ in range(2):
@@ -669,6 +668,7 @@ def test_a_result_from_before_a_ttl_or_a_tag_was_added_is_not_returned(
     assert app.f.explain().changed == (f"option {name}",)
 
 
+@pytest.mark.usefixtures("lenient")
 def test_what_a_function_from_a_library_holds_unseen_is_named(
     project: Project, caplog: Log
 ) -> None:

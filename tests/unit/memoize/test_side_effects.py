@@ -233,6 +233,7 @@ class Remote:
 
 @pytest.mark.parametrize("kind", ["Lazy", "LazyFunction", "Remote"])
 @pytest.mark.parametrize("is_library", [True, False])
+@pytest.mark.usefixtures("lenient")
 def test_a_lazy_object_is_not_loaded(project: Project, kind: str, is_library: bool) -> None:
     others = {"kit.py": PROXIES} | ({"kit.dist-info/RECORD": "kit.py,,"} if is_library else {})
     above = f"import kit\nthing = kit.{kind}()\nclass Holder: held = thing"

@@ -144,3 +144,31 @@ def test_the_advice_for_a_generator_object_is_a_seed(
     (warning,) = caplog.messages
     assert "a seed" in warning
     assert "constant" not in warning
+
+
+LAZY_LOADER = """
+import importlib, sys
+def attach(package):
+    def load(name):
+        value = getattr(importlib.import_module(f"{package}.basic"), name)
+        setattr(sys.modules[package], name, value)
+        return value
+    return lambda name: load(name) if name == "scale" else getattr(object(), name)
+"""
+
+
+def test_an_attribute_that_a_package_loads_on_first_use_is_cached_in_silence(
+    project: Project, caplog: Log
+) -> None:
+    def run(factor: int) -> tuple[int, int]:
+        files = {
+            "lazy.py": LAZY_LOADER,
+            "lazy.dist-info/RECORD": "lazy.py,,",
+            "tools/__init__.py": "import lazy\n__getattr__ = lazy.attach(__name__)",
+            "tools/basic.py": f"def scale(x): return {factor} * x",
+        }
+        app = project.load(program("import tools", "return tools.scale(x) if x else 0"), files)
+        return app.f(1), len(app.RUNS)
+
+    assert [run(2), run(2), run(3)] == [(2, 1), (2, 0), (3, 1)]
+    assert caplog.messages == []

@@ -343,6 +343,7 @@ class PluginInputs:
 
         # A global matters wherever a plugin reads it, so this looks at the whole modules.
         whole_modules = self._analyze(all_plugins, namespaces, mentioned_names, with_source=True)
+        self._keys.code.check_fully_hashed(whole_modules)
         self._record_inputs_of_modules(call, whole_modules)
 
         likely_used = requested or all_plugins

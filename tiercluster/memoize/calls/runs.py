@@ -44,6 +44,7 @@ from tiercluster.memoize.keys.errors import ImportedLate, listed
 from tiercluster.memoize.keys.external_inputs import check_external_inputs
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.stale_memos import check_memos
+from tiercluster.memoize.reach.imports import is_loaded
 from tiercluster.memoize.reach.messages import OWN_CHANGE
 from tiercluster.memoize.reach.random_draws import may_run
 from tiercluster.operations.steps import Compute, FileWork, Procedure, YieldToEventLoop
@@ -250,6 +251,10 @@ class DefaultKeyRun:
             # `sys.modules` may also hold objects that are not modules, and have no globals.
             if name not in self._modules_before and globals_in(module) and is_user_code(module):
                 new_modules.append(name)
+
+        # The run may also have loaded attributes of modules that have a ``__getattr__``.
+        awaited = self._call.awaited_modules.difference(new_modules)
+        new_modules += sorted(filter(is_loaded, awaited))
 
         if new_modules:
             yield from catalog.add_imports(self._scheme.imports_id(calls), new_modules, ttl_s)

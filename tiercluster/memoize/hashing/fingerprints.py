@@ -71,10 +71,11 @@ from .changes import CacheEntry, Fingerprint, ObjectSnapshot, StreamPosition, fi
 from .clients import Settings, holds_headers, may_be_client, reads_store
 from .columns import BUILT_IN_TYPES, MIN_ROWS, PRIMITIVES, SCALARS, Column, Nesting
 from .constants import DECLARED_CONSTANTS, Constant, has_constant
+from .endpoints import Endpoint
 from .labels import Labels
 from .models import is_model, is_torch_module, model_state, with_sorted_indices
 from .references import DataPath, data_path_in, possible_references, variables_in
-from .secrets import masked_attributes, may_hold_secret
+from .secrets import credential_variables, masked, masked_attributes, may_hold_secret
 from .set_order import SetSorter
 from .states import (
     State,
@@ -159,7 +160,7 @@ class _Context(NamedTuple):
         holder: The kind of object that contains the value.
         possible_handle: The outermost enclosing library object that is compared by identity, if
             any. If it contains something unhashable, such as a socket, it is a *handle*, and is
-            hashed by its class alone.
+            not hashed by its state.
     """
 
     holder: Holder = Holder.USER
@@ -398,21 +399,21 @@ class Description:
     def _hash_without_caches(self, value: Any) -> bytes:
         """Return the hash of a value without its internal caches.
 
-        A handle, such as a database connection, must be hashed by its class alone, since its state
+        A handle, such as a database connection, must not be hashed by its state, since that
         changes with use. But a handle is only recognized after part of its state has been hashed.
         So if the walk discovers a handle, its results are discarded, and the walk is repeated.
         """
         definitions_before = dict(self.definitions)
         path_count_before = len(self.paths)
-        handle_count_before = len(self._handles)
 
-        digest = self._walk(value)
-        if len(self._handles) == handle_count_before:
-            return digest
+        while True:
+            handle_count_before = len(self._handles)
+            digest = self._walk(value)
+            if len(self._handles) == handle_count_before:
+                return digest
 
-        self.definitions = definitions_before
-        del self.paths[path_count_before:]
-        return self._walk(value)
+            self.definitions = dict(definitions_before)
+            del self.paths[path_count_before:]
 
     def _walk(self, value: Any) -> bytes:
         """Hash a value, including the nested objects that `describe` puts off until later.
@@ -527,25 +528,33 @@ class Description:
         return None
 
     def _describe_or_skip(self, value: Any, max_depth: int) -> Any:
-        """Describe a value. If that fails and the error is tolerable, describe only its class."""
+        """Describe a value, and fall back to `_describe_unhashable` if that fails."""
         try:
             return self._describe_by_type(value, max_depth - 1)
-        except Exception as error:  # the value's own methods may raise anything
+        except TooLarge:
+            raise
+        except Exception as error:  # noqa: BLE001 - the value's own methods may raise anything
             raise_wrapped_interrupt(error)
-            if type(error) is TooLarge or not self._tolerate_error(error):
-                raise
+            return self._describe_unhashable(value, error)
 
-            # If the unhashable value, such as a socket, is inside a library's object, then that
-            # object is a connection or a similar handle. Record it, to leave out all of its state.
-            enclosing_object = self._context.possible_handle
-            if enclosing_object is not None:
-                self._handles.setdefault(id(enclosing_object), _Handle(enclosing_object, error))
+    def _describe_unhashable(self, value: Any, error: Exception) -> list[Any]:
+        """Describe a value by its class alone, or raise ``error`` if that is not good enough."""
+        if not self._tolerate_error(error, value):
+            raise error
 
-            # The tag "unseen" marks the place of a value whose contents are not in the hash.
-            return ["unseen", self.describe_any_class(type(value))]
+        # If the unhashable value, such as a socket, is inside a library's object, then that
+        # object is a connection or a similar handle. Record it, to leave out all of its state.
+        if self._context.possible_handle is not None:
+            self._add_handle(self._context.possible_handle, error)
 
-    def _tolerate_error(self, error: Exception) -> bool:
-        """Return whether to skip a part that cannot be hashed, instead of raising the error."""
+        # The tag "unseen" marks the place of a value whose contents are not in the hash.
+        return ["unseen", self.describe_any_class(type(value))]
+
+    def _add_handle(self, handle: Any, error: Exception) -> None:
+        self._handles.setdefault(id(handle), _Handle(handle, error))
+
+    def _tolerate_error(self, error: Exception, value: Any) -> bool:
+        """Return whether to skip a value that cannot be hashed, instead of raising the error."""
         return self._context.holder is Holder.WRAPPER
 
     def _require_rehashing(self) -> None:
@@ -1398,7 +1407,7 @@ class Description:
         settings = self._read_client_settings(client)
         if settings.has_credentials_provider:
             error = TypeError("its credentials renew themselves, so its account is unknown")
-            if not self._tolerate_error(error):
+            if not self._tolerate_error(error, client):
                 raise error
 
         kind: type = type(client)
@@ -1409,6 +1418,22 @@ class Description:
         state = State(attrs={}, extras=tuple(settings.foreign_objects))
         foreign = self._describe_state(client, state, self._context_inside(client), max_depth)
         return ["client", self.describe_any_class(kind), settings.digest, foreign]
+
+    def _describe_endpoint(self, handle: Any, endpoint: Endpoint) -> list[Any]:
+        """Describe a handle, such as a database engine, by its address and other settings."""
+        variables = credential_variables()
+        settings = [
+            (route, masked(text, variables, self.secrets)) for route, text in endpoint.settings
+        ]
+        contents = [*map(Path, endpoint.paths), *endpoint.foreign_objects]
+
+        outer_context = self._context
+        self._context = _IN_USER_DATA
+        try:
+            described_contents = self._describe_items(contents, MAX_DEPTH)
+        finally:
+            self._context = outer_context
+        return ["endpoint", self.describe_any_class(type(handle)), settings, described_contents]
 
     def _read_client_settings(self, client: Any) -> Settings:
         return Settings(client, self.scope.function)
@@ -1467,9 +1492,10 @@ class Description:
         if holder is Holder.USER and not is_standard(kind):
             holder = Holder.LIBRARY
 
-        # A library's object without ``__eq__`` may be a connection or the like, whose state is
+        # A client, or a library's object without ``__eq__``, may be a connection, whose state is
         # left out. Callables and models also lack ``__eq__``, but their state must be hashed.
-        may_be_handle = is_compared_by_identity(kind) and not (callable(value) or is_model(kind))
+        may_be_connection = is_compared_by_identity(kind) or may_be_client(kind)
+        may_be_handle = may_be_connection and not (callable(value) or is_model(kind))
         if may_be_handle and possible_handle is None:  # keep the outermost one
             possible_handle = value
         return _Context(holder, possible_handle)

@@ -129,7 +129,7 @@ class ArgumentHasher:
         Args:
             argument: The argument.
             description: Does the hashing, and collects the code and file paths that it finds.
-            function_code: The function's code and variables, to warn about an unhashable default.
+            function_code: The function's code and variables, which may cover an unhashable default.
 
         Raises:
             NoKey: The argument cannot be hashed.
@@ -143,32 +143,21 @@ class ArgumentHasher:
         try:
             return description.fingerprint_argument(value)
         except TypeError as error:
-            if value is not argument.default:
+            if not self._is_hashed_as_variable(argument, function_code):
                 raise self.no_key_error(argument, error) from error
-
-            # An unhashable default is tolerated. What can be hashed of it is already in the key,
-            # together with the function's code.
-            if function_code is not None:
-                self._report_unhashable_default(argument, function_code, error)
             return _NO_FINGERPRINT
         finally:
             # A file that the function only appends to is no input, so drop this argument's paths.
             if argument.name in self._log_parameters:
                 del description.paths[earlier_path_count:]
 
-    def _report_unhashable_default(
-        self, argument: Argument, function_code: Reach, error: TypeError
-    ) -> None:
-        """Warn if a call uses a default that the key covers only in part, or refuse the call."""
-        warning = function_code.warnings.unhashable_defaults.get(argument.name)
-        if warning is None:
-            return
-
-        # The functions that one factory makes may differ only in this default, and so share keys.
-        is_from_factory = "<" in self._settings.name  # as in ``make.<locals>.price``
-        if is_from_factory:
-            raise self.no_key_error(argument, error) from error
-        self._settings.caveats.add(warning)
+    def _is_hashed_as_variable(self, argument: Argument, function_code: Reach | None) -> bool:
+        """Return whether an argument is a default that the function's own hash covers in full."""
+        if argument.value is not argument.default:
+            return False
+        if function_code is None:  # only the key's prefix is wanted, which omits defaults
+            return True
+        return argument.name not in function_code.warnings.unhashable_defaults
 
     def _is_default(self, argument: Argument, fingerprint: Fingerprint) -> bool:
         """Return whether an argument is equal to the default of its parameter."""

@@ -21,7 +21,7 @@ from tiercluster.memoize.hashing.constants import release_unused
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.inputs import files
 from tiercluster.memoize.reach.descriptions import VariableDescription
-from tiercluster.memoize.reach.imports import import_ahead, split_at_loaded_module
+from tiercluster.memoize.reach.imports import import_ahead, is_loaded, split_at_loaded_module
 from tiercluster.memoize.reach.indexed_variables import IndexedVariables, SelectedInputs
 from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
 from tiercluster.memoize.reach.reach import Reach, reach_of
@@ -31,7 +31,7 @@ from tiercluster.memoize.reach.variables import MISSING, closure_of
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 
 from .call import Call
-from .errors import ImportedLate, NoKey, listed
+from .errors import ImportedLate, NoKey, advise_hash_by, listed, unhashable_variables_error
 from .key_settings import KeySettings
 
 MAX_REACHES: Final = 64  # reaches of the code in arguments and plugins that one function caches
@@ -92,8 +92,16 @@ class CodeHasher:
 
     def _no_key_error(self, error: UnhashableVariable) -> NoKey:
         reason = f"its variable {error.name!r} has no key" if error.name else "it has no key"
-        remedy = "Give cached() hash_by= to say what identifies it"
+        remedy = advise_hash_by(error.classes)
         return NoKey(self._settings.name, reason, f" ({error}). {remedy}")
+
+    def check_fully_hashed(self, code: Reach) -> None:
+        """Raise `NoKey` if the code reads a variable that holds something unhashable.
+
+        Two such values, like two connections to different databases, would get the same key.
+        """
+        if code.partly_hashed:
+            raise unhashable_variables_error(self._settings.name, code.partly_hashed)
 
     # --- what the arguments add -----------------------------------------------------------------
 
@@ -112,6 +120,7 @@ class CodeHasher:
             raise self._no_key_error(error) from error
 
         for part in selected.reaches:
+            self.check_fully_hashed(part)
             if part.warnings.general:
                 self._report_warnings(part)
         return selected
@@ -139,6 +148,7 @@ class CodeHasher:
         for _, definition in sorted_definitions:
             if id(definition) not in batch_cache:
                 batch_cache[id(definition)] = self._reach_of_argument(definition, all_code)
+            self.check_fully_hashed(batch_cache[id(definition)])
             all_code.append(batch_cache[id(definition)])
 
         digests = {}
@@ -322,7 +332,7 @@ def _accept_own_changes(outdated_code: Sequence[Reach]) -> list[Symbol]:
 def _changed_during_run(call: Call, changed: Sequence[Symbol]) -> SerializationError:
     """Return the error for code or variables that have changed during a call's run."""
     pending_modules = {module for reach in call.reaches for module in reach.imports.modules}
-    imported_modules = [module for module in pending_modules if module in sys.modules]
+    imported_modules = [module for module in pending_modules if is_loaded(module)]
     if imported_modules:
         return ImportedLate(imported_modules, changed)
     return SerializationError(f"the {listed(changed)} changed while it was running. {USE_CONSTANT}")

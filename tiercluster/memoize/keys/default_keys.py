@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from importlib import import_module
 from typing import Any, Final
 from weakref import ref
 
@@ -35,6 +34,7 @@ from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.inputs import environment
 from tiercluster.memoize.inputs.traces import InputChecker
 from tiercluster.memoize.inputs.watching import is_watched
+from tiercluster.memoize.reach.imports import load
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.values.classes import current_scope
@@ -106,6 +106,7 @@ class DefaultKeys:
         call = Call(args, kwargs)
 
         function_code, call.version = self.code.current_version()
+        self.code.check_fully_hashed(function_code)
         call.reaches = [function_code]  # all code and variables that the key covers
 
         # Arguments may lead to more code or data: a callback, a dict's item, or a table in a query.
@@ -396,7 +397,7 @@ class DefaultKeys:
             next_module = allowed[0]
             remaining.remove(next_module)
             with suppress(Exception):  # the function will get the same error when it runs
-                import_module(next_module)
+                load(next_module)
             call = self.call(call.args, call.kwargs)
 
     def rederive_after_imports(

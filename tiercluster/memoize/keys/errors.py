@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import sys
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from tiercluster.errors import SerializationError
+from tiercluster.memoize.code.origins import globals_in, is_user_code
+from tiercluster.memoize.reach.findings import HashedVariable
+from tiercluster.memoize.symbols import Symbol
+from tiercluster.values.classes import module_of, package_of
 
 MAX_NAMED: Final = 3  # files or variables in one message
 
@@ -41,6 +46,51 @@ class ImportedLate(SerializationError):
             "its key; move the import to the top of the module or of the cached function"
         )
         self.changed = frozenset(changed)
+
+
+def unhashable_variables_error(function: str, variables: Mapping[Symbol, HashedVariable]) -> NoKey:
+    """Return the error for variables that cannot be hashed, with options that can be pasted."""
+    omissions: dict[type, str] = {}
+    for variable in variables.values():
+        omissions.update(variable.omissions)
+
+    advice = advise_hash_by(omissions)
+    names = sorted({variable.id.name for variable in variables.values() if variable.id.name})
+    if names:
+        advice += f". If the result does not depend on the value, pass untracked={names}"
+
+    reason = next(iter(omissions.values()))
+    brief = f"the {listed(sorted(variables))} cannot be hashed"
+    return NoKey(function, brief, f" ({reason}). {advice}")
+
+
+def advise_hash_by(classes: Iterable[type]) -> str:
+    """Return the advice to identify the objects of these classes with ``hash_by``."""
+    names = [_name_in_code(kind) for kind in classes]
+    if not all(names):
+        return "Say what identifies the object that holds it with hash_by="
+
+    rules = ", ".join(f"{name}: lambda value: 'NAME'" for name in names)
+    return (
+        f"Pass hash_by={{{rules}}}, and replace 'NAME' by what identifies the value, such as the "
+        "path of a database"
+    )
+
+
+def _name_in_code(kind: type) -> str | None:
+    """Return a name such as "sqlite3.Connection"; None if ``hash_by`` cannot name the class."""
+    if is_user_code(kind):
+        return kind.__name__
+    if module_of(kind) == "builtins":
+        return None
+
+    # A class is often defined in a private module, and exported by a public one.
+    package = package_of(kind).lstrip("_")
+    for module in (package, "threading"):
+        for name, value in list(globals_in(sys.modules.get(module)).items()):
+            if value is kind and not name.startswith("_"):
+                return f"{module}.{name}"
+    return f"{module_of(kind)}.{kind.__qualname__}"
 
 
 def listed(names: Sequence[str]) -> str:

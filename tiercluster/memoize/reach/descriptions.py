@@ -1,7 +1,7 @@
 """Hashes the value of a variable that a cached function reads, and watches it for later changes.
 
-A call runs uncached if an argument cannot be hashed, but not if a global cannot: most programs keep
-a connection in one. So a `VariableDescription` covers as much as it can, and reports the rest.
+Unlike an argument, a variable may hold a connection, which is then hashed by its address. A
+`VariableDescription` covers as much as it can, and reports the parts that it has to leave out.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.clients import Settings
 from tiercluster.memoize.hashing.columns import MIN_ROWS, PRIMITIVES, plain_memory
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS, Constant
+from tiercluster.memoize.hashing.endpoints import find_endpoint
 from tiercluster.memoize.hashing.fingerprints import (
     Description,
     HashBy,
@@ -37,6 +38,7 @@ from tiercluster.memoize.hashing.fingerprints import (
     is_inert,
 )
 from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_record, is_standard
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import slashed, spellings_of
@@ -79,7 +81,7 @@ class VariableDescription(Description):
         large_packages: The `packages` that are too large to analyze.
 
     Attributes:
-        omission_reason: Why a part of the value is not in its hash; None if all parts are.
+        omissions: The classes of the parts that are not in the hash, each with the reason.
         guards: While these pass, the hash stays the same, unless ``needs_rehashing`` is set.
         needs_rehashing: Whether the value can change without failing a guard, as an array can.
         has_constant: Whether the value contains something that was declared with `constant`.
@@ -108,7 +110,7 @@ class VariableDescription(Description):
         self._reset()
 
     def _reset(self) -> None:
-        self.omission_reason: str | None = None
+        self.omissions: dict[type, str] = {}
         self.guards = Guards()
         self.needs_rehashing = False
 
@@ -121,14 +123,14 @@ class VariableDescription(Description):
             fingerprint = super().fingerprint(self._mask_credential(value))
         except TypeError as error:
             self._reset()  # discard what the failed attempt has collected
-            if not self._tolerate_error(error):
+            if not self._tolerate_error(error, value):
                 raise
             # Hashing has failed for the value as a whole, so only its class can stand for it.
             return self._fingerprint_class_only(value)
 
         # A part of the value, such as an entry of a cache, may have been unhashable.
         reason = fingerprint.hashing_error
-        if reason and not self._tolerate_error(TypeError(reason)):
+        if reason and not self._tolerate_error(TypeError(reason), value):
             raise TypeError(reason)
 
         has_internal_caches = bool(fingerprint.entries)
@@ -149,17 +151,33 @@ class VariableDescription(Description):
         self._is_library_callable = callable(value) and _is_third_party_class(kind)
         digest = super()._walk(value)
         self._check_size()
+
+        # A callable is normally hashed by its state, but it may be a connection too.
+        may_be_connection = self._is_library_callable and not is_model(kind)
+        if self.omissions and may_be_connection and find_endpoint(value):
+            self._add_handle(value, TypeError("it is a connection"))
         return digest
 
     # --- what cannot be hashed ------------------------------------------------------------------
 
-    def _tolerate_error(self, error: Exception) -> bool:
-        """Return whether to skip a part that cannot be hashed, and keep the first such reason."""
-        if super()._tolerate_error(error):
+    def _describe_unhashable(self, value: Any, error: Exception) -> list[Any]:
+        """Describe a connection by its address, if that can be found."""
+        is_outermost = self._context.possible_handle is None
+        if is_outermost and not self._is_strict:
+            endpoint = find_endpoint(value)
+            if endpoint is not None:
+                self.guards.expect(endpoint.is_current, value=True)
+                return self._describe_endpoint(value, endpoint)
+        return super()._describe_unhashable(value, error)
+
+    def _tolerate_error(self, error: Exception, value: Any) -> bool:
+        """Return whether to skip a value that cannot be hashed, and record the reason."""
+        if super()._tolerate_error(error, value):
             return True
-        if self.omission_reason is None:
-            first_line = str(error).partition("\n")[0]
-            self.omission_reason = first_line or type(error).__name__
+        first_line = str(error).partition("\n")[0]
+        handle = self._context.possible_handle
+        culprit = value if handle is None else handle
+        self.omissions.setdefault(type(culprit), first_line or type(error).__name__)
         return not self._is_strict
 
     def _check_size(self) -> None:
@@ -168,10 +186,10 @@ class VariableDescription(Description):
         Such a callable is normally hashed by its readable parts. But one as large as a registry of
         units takes seconds at each call, and changes with each use.
         """
-        if self.omission_reason is None or not self._is_library_callable:
+        if not self.omissions or not self._is_library_callable:
             return
         if self._graph.objects > MAX_PARTLY_SEEN and not self.has_tensors:
-            raise TooLarge(self.omission_reason)
+            raise TooLarge(next(iter(self.omissions.values())))
 
     # --- credentials ----------------------------------------------------------------------------
 

@@ -79,6 +79,7 @@ class HashedVariable(NamedTuple):
         definitions: The user's functions, classes and modules in the value.
         summary: The cheap hash that is used if the variable belongs to a large package.
         contents: An outline of the value, from which lazy loading can be recognized later.
+        omissions: The classes of the parts that the key needs but lacks, each with the reason.
     """
 
     id: VariableId
@@ -90,6 +91,7 @@ class HashedVariable(NamedTuple):
     is_mutable: bool = True
     summary: Summary | None = None
     contents: Outlines = {}
+    omissions: Mapping[type, str] = {}
 
 
 class IndexedVariable(NamedTuple):
@@ -300,13 +302,13 @@ class Warnings:
     Attributes:
         general: The warnings that always apply.
         computed_imports: Imports by computed names. These apply only if the run is not watched.
-        unhashable_defaults: The cached function's defaults, by parameter. Each applies only to the
-            calls that use the default.
+        unhashable_defaults: The cached function's parameters whose defaults cannot be hashed. Only
+            the calls that use such a default run uncached.
     """
 
     general: list[Caveat] = field(default_factory=list)
     computed_imports: list[Caveat] = field(default_factory=list)
-    unhashable_defaults: dict[str, Caveat] = field(default_factory=dict)
+    unhashable_defaults: set[str] = field(default_factory=set)
 
 
 class Findings:

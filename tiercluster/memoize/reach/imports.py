@@ -10,6 +10,8 @@ The bytecode tells what every call imports (`import_ahead`). Other imports, such
 2. Another process misses with the same inputs, and finds the note. So its call would import that
    module, too. It does so now, and derives the key again, with the module's code and variables.
 
+An attribute that a module's ``__getattr__`` loads on first use is treated like such a module.
+
 Hashing the module's source instead would overlook what it reads while it is imported. For that
 reason no result is stored if such an import has failed, or may have happened in a worker.
 
@@ -25,6 +27,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from importlib.util import find_spec, resolve_name
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
@@ -81,6 +84,23 @@ def first_unimported_module(name: str, statement: Import) -> str | None:
                 required.append(submodule)
 
     return next((module for module in required if module not in sys.modules), None)
+
+
+def is_loaded(name: str) -> bool:
+    """Return whether a module, or an attribute that a module loads on first use, is loaded."""
+    parent, _, attribute = name.rpartition(".")
+    parent_globals = globals_in(sys.modules.get(parent))
+    return name in sys.modules or ("__getattr__" in parent_globals and attribute in parent_globals)
+
+
+def load(name: str) -> None:
+    """Import a module, or read an attribute that a module loads on first use."""
+    parent, _, attribute = name.rpartition(".")
+    if "__getattr__" in globals_in(sys.modules.get(parent)):
+        with suppress(AttributeError):  # it may be an ordinary submodule
+            getattr(sys.modules[parent], attribute)
+            return
+    import_module(name)
 
 
 def source_files(name: str) -> list[str]:
@@ -280,7 +300,7 @@ class _EarlyImporter:
                 __import__(name, fromlist=statement.path if statement.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
             failure = f"{statement.module or '.'}: {error!r}"
-            self.warnings.append(Caveat(UNNOTICED, failure, "Mend that import"))
+            self.warnings.append(Caveat(UNNOTICED, failure, "Fix the import"))
             return None
 
         # ``import a.b`` binds the package ``a``, whereas ``from a.b import c`` starts at ``a.b``.

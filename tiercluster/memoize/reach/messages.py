@@ -29,14 +29,8 @@ def unnoticed_table(name: str) -> Caveat:
 
 def unnoticed_fields(framework: str) -> Caveat:
     """Return the warning about fields that cannot be hashed, such as the columns of an ORM."""
-    remedy = "Give it a version=, and raise that after one"
+    remedy = "Pass version=, and increase it when a field changes"
     return Caveat(UNSEEN_FIELDS, framework, remedy, framework)
-
-
-def partly_hashed(label: str, name: str, reason: str) -> Caveat:
-    """Return the warning about a variable of which some part cannot be hashed."""
-    remedy = "Say what identifies such a value with hash_by="
-    return Caveat("will not notice all changes of {}", f"the {label} ({reason})", remedy, name)
 
 
 def changed_by_function(label: str, name: str, advice: str | None) -> Caveat:

@@ -212,6 +212,12 @@ class Reach(Findings):
         )
         return hasher.digest(value)
 
+    @cached_property
+    def partly_hashed(self) -> dict[Symbol, HashedVariable]:
+        """The variables that hold something unhashable, so that no result may be shared."""
+        variables = self.variables.items()
+        return {symbol: variable for symbol, variable in variables if variable.omissions}
+
     # --- after a run ----------------------------------------------------------------------------
 
     def accept_own_changes(self) -> list[Symbol]:

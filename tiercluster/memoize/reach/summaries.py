@@ -37,9 +37,10 @@ from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.file_names import may_name_file
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_package, module_name
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
+from tiercluster.memoize.hashing.endpoints import find_endpoint
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.models import is_model
-from tiercluster.memoize.hashing.states import peek_attribute
+from tiercluster.memoize.hashing.states import is_standard, peek_attribute
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
@@ -287,6 +288,9 @@ class _Summarizer:
     def _describe_instance(self, name: str, value: Any, levels: int) -> Any:
         kind: Any = type(value)
         if library_name(kind) or is_model(kind):  # an array, a table or a model
+            return self._leave_to_exact_hash(value)
+        is_third_party = user_package_of(kind) is None and not is_standard(kind)
+        if is_third_party and find_endpoint(value):  # such as a database engine
             return self._leave_to_exact_hash(value)
         return [self._describe(name, kind, levels + 1), self._describe_state(name, value, levels)]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import Enum, auto
 from fnmatch import fnmatchcase
 from types import FunctionType
@@ -96,8 +97,13 @@ class Context(NamedTuple):
 
 
 class UnhashableVariable(TypeError):
-    """A variable that must be part of the key cannot be hashed."""
+    """A variable that must be part of the key cannot be hashed.
 
-    def __init__(self, name: str, label: str, reason: object) -> None:
+    Attributes:
+        classes: The classes of its unhashable parts.
+    """
+
+    def __init__(self, name: str, label: str, reason: object, classes: Iterable[type]) -> None:
         super().__init__(f"{label}: {reason}")
         self.name = name
+        self.classes = list(classes)

@@ -124,6 +124,8 @@ class ReferenceResolver:
         if attribute not in namespace and "__getattr__" in namespace:
             # The module computes the attribute, so the function that does so is an input.
             self.add_whole_global(namespace, "__getattr__", context)
+            if is_user_code(module):
+                self._record_lazy_attribute(namespace, attribute)
 
         is_module_analyzed = is_user_code(module) and not self._state.is_in_large_package(module)
         if not is_module_analyzed:
@@ -131,6 +133,12 @@ class ReferenceResolver:
             # forget which part this use reads, and hash the whole variable.
             use = use._replace(route=())
         return self.add_global(namespace, use.inside_module(), context)
+
+    def _record_lazy_attribute(self, namespace: dict[str, Any], attribute: str) -> None:
+        """Record that reading an attribute may import it, as an import statement would."""
+        imports = self._findings.imports
+        imports.modules.add(f"{module_name(namespace)}.{attribute}")
+        imports.importers.add(self._state.current_symbol)
 
     def handle_computed_name(
         self, namespace: Mapping[str, Any], value: Any, use: Use, context: Context

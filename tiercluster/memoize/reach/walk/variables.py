@@ -174,14 +174,19 @@ class VariableHasher:
         try:
             fingerprint = _UNASSIGNED if value is MISSING else hasher.fingerprint(value)
         except TypeError as error:
-            raise UnhashableVariable(variable_id.name, symbol, error) from error
+            raise UnhashableVariable(variable_id.name, symbol, error, hasher.omissions) from error
         self._charge_work(hasher)
 
         hashed = HashedValue(value, fingerprint.digest, getter, selection, hasher)
         add_change_checks(self._findings.guards, hashed, options)
         self._collect_file_hints(variable_id.name, hashed)
         self._findings.secrets |= hasher.secrets
-        self._warn_if_incomplete(variable_id, symbol, hasher, context)
+
+        omissions = self._omissions_that_matter(variable_id, hasher, context)
+        if hasher.has_store and not omissions and context.tracking.depends_on is None:
+            # The variable holds the client of a store, and the hash cannot cover the data in that.
+            warning = messages.unnoticed_store(symbol, variable_id.name)
+            self._findings.warnings.general.append(warning)
 
         has_mutable_contents = hasher.needs_rehashing or not hasher.guards.is_empty
         return HashedVariable(
@@ -193,6 +198,7 @@ class VariableHasher:
             has_tensors=hasher.has_tensors,
             is_mutable=has_mutable_contents,
             contents={} if selection else outline_value(value),
+            omissions=omissions,
         )
 
     def _options_for(self, context: Context) -> HashOptions:
@@ -238,31 +244,18 @@ class VariableHasher:
         else:
             hints.getters.append(selection.values.copy)  # small values can simply be kept
 
-    def _warn_if_incomplete(
-        self,
-        variable_id: VariableId,
-        symbol: Symbol,
-        description: VariableDescription,
-        context: Context,
-    ) -> None:
-        """Add a warning if a variable's hash does not cover everything that the code may read.
+    def _omissions_that_matter(
+        self, variable_id: VariableId, description: VariableDescription, context: Context
+    ) -> dict[type, str]:
+        """Return the unhashable parts of a variable, if they keep all calls from being cached."""
+        if not description.omissions or context.if_unhashable is IfUnhashable.IGNORE:
+            return {}
 
-        One warning for each variable is enough, because ``hash_by`` resolves both problems.
-        """
-        warnings = self._findings.warnings
-        name = variable_id.name
-
-        if description.omission_reason is not None:
-            warning = messages.partly_hashed(symbol, name, description.omission_reason)
-            is_default_argument = variable_id.owner == id(self._state.cached_function)
-            if is_default_argument:
-                # This warning is shown only for the calls that use the default.
-                warnings.unhashable_defaults[name] = warning
-            elif context.if_unhashable is IfUnhashable.WARN:
-                warnings.general.append(warning)
-        elif description.has_store and context.tracking.depends_on is None:
-            # The variable holds a database client, and the hash cannot cover the data behind it.
-            warnings.general.append(messages.unnoticed_store(symbol, name))
+        is_default_argument = variable_id.owner == id(self._state.cached_function)
+        if is_default_argument:
+            self._findings.warnings.unhashable_defaults.add(variable_id.name)
+            return {}
+        return description.omissions
 
     # --- variables that the cached function has changed -----------------------------------------
 
