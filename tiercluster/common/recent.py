@@ -17,6 +17,9 @@ class Recent(Generic[K, V]):
         self._most = most
         self._items: OrderedDict[K, V] = OrderedDict()
 
+    def __len__(self) -> int:
+        return len(self._items)
+
     def get(self, key: K) -> V | None:
         return self._items.get(key)
 

@@ -251,8 +251,9 @@ def _handle_store(engine: Engine, operation: StoreOp, timeout_s: float) -> None:
             operation.versions[batch] = engine.write(store_batch, timeout_s, size_bytes=batch_bytes)
         except LockTimeout as error:
             # Report the timeout as an outage if this is a cached function's costly result: the
-            # client then keeps it and stores it later. Only results have attachments.
-            is_costly_result = operation.attachments and operation.flags[0] & PERSISTENT
+            # client then keeps it and stores it later. Only results have a cost or an attachment.
+            is_result = operation.cost_s or operation.attachments
+            is_costly_result = is_result and operation.flags[0] & PERSISTENT
             if is_costly_result:
                 raise DeadlineExceeded(str(error)) from None
             raise

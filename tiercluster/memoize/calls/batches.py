@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
 from types import FunctionType
@@ -27,6 +27,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import call_user_code, ignoring_bugs, with_bug_fallback
 from tiercluster.memoize.catalog.hits import Hits
+from tiercluster.memoize.catalog.records import is_sampled
 from tiercluster.memoize.catalog.reports import Explanation
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze
@@ -826,8 +827,20 @@ class BatchedCalls(CachedCalls):
             item_metadata: The metadata for each item; None if its key could not be reserved.
             total_missing: The number of uncached items in the user's whole call.
         """
+        batch_size = len(item_calls)
         persist = self._persist_option(whole_call_cost_s=run.cost_s * total_missing)
         are_inputs_unchanged = bool(run.traces)  # a run that changed an input has no traces
+
+        @cache  # The items mostly have the same tags and the same trace.
+        def add_run(metadata: Metadata, trace: bytes) -> Metadata:
+            return metadata._replace(
+                cost_s=run.cost_s,
+                # A row without a record has to keep its cost itself, for the statistics of hits.
+                keeps_cost=is_sampled(item_calls[0].version, batch_size, run.cost_s),
+                busy_s=run.busy_s,
+                persist=persist,
+                trace=trace,
+            )
 
         results: list[Storable | Outcome] = []
         for index, (row, metadata) in enumerate(zip(run.rows, item_metadata, strict=True)):
@@ -841,10 +854,8 @@ class BatchedCalls(CachedCalls):
                 results.append(Outcome(row, Status.NOT_STORED, reason))
                 continue
 
-            metadata = metadata._replace(
-                cost_s=run.cost_s, busy_s=run.busy_s, persist=persist, trace=run.traces[index]
-            )
-            results.append(Storable(row, item_calls[index], metadata))
+            row_metadata = add_run(metadata, run.traces[index])
+            results.append(Storable(row, item_calls[index], row_metadata, batch_size))
         return results
 
     def _persist_option(self, whole_call_cost_s: float) -> bool | None:

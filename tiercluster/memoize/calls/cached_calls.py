@@ -271,7 +271,7 @@ class CachedCalls:
             api.on_download = partial(warn_about_slow_download, self.caveats)
         self._api = api
         self._variants = Variants(api, self._keys)
-        self._explainer = Explainer(api, self._keys, trust)
+        self._explainer = Explainer(api, self._keys, trust, is_batched=caching.batching is not None)
         self._catalog = self._explainer.catalog
 
         # A custom key does not contain the name of a script's project, so has no former names.

@@ -386,32 +386,50 @@ def _outlasts_computation(ttl_s: float | None) -> bool:
 
 
 class Entry(NamedTuple):
-    """An encoded result to store under a claim, and its record for the catalog."""
+    """An encoded result to store under a claim, and its record for the catalog if it gets one."""
 
     claim: Claim
     data: bytes | Large
     flags: int
-    record: Attachment
+    record: Attachment | None
 
 
 def group_into_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
     """Split entries into groups that each fit into one request, and yield their indexes.
 
-    Each large entry gets a request of its own, after all the others.
+    Each large entry gets a request of its own, after all the others. In one request, either all
+    entries have a record or none has.
     """
-    large_indexes = []
+    with_record = []
+    without_record = []
+    large = []
+    for index, entry in enumerate(entries):
+        if isinstance(entry.data, Large):
+            large.append(index)
+        elif entry.record is None:
+            without_record.append(index)
+        else:
+            with_record.append(index)
+
+    # The records go first, so that listings know the function of whatever has been stored.
+    yield from _split_by_size(entries, with_record)
+    yield from _split_by_size(entries, without_record)
+    for index in large:
+        yield [index]
+
+
+def _split_by_size(entries: Sequence[Entry], indexes: Sequence[int]) -> Iterator[list[int]]:
+    """Split the indexes of small entries into groups that stay within the limits of a request."""
     request: list[int] = []
     data_bytes = 0
     record_bytes = 0
 
-    for index, entry in enumerate(entries):
-        if isinstance(entry.data, Large):
-            large_indexes.append(index)
-            continue
-
+    for index in indexes:
+        entry = entries[index]
         request.append(index)
         data_bytes += len(entry.data)
-        record_bytes += len(entry.record.value)
+        if entry.record is not None:
+            record_bytes += len(entry.record.value)
 
         is_full = data_bytes >= MAX_VALUE_BYTES or record_bytes >= MAX_ATTACHED_BYTES
         if is_full or len(request) == MAX_BULK_KEYS:
@@ -422,8 +440,6 @@ def group_into_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
 
     if request:
         yield request
-    for index in large_indexes:
-        yield [index]
 
 
 def store(
@@ -467,7 +483,7 @@ def _store_small(entries: Sequence[Entry], ttl_s: float | None, cost_s: float) -
     claims, datas, flags, records = zip(*entries, strict=True)
     write = OnceStoreOp(Mode.CAS, _keys_of(claims), datas, bytes(flags), ttl_s)
     write.each_expected = [claim.version for claim in claims]
-    write.attachments = records
+    write.attachments = [record for record in records if record is not None]
     write.cost_s = cost_s
     write.is_fill = True
 

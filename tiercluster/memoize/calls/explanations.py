@@ -8,12 +8,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
-from tiercluster.memoize.catalog.records import Digests, Record
+from tiercluster.memoize.catalog.catalog import Catalog, peek_stored_results, shorten_digests
+from tiercluster.memoize.catalog.records import NO_VERSION, Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason
 from tiercluster.memoize.catalog.versions import python_release_of
 from tiercluster.memoize.inputs.traces import Input, Trace, unpack_trace
@@ -48,10 +49,11 @@ class Hit(NamedTuple):
 class Explainer:
     """Records the results of one function, and explains its calls by those records."""
 
-    def __init__(self, api: Api, keys: FunctionKeys, trust: Trust) -> None:
+    def __init__(self, api: Api, keys: FunctionKeys, trust: Trust, *, is_batched: bool) -> None:
         self._trust = trust
         self._api = api
         self._keys = keys
+        self._is_batched = is_batched
         self.catalog = Catalog(api, keys.prefix)
         self._recent_records: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan per miss
         # By the key of the call's first variant; None once a result was stored after all.
@@ -71,7 +73,13 @@ class Explainer:
         return self._keys.scheme.in_variant(call, 0).key
 
     def build_record(
-        self, call: Call, preview: str, size_bytes: int, metadata: Metadata, ttl_s: float | None
+        self,
+        call: Call,
+        preview: str,
+        size_bytes: int,
+        metadata: Metadata,
+        ttl_s: float | None,
+        batch_size: int | None,
     ) -> Record:
         """Build the record that describes a result in listings and explanations.
 
@@ -97,29 +105,30 @@ class Explainer:
             inputs=shorten_digests(call.inputs),
             busy_s=metadata.busy_s,
             pattern=self._keys.pattern,
+            batch_size=batch_size,
         )
 
     def remember_stored(
-        self, records: Mapping[Key, Record], symbols: Mapping[str, bytes], flags: int
+        self, records: Sequence[Record], symbols: Mapping[str, bytes], flags: int
     ) -> Procedure[None]:
         """Remember stored results for later explanations, and add their version to the catalog.
 
         Args:
-            records: The records by their results' keys, all of one code version.
+            records: The records of the results, all of one code version.
             symbols: The hashes of that version's code and globals, by label.
             flags: The flags of the results' entries.
         """
-        self._recent_records.extend(records.values())
+        self._recent_records.extend(records)
+        return self.catalog.add_version(records[0], symbols, flags)
 
-        self._forget_not_stored_reasons(records)
+    def forget_not_stored(self, keys: Iterable[Key]) -> None:
+        """Forget why earlier results were not stored under these keys, now that new ones are."""
+        if not self._not_stored_reasons:
+            return
 
-        any_record = next(iter(records.values()))
-        return self.catalog.add_version(any_record, symbols, flags)
-
-    def _forget_not_stored_reasons(self, records: Mapping[Key, Record]) -> None:
-        """Forget why earlier results of these calls were not stored, now that new ones are."""
-        for key, record in records.items():
-            first_variant_key = with_variant(str(key), 0) if record.version else key
+        has_variants = self._keys.scheme.has_variants
+        for key in keys:
+            first_variant_key = with_variant(str(key), 0) if has_variants else key
             if self._not_stored_reasons.get(first_variant_key):
                 self._not_stored_reasons.put(first_variant_key, None)
 
@@ -279,6 +288,13 @@ class Explainer:
     def _explain_from_records(self, call: Call) -> Procedure[Explanation]:
         """Explain a miss from the records of earlier results for the same arguments."""
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
+
+        may_lack_records = self._is_batched and call.version != NO_VERSION
+        if may_lack_records and not related.records:
+            explanation = yield from self._explain_from_stored_rows(call)
+            if explanation is not None:
+                return explanation
+
         if related.is_invalidated:
             return self.explanation("invalidated")
 
@@ -293,6 +309,28 @@ class Explainer:
             return self.explanation("changed", listed(changed), changed)
 
         return (yield from self._explain_new_arguments(call))
+
+    def _explain_from_stored_rows(self, call: Call) -> Procedure[Explanation | None]:
+        """Explain a miss by the rows that are stored for the same item, but have no records.
+
+        Return None if there are no such rows.
+        """
+        row_keys = yield from scans.all_keys(self._api, call.group, MAX_COMPARED)
+        rows = yield from peek_stored_results(self._api, row_keys)
+
+        own_key = self._api.space.encode_key(call.key)
+        if any(row.encoded_key == own_key and row.is_invalidated for row in rows):
+            return self.explanation("invalidated", "by one of its tags")
+
+        other_keys = [row.encoded_key for row in rows if row.encoded_key != own_key]
+        if not other_keys:
+            return None
+
+        # The record of another item with the same code and inputs tells what those were.
+        records = yield from self.catalog.read_records_with_same_inputs(other_keys)
+        changed = yield from self._compare_with_most_similar(call, records)
+        changed = _without_kind(SymbolKind.ARGUMENT, changed) or ["its code or inputs"]
+        return self.explanation("changed", listed(changed), changed)
 
     def _explain_vanished_result(self, record: Record) -> Procedure[Explanation]:
         """Explain why a result that has a record is no longer stored."""
@@ -322,8 +360,13 @@ class Explainer:
             self._recent_records += yield from self.catalog.read_records(MAX_COMPARED)
 
         changed = yield from self._compare_with_most_similar(call, list(self._recent_records))
-        detail = f"the most similar call differs in {listed(changed)}" if changed else ""
-        return self.explanation("never computed", detail, changed)
+
+        details = []
+        if any(record.is_sample for record in self._recent_records):
+            details.append("or no longer stored, as quick rows leave no history")
+        if changed:
+            details.append(f"the most similar call differs in {listed(changed)}")
+        return self.explanation("never computed", "; ".join(details), changed)
 
     def _compare_with_most_similar(
         self, call: Call, records: Sequence[Record]

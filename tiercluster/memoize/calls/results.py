@@ -9,7 +9,7 @@ begins after the first two, a costly result is kept, and stored under its claim 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +20,7 @@ from tiercluster.calls.circuit_breaker import OUTAGE_ERRORS, DeferredResult
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.catalog.records import Record
+from tiercluster.memoize.catalog.records import SAMPLE_ROWS, Record, is_sampled
 from tiercluster.memoize.inputs.traces import Input, contains_path, double_inputs, unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import ChangedArgument
@@ -31,7 +31,7 @@ from tiercluster.operations.steps import Procedure
 from tiercluster.values.result_keys import ResultKey
 from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
 
-from . import claims
+from . import claims, rows
 from .claims import Claim, Entry, State
 from .explanations import Explainer
 from .previews import preview_arguments
@@ -48,11 +48,13 @@ class Storable(NamedTuple):
 
     Attributes:
         call: The call, with the key for its inputs as they are after the run.
+        batch_size: The number of items in the run, if the value is a row of a batched function.
     """
 
     value: Any
     call: Call
     metadata: Metadata
+    batch_size: int | None = None
 
 
 # What a run has produced for each call: a result to store, or the `Outcome` of one that is not.
@@ -60,6 +62,10 @@ RunResults = Sequence[Storable | Outcome]
 # Runs the function once. For each call, it gets the metadata with the tokens of the tags, or None
 # if the result cannot be stored.
 Computation = Callable[[Sequence[Metadata | None]], Procedure[RunResults]]
+
+
+# What decides the stored metadata of a result; see the arguments of `CacheFill._complete_trace`.
+_TraceSources = tuple[Metadata, tuple[Input, ...], bool]
 
 
 class _Encoded(NamedTuple):
@@ -81,7 +87,8 @@ class _Write(NamedTuple):
 
     entry: Entry
     metadata: Metadata
-    record: Record
+    size_bytes: int
+    record: Record | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,6 +153,7 @@ class CacheFill:
 
         self._checkout_paths = context.keys.scheme.input_checker.private_path_prefixes()
         self._test_doubles = double_inputs()
+        self._shared_metadata: dict[_TraceSources, Metadata] = {}  # see `_complete_trace`
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Reserve the keys, compute the results, and store those that were not invalidated."""
@@ -171,14 +179,11 @@ class CacheFill:
 
     def _run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Reserve the keys, run the function, and store its results. Return each call's outcome."""
-        # Format the arguments for listings now, because the function may change them.
-        previews = self._preview_calls()
-
         metadata = yield from self._prepare()
         results = yield from self._compute(compute, metadata)
 
         encoded_results, unstorable_outcomes = yield from self._encode_all(results)
-        store_outcomes = yield from self._store_all(encoded_results, previews)
+        store_outcomes = yield from self._store_all(encoded_results)
 
         outcome_by_index = unstorable_outcomes | store_outcomes
         return [outcome_by_index[index] for index in range(len(results))]
@@ -194,11 +199,9 @@ class CacheFill:
         computation = self._compute_with_backup_claims(compute(metadata))
         return claims.withdraw_on_error(backups, computation)
 
-    def _store_all(
-        self, encoded_results: Sequence[_Encoded], previews: Sequence[str]
-    ) -> Procedure[dict[int, Outcome]]:
+    def _store_all(self, encoded_results: Sequence[_Encoded]) -> Procedure[dict[int, Outcome]]:
         """Store results in as few requests as possible, and return their outcomes by call index."""
-        writes = self._build_writes(encoded_results, previews)
+        writes = self._build_writes(encoded_results)
         entries = [write.entry for write in writes]
 
         outcomes: dict[int, Outcome] = {}
@@ -207,11 +210,6 @@ class CacheFill:
             request_writes = [writes[index] for index in indexes]
             outcomes |= yield from self._store(request_results, request_writes)
         return outcomes
-
-    def _preview_calls(self) -> list[str]:
-        if not self._context.has_previews:
-            return [""] * len(self._calls)
-        return [preview_arguments(call, self._context.hidden_types) for call in self._calls]
 
     # --- before the run ---------------------------------------------------------------------------
 
@@ -395,7 +393,8 @@ class CacheFill:
             self._api.values, result.value, encoded_key
         )
 
-        has_project_path = contains_path(self._checkout_paths, result.value, buffers)
+        content = result.value if result.batch_size is None else rows.part_of(result.value)
+        has_project_path = contains_path(self._checkout_paths, content, buffers)
         metadata = self._complete_trace(result, pickle_inputs, has_project_path=has_project_path)
 
         payload, payload_flags = finish_payload(metadata.trace)
@@ -404,7 +403,7 @@ class CacheFill:
         return _Encoded(index, result, data, flags, size_bytes=sum(map(len, buffers)))
 
     def _complete_trace(
-        self, result: Storable, pickle_inputs: Iterable[Input], *, has_project_path: bool
+        self, result: Storable, pickle_inputs: tuple[Input, ...], *, has_project_path: bool
     ) -> Metadata:
         """Return a result's metadata with the final, signed list of inputs that a hit must check.
 
@@ -413,6 +412,12 @@ class CacheFill:
             pickle_inputs: The libraries whose objects are in the pickled result.
             has_project_path: Whether the result contains a path into this copy of the project.
         """
+        # The rows of a batch mostly have the same metadata, which is then completed only once.
+        sources = (result.metadata, pickle_inputs, has_project_path)
+        shared_metadata = self._shared_metadata.get(sources)
+        if shared_metadata is not None:
+            return shared_metadata
+
         input_checker = self._context.keys.scheme.input_checker
         trace = result.metadata.trace
 
@@ -429,33 +434,44 @@ class CacheFill:
             return result.metadata
 
         # Readers open the files that a trace names, so they must be able to tell who wrote it.
-        signed_trace = self._context.trust.sign(result.call, trace)
-        return result.metadata._replace(trace=signed_trace)
+        trust = self._context.trust
+        metadata = result.metadata._replace(trace=trust.sign(result.call, trace))
+        if result.batch_size is not None and not trust.needs_signature(trace):
+            self._shared_metadata[sources] = metadata
+        return metadata
 
-    def _build_writes(
-        self, encoded_results: Sequence[_Encoded], previews: Sequence[str]
-    ) -> list[_Write]:
-        """Pair each serialized result with its record, which describes it in listings."""
-        # For a large batch, one short loop for each step is measurably quicker than one long loop.
-        explainer = self._context.explainer
-        records = [
-            explainer.build_record(
-                encoded.result.call,
-                preview=previews[encoded.call_index],
-                size_bytes=encoded.size_bytes,
-                metadata=encoded.result.metadata,
-                ttl_s=self._ttl_s,
-            )
-            for encoded in encoded_results
-        ]
-        attachments = [explainer.catalog.attachment_for(record) for record in records]
+    def _build_writes(self, encoded_results: Sequence[_Encoded]) -> list[_Write]:
+        """Pair each serialized result with its claim, and with its record if it gets one."""
+        catalog = self._context.explainer.catalog
+        record_count = _count_records(encoded_results)
 
         writes = []
-        for encoded, record, attachment in zip(encoded_results, records, attachments, strict=True):
-            claim = self._claims[encoded.call_index]
-            entry = Entry(claim, encoded.data, encoded.flags, attachment)
-            writes.append(_Write(entry, encoded.result.metadata, record))
+        for position, encoded in enumerate(encoded_results):
+            record = None
+            attachment = None
+            if position < record_count:
+                record = self._build_record(encoded)
+                attachment = catalog.attachment_for(record)
+
+            entry = Entry(self._claims[encoded.call_index], encoded.data, encoded.flags, attachment)
+            writes.append(_Write(entry, encoded.result.metadata, encoded.size_bytes, record))
         return writes
+
+    def _build_record(self, encoded: _Encoded) -> Record:
+        """Build the record that describes a result in listings and explanations."""
+        result = encoded.result
+        preview = ""
+        if self._context.has_previews:
+            preview = preview_arguments(result.call, self._context.hidden_types)
+
+        return self._context.explainer.build_record(
+            result.call,
+            preview=preview,
+            size_bytes=encoded.size_bytes,
+            metadata=result.metadata,
+            ttl_s=self._ttl_s,
+            batch_size=result.batch_size,
+        )
 
     def _store(
         self, encoded_results: Sequence[_Encoded], writes: Sequence[_Write]
@@ -511,6 +527,17 @@ class CacheFill:
         return outcomes
 
 
+def _count_records(encoded_results: Sequence[_Encoded]) -> int:
+    """Return how many of a run's results get a record. These are the first ones."""
+    if not encoded_results:
+        return 0
+
+    first = encoded_results[0].result  # all have the same code version and cost
+    if is_sampled(first.call.version, first.batch_size, first.metadata.cost_s):
+        return SAMPLE_ROWS
+    return len(encoded_results)
+
+
 class _Writer(NamedTuple):
     """Stores encoded results, now or after an outage.
 
@@ -551,8 +578,10 @@ class _Writer(NamedTuple):
     def record_stored(self, writes: Sequence[_Write]) -> Procedure[None]:
         """Tell the explainer which of these results were stored."""
         stored = [write for write in writes if write.entry.claim.state is State.STORED]
-        if stored:
-            records = {write.entry.claim.key: write.record for write in stored}
+        self.explainer.forget_not_stored(write.entry.claim.key for write in stored)
+
+        records = [write.record for write in stored if write.record is not None]
+        if records:
             yield from self.explainer.remember_stored(records, self.symbols, stored[0].entry.flags)
 
     def defer(self, write: _Write, on_done: Callable[[], None]) -> bool:
@@ -566,7 +595,7 @@ class _Writer(NamedTuple):
         is_in_outage = breaker.is_open
         is_persistent = bool(write.entry.flags & PERSISTENT)
         is_worth_keeping = is_persistent or write.metadata.cost_s >= COSTLY_S
-        if not (is_in_outage and is_worth_keeping and breaker.has_room(write.record.size_bytes)):
+        if not (is_in_outage and is_worth_keeping and breaker.has_room(write.size_bytes)):
             return False
 
         # The data may share memory with the result, which the user is free to change.
@@ -577,7 +606,7 @@ class _Writer(NamedTuple):
 
         write_copy = write._replace(entry=entry_copy)
         deferred = DeferredResult(
-            size_bytes=write.record.size_bytes,
+            size_bytes=write.size_bytes,
             cost_s=write.metadata.cost_s,
             store_id=write.entry.claim.store_id,
             store=partial(self._store_deferred, write_copy, deferred_at=monotonic()),

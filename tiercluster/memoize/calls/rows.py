@@ -242,6 +242,12 @@ def is_from_sequence(row: Row) -> bool:
     return type_name in _SEQUENCE_TYPES
 
 
+def part_of(row: Row) -> Any:
+    """Return the data of a row, without the name of its type."""
+    _, part = row
+    return part
+
+
 def element_of(row: Row) -> Any:
     """Return a row as ``result[i]`` would be. Tables and sparse matrices keep both axes."""
     type_name, part = row

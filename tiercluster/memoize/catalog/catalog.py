@@ -16,7 +16,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress, islice
 from typing import Annotated, Final, NamedTuple, TypeVar
 
@@ -40,7 +40,7 @@ from tiercluster.operations.operations import (
     StoreOp,
     Use,
 )
-from tiercluster.operations.parts import manifest_in
+from tiercluster.operations.parts import manifest_in, value_size
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import (
@@ -53,7 +53,7 @@ from tiercluster.values.keys import (
     own_tag_of,
     scope_prefix,
 )
-from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
+from tiercluster.values.limits import MAX_COST_S, MAX_KEY_BYTES, MAX_TTL_S
 from tiercluster.values.result_keys import ResultKey, parse_default_key
 from tiercluster.values.serialization import (
     COST,
@@ -84,6 +84,7 @@ from .records import (
     LONG_RETENTION_S,
     MAX_LABEL_CHARS,
     MAX_SYMBOLS,
+    NO_VERSION,
     SHORT_RETENTION_S,
     Digests,
     Label,
@@ -145,6 +146,21 @@ class RelatedRecords(NamedTuple):
     """The records of all results for a call's arguments, and whether the call was invalidated."""
 
     records: list[Record]
+    is_invalidated: bool
+
+
+class StoredResult(NamedTuple):
+    """What the entry of a result tells about it, without its record.
+
+    Attributes:
+        size_bytes: The size of the value; 0 if the store cannot tell.
+        header: The start of the entry, with its metadata; empty if it has none.
+        is_invalidated: Whether one of its tags was invalidated, or its header is damaged.
+    """
+
+    encoded_key: bytes
+    size_bytes: int
+    header: bytes
     is_invalidated: bool
 
 
@@ -428,6 +444,26 @@ class Catalog:
         record_key = default_key._replace(prefix=self.keys.records_prefix.encode())
         return set((yield from scans.all_keys(self._catalog_api, record_key.group, limit)))
 
+    def read_records_with_same_inputs(
+        self, encoded_keys: Sequence[bytes]
+    ) -> Procedure[list[Record]]:
+        """For each of these results, read a record of the same code and inputs, if there is one.
+
+        That record may be for any arguments.
+        """
+        records_prefix = self.keys.records_prefix
+        record_keys: list[bytes] = []
+        for encoded_key in encoded_keys:
+            key = ResultKey.parse(encoded_key)
+            if key is None:
+                continue
+
+            pattern = b"*:%b:%b?" % (key.version, key.inputs)
+            scan = scans.KeyScan(self._catalog_api, records_prefix, match=pattern, limit=1)
+            while not scan.is_done:
+                record_keys += yield from scan.encoded_keys()
+        return (yield from read_records(record_keys))
+
     def read_symbols(self, version: str) -> Procedure[Digests | None]:
         """Return the hashes that `add_version` has stored for a code version, if any."""
         symbols = yield from _read_entry(Symbols, self.keys.symbols(version))
@@ -474,6 +510,11 @@ class Catalog:
             stored_records += yield from filter_stored(self._api, records)
             on_keys(len(batch))
 
+        if any(record.is_row for record in all_records):
+            stored_records += yield from self._describe_unlisted_rows(
+                all_records, stored_records, on_keys
+            )
+
         current = current_versions(all_records, current_version)
         stored_records.sort(key=lambda record: record.stored_at, reverse=True)
         return [
@@ -487,6 +528,41 @@ class Catalog:
             )
             for record in stored_records
         ]
+
+    def _describe_unlisted_rows(
+        self, all_records: Sequence[Record], stored_records: Sequence[Record], on_keys: OnKeys
+    ) -> Procedure[list[Record]]:
+        """Make up a record for each stored row that has none, from the newest of its version.
+
+        Args:
+            all_records: All records of the function.
+            stored_records: Those of them that describe a stored result.
+            on_keys: Called with the number of keys in each step, to show progress.
+        """
+        oldest_first = sorted(all_records, key=lambda record: record.stored_at)
+        newest_by_version = {record.version: record for record in oldest_first}
+
+        recorded_keys = {self._api.space.encode_key(record.key) for record in stored_records}
+        all_keys = yield from scans.all_keys(self._api, self._result_prefix + "{")
+        unrecorded_keys = [key for key in all_keys if key not in recorded_keys]
+
+        descriptions = []
+        for batch in in_batches(unrecorded_keys):
+            for row in (yield from peek_stored_results(self._api, batch)):
+                newest = newest_by_version.get(code_version_in(row.encoded_key) or NO_VERSION)
+                if newest is None or row.is_invalidated:
+                    continue
+
+                description = replace(
+                    newest,
+                    key=row.encoded_key.removeprefix(self._api.space.prefix),
+                    arguments="",
+                    size_bytes=row.size_bytes or newest.size_bytes,
+                    cost_s=_cost_in(row.header) or newest.cost_s,
+                )
+                descriptions.append(description)
+            on_keys(len(batch))
+        return descriptions
 
 
 # --- all functions ------------------------------------------------------------------------------
@@ -518,17 +594,11 @@ def add_hits(
         other_hits: The number of further hits, whose keys were not kept.
         overhead_s: The time spent in the cache, which is subtracted from the time saved.
     """
-    record_keys = [keys.record(result_key) for result_key in hits_by_key]
-    records = yield from read_entries(record_keys, _parse_record)
+    costs_s = yield from _read_costs(keys, list(hits_by_key))
 
     # Each hit has saved the time that its result took to compute.
-    hits_with_known_cost = 0
-    known_cost_s = 0.0
-    for record_key, hits in zip(record_keys, hits_by_key.values(), strict=True):
-        record = records[record_key]
-        if record is not None:
-            hits_with_known_cost += hits
-            known_cost_s += hits * record.cost_s
+    hits_with_known_cost = sum(hits_by_key[key] for key in costs_s)
+    known_cost_s = sum(hits_by_key[key] * cost_s for key, cost_s in costs_s.items())
 
     # A hit whose cost is unknown is taken to have saved the average of the others.
     total_hits = sum(hits_by_key.values()) + other_hits
@@ -537,6 +607,38 @@ def add_hits(
 
     yield _increment(keys.entry(HIT_COUNT), total_hits)
     yield _increment(keys.entry(TIME_SAVED), saved_us)
+
+
+def _read_costs(keys: CatalogKeys, result_keys: Sequence[Key]) -> Procedure[dict[Key, float]]:
+    """Return the seconds that these results took to compute, as far as that is known."""
+    record_keys = [keys.record(result_key) for result_key in result_keys]
+    records = yield from read_entries(record_keys, _parse_record)
+
+    costs_s = {}
+    for result_key, record_key in zip(result_keys, record_keys, strict=True):
+        record = records[record_key]
+        if record is not None:
+            costs_s[result_key] = record.cost_s
+    if costs_s or not result_keys:
+        return costs_s
+
+    # The results may be rows that were stored without records. Those have their cost in the header.
+    peek = PeekOp(Space(keys.namespace).encode_keys(result_keys), with_heads=True)
+    yield peek
+    for result_key, header in zip(result_keys, peek.heads, strict=True):
+        cost_s = _cost_in(header)
+        if cost_s is not None:
+            costs_s[result_key] = cost_s
+    return costs_s
+
+
+def _cost_in(header: bytes) -> float | None:
+    """Return the computing time in the header of a result; None if it has no plausible one."""
+    try:
+        cost_s = unseal(header).metadata.cost_s
+    except SerializationError:
+        return None
+    return cost_s if 0 < cost_s <= MAX_COST_S else None
 
 
 def _increment(encoded_key: bytes, delta: int) -> IncrOp:
@@ -752,6 +854,22 @@ def filter_stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]
 
     invalidated = yield from find_invalidated(api, (record.tokens for record in existing))
     return [record for record in existing if record.tokens not in invalidated]
+
+
+def peek_stored_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[list[StoredResult]]:
+    """Describe the complete results under these keys, reading only the header of each value."""
+    if not encoded_keys:
+        return []
+    peek, has_result = yield from peek_results(api, encoded_keys)
+    invalidated = yield from find_invalidated(api, compress(peek.heads, has_result))
+
+    results = []
+    entries = zip(encoded_keys, peek.heads, peek.sizes, strict=True)
+    for key, header, entry_bytes in compress(entries, has_result):
+        is_invalidated = header in invalidated
+        size_bytes = 0 if is_invalidated else value_size(header, entry_bytes)
+        results.append(StoredResult(key, size_bytes, header, is_invalidated))
+    return results
 
 
 def find_invalidated(api: Api, headers: Iterable[bytes]) -> Procedure[set[bytes]]:

@@ -1,11 +1,12 @@
-"""Lists the cached functions by scanning the catalog, which has a record for each cached result.
+"""Lists the cached functions by scanning the catalog, which has records of their results.
 
     scan the catalog --> read one record of each version --> peek at the results
                          (it names the function)             (are they there, and how large?)
 
 The key of a record gives the key of its result, once the function's name is known. Further records
 are read only for what neither tells: a custom key, a size that the store does not know, and which
-of several versions is the newest. See docs/design/calls.md#the-catalog.
+of several versions is the newest. The rows of a batched function may have no records, so their
+keys are scanned instead. See docs/design/calls.md#the-catalog.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import compress
 from typing import Final
 
 from tiercluster.calls import scans
@@ -22,7 +22,6 @@ from tiercluster.calls.api import Api
 from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.operations.parts import value_size
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import CATALOG, decode_text, encode_text, scope_prefix
 from tiercluster.values.result_keys import ResultKey
@@ -45,17 +44,20 @@ class ListedFunction:
     Attributes:
         name: The function's full name; empty until a valid entry has been read.
         api: The `Api` for the function's namespace, once the name is known.
+        has_uncounted_rows: Whether `count_rows` has stopped at its limit.
     """
 
     def __init__(self, api: Api, catalog_prefix: bytes) -> None:
         self.name = ""
         self.api = api
+        self.has_uncounted_rows = False
         self._uncached_key = catalog_prefix + UNCACHED_REASON.encode()
         self._records_prefix = catalog_prefix + b"r"
         self._last_uncached_call: Uncached | None = None
         self._newest_records: dict[str, Record] = {}  # of those that were read, by version
         self._seen_versions: set[str] = set()  # versions in catalog keys, valid or not
         self._default_key_versions: set[str] = set()  # versions known to have default keys
+        self._batched_versions: set[str] = set()  # those of them whose results are rows
         self._result_count = 0
         self._bytes_by_version = Counter[str]()
 
@@ -125,10 +127,15 @@ class ListedFunction:
         return keys_by_version
 
     def count_results(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
-        """Add the stored results that these catalog keys describe to the function's totals."""
+        """Add the stored results that these catalog keys describe to the function's totals.
+
+        This leaves out the results that `count_rows` finds.
+        """
         keys_by_version = yield from self.identify(catalog_keys)
 
         for version, record_keys in keys_by_version.items():
+            if version in self._batched_versions:
+                continue
             for batch in in_batches(record_keys):
                 if version in self._default_key_versions:
                     yield from self._count_default_key_results(version, batch)
@@ -137,6 +144,25 @@ class ListedFunction:
                     records = yield from self._read_records(batch)
                     stored_records = yield from catalog.filter_stored(self.api, records)
                     self._add_to_totals(stored_records)
+
+    def count_rows(self, max_keys: int | None = None) -> Procedure[None]:
+        """Add the rows of a batched function to its totals, after all calls of `count_results`."""
+        if not self._batched_versions:
+            return
+
+        scanned_count = 0
+        scan = scans.KeyScan(self.api, f"{self.name}:{{", match=None, limit=max_keys)
+        while not scan.is_done:
+            page = yield from scan.encoded_keys()
+            scanned_count += len(page)
+
+            for row in (yield from catalog.peek_stored_results(self.api, page)):
+                version = catalog.code_version_in(row.encoded_key)
+                if version in self._batched_versions and not row.is_invalidated:
+                    self._result_count += 1
+                    self._bytes_by_version[version] += row.size_bytes or self.typical_bytes
+
+        self.has_uncounted_rows = scanned_count == max_keys
 
     def find_newest_records(
         self, catalog_keys: Sequence[bytes], versions: Collection[str]
@@ -214,8 +240,11 @@ class ListedFunction:
         if newest is None or record.stored_at >= newest.stored_at:
             self._newest_records[record.version] = record
 
-        if self._has_default_key(record):
+        # The first record of a version decides how its results are counted, so none counts twice.
+        if record.version not in self._default_key_versions and self._has_default_key(record):
             self._default_key_versions.add(record.version)
+            if record.is_row:
+                self._batched_versions.add(record.version)
 
     def _has_default_key(self, record: Record) -> bool:
         """Return whether the key of a record's result is a default key of this function."""
@@ -232,40 +261,24 @@ class ListedFunction:
         This is for a function without ``key=``. The key of each of its results differs from the key
         of the record only in the prefix, so the results can be looked up directly.
         """
-        sizes = yield from self._peek_result_sizes(record_keys)
+        prefix = self.api.space.starting_with(f"{self.name}:")
+        result_keys = [prefix + key.removeprefix(self._records_prefix) for key in record_keys]
+        results = yield from catalog.peek_stored_results(self.api, result_keys)
 
         keys_of_unknown_size = []
-        for record_key, size_bytes in sizes:
-            if size_bytes:
+        for result in results:
+            if result.is_invalidated:
+                continue
+            if result.size_bytes:
                 self._result_count += 1
-                self._bytes_by_version[version] += size_bytes
+                self._bytes_by_version[version] += result.size_bytes
             else:
+                record_key = self._records_prefix + result.encoded_key.removeprefix(prefix)
                 keys_of_unknown_size.append(record_key)
 
         # Where the store does not know a result's size, its record does.
         records = yield from self._read_records(keys_of_unknown_size)
         self._add_to_totals(records)
-
-    def _peek_result_sizes(
-        self, record_keys: Sequence[bytes]
-    ) -> Procedure[list[tuple[bytes, int]]]:
-        """Pair each record's key with the size of its result, which is 0 if the store cannot tell.
-
-        A record is omitted if its result is gone, or if one of the result's tags was invalidated.
-        """
-        prefix = self.api.space.starting_with(f"{self.name}:")
-        result_keys = [prefix + key.removeprefix(self._records_prefix) for key in record_keys]
-        peek, has_result = yield from catalog.peek_results(self.api, result_keys)
-
-        stored_headers = compress(peek.heads, has_result)
-        invalidated_headers = yield from catalog.find_invalidated(self.api, stored_headers)
-
-        entries = zip(record_keys, peek.heads, peek.sizes, strict=True)
-        return [
-            (record_key, value_size(header, entry_bytes))
-            for record_key, header, entry_bytes in compress(entries, has_result)
-            if header not in invalidated_headers
-        ]
 
     def _add_to_totals(self, records: Sequence[Record]) -> None:
         self._result_count += len(records)
@@ -336,6 +349,7 @@ class Listing:
 
         all_stats = []
         for function in functions:
+            yield from function.count_rows()
             all_stats.append((yield from function.read_stats()))
         return _largest_first(all_stats)
 
@@ -362,12 +376,13 @@ class Listing:
 
             named.sort(key=lambda function: sizes[function], reverse=True)
             for function in named[:MAX_LISTED_FUNCTIONS]:
-                stats = yield from _compute_stats(function, keys_by_function[function])
+                stats = yield from _compute_stats(function, keys_by_function[function], max_keys)
                 all_stats.append(stats)
 
         has_unread_keys = len(keys) == max_keys
         has_unlisted_functions = len(all_stats) < len(keys_by_function) - nameless_count
-        is_partial = has_unread_keys or has_unlisted_functions
+        has_uncounted_rows = any(function.has_uncounted_rows for function in keys_by_function)
+        is_partial = has_unread_keys or has_unlisted_functions or has_uncounted_rows
         return _largest_first(all_stats), is_partial
 
     def _find_newest_records(self, versions: Mapping[ListedFunction, set[str]]) -> Procedure[None]:
@@ -417,9 +432,12 @@ def _estimate_sizes(
     return sizes
 
 
-def _compute_stats(function: ListedFunction, keys: Sequence[bytes]) -> Procedure[FunctionStats]:
+def _compute_stats(
+    function: ListedFunction, keys: Sequence[bytes], max_rows: int
+) -> Procedure[FunctionStats]:
     """Compute the statistics of one function from the given keys of its catalog entries."""
     yield from function.count_results(keys)
+    yield from function.count_rows(max_rows)
 
     # Find the newest code version. The one that seems newest so far usually has the most records,
     # so those are read only if another version turns out to have a newer one.

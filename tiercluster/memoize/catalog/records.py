@@ -1,5 +1,10 @@
 """The *record* of a cached result: the catalog entry that describes it.
 
+Each result has a record, with one exception. For a quick row of a batched function, writing the
+record would take a good part of the time that a hit saves. So a large batch of such rows stores
+records for only a *sample* of them; see `is_sampled`. The other rows are found by their keys, which
+name the function and its version.
+
 A node reads records too, to find those whose results have gone (`node/store/ledger/orphans.py`).
 """
 
@@ -29,6 +34,10 @@ LONG_RETENTION_S: Final = 7 * 24 * 3600.0  # how long the record of a costly res
 SHORT_RETENTION_S: Final = 600.0  # the same for a cheap result, of which there may be millions
 NO_VERSION: Final = ""  # the code version of a result with a custom key
 
+MAX_UNSAMPLED_ROWS: Final = 32  # a batch up to this size has a record for each row
+QUICK_ROW_S: Final = 0.001  # so does a batch whose rows have each taken at least this long
+SAMPLE_ROWS: Final = 8  # the rows that get a record in any other batch
+
 _Seconds = Annotated[float, Range(0, 2**40)]
 Label = Annotated[str, Size(4 * MAX_LABEL_CHARS)]  # in UTF-8
 Digests = tuple[tuple[Label, Annotated[bytes, Size(4)]], ...]
@@ -48,6 +57,7 @@ class Record:
         inputs: The truncated hashes of the call's arguments and external inputs, by name.
         busy_s: The time that the run would take on an idle machine; None if it mostly waited.
         pattern: Matches all keys of the function's key template, if `clear` goes by that.
+        batch_size: The number of items in the run, if the result is a row of a batched function.
     """
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
@@ -63,10 +73,21 @@ class Record:
     inputs: Digests
     busy_s: _Seconds | None = None
     pattern: KeyPattern | None = None
+    batch_size: Unsigned | None = None
 
     @property
     def has_custom_key(self) -> bool:
         return self.version == NO_VERSION
+
+    @property
+    def is_row(self) -> bool:
+        """Whether the function is batched, so that it may have results without a record."""
+        return self.batch_size is not None
+
+    @property
+    def is_sample(self) -> bool:
+        """Whether other rows of the same batch were stored without a record."""
+        return is_sampled(self.version, self.batch_size, self.cost_s)
 
     @property
     def age_s(self) -> float:
@@ -78,7 +99,21 @@ class Record:
         return LONG_RETENTION_S if self.cost_s >= COSTLY_S else SHORT_RETENTION_S
 
 
-# Records that were written before ``busy_s`` lack it.
+def is_sampled(version: str, batch_size: int | None, cost_s: float) -> bool:
+    """Return whether only `SAMPLE_ROWS` of a run's results get a record.
+
+    Args:
+        version: The version of the function's code. Results with custom keys have none, and always
+            get records, because nothing else tells which function they belong to.
+        batch_size: The number of items in the run; None if the function is not batched.
+        cost_s: The run time per item.
+    """
+    if version == NO_VERSION or batch_size is None:
+        return False
+    return batch_size > MAX_UNSAMPLED_ROWS and cost_s < QUICK_ROW_S
+
+
+# Older records lack the last fields.
 _form_of: Callable[[type], codec.Form] = cache(partial(codec.record, omits_defaults=True))
 _STORED_AT_INDEX = [field.name for field in fields(Record)].index("stored_at")
 

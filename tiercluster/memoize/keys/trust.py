@@ -79,11 +79,17 @@ class Trust:
         self._verified_versions: tuple[Input, ...] = ()
         self._comparisons = Recent[tuple[Input, ...], _Comparison](MAX_REMEMBERED)
 
+    def needs_signature(self, data: bytes) -> bool:
+        """Return whether `sign` ties this serialized trace to the key of one call.
+
+        A trace without inputs asks the reader to check nothing, so zeros will do. It then has the
+        same bytes for all results, and readers need to check those only once.
+        """
+        return not _parse_if_without_inputs(data)
+
     def sign(self, call: Call, data: bytes) -> bytes:
         """Return a serialized trace with its signature appended."""
-        # A trace without inputs asks the reader to check nothing, so zeros will do. It then has the
-        # same bytes for all results, and readers need to check those only once.
-        if _parse_if_without_inputs(data):
+        if not self.needs_signature(data):
             return data + bytes(SIGNATURE_BYTES)
         return signed_trace(self._signing_keys[0], encode_key(call.key), data)
 
