@@ -395,7 +395,8 @@ class Transaction:
             attachment: A small bookkeeping entry to store together with this entry.
             cost_s: How long the value took to compute, if known more exactly than in ``flags``.
         """
-        self.state.last_version += 1
+        state = self.state
+        state.last_version += 1
         if flags & PERSISTENT:
             self.needs_sync = True
 
@@ -405,27 +406,34 @@ class Transaction:
             # Nobody could ever read this entry, so it is not stored, and its files are not needed.
             if manifest is not None:
                 self.obsolete_files.append(manifest)
-            return self.state.last_version
+            return state.last_version
 
         file_bytes = value_files.total_size(self.database.folders, manifest) if manifest else 0
-        self.state.file_bytes += file_bytes
+        state.file_bytes += file_bytes
         body = self._compress_if_worthwhile(value)
         disk_bytes = _estimate_row_bytes(key, body) + file_bytes
 
+        # Hot path: keyword arguments would take twice as long.
         header = EntryHeader(
-            position=self._allocate_position(disk_bytes),
-            version=self.state.last_version,
-            expires_at=expires_at,
-            flags=flags,
-            size_bytes=len(value),
-            body_checksum=xxh3_64_intdigest(body),
-            file_bytes=file_bytes,
-            has_attachment=attachment is not None,
-            value_prefix=value_prefix,
-            key=key,
+            self._allocate_position(disk_bytes),
+            state.last_version,
+            expires_at,
+            flags,
+            len(value),
+            xxh3_64_intdigest(body),
+            file_bytes,
+            attachment is not None,
+            value_prefix,
+            key,
         )
-        self._new_entry_rows.append(_build_entry_row(header, body, manifest))
-        self._add_eviction_rank(header, disk_bytes, cost_s)
+        is_placeholder = is_claim(value_prefix, flags)
+        self._new_entry_rows.append(
+            _build_entry_row(header, body, manifest, is_placeholder=is_placeholder)
+        )
+
+        # A placeholder gets no rank, because it must stay until its result has been computed.
+        if not is_placeholder:
+            self._add_eviction_rank(header, disk_bytes, cost_s)
         if attachment is not None:
             self._add_attachment(header, attachment)
         return header.version
@@ -461,7 +469,9 @@ class Transaction:
             value_prefix=b"",
             key=attachment.key,
         )
-        self._new_entry_rows.append(_build_entry_row(header, attachment.value, manifest=None))
+        self._new_entry_rows.append(
+            _build_entry_row(header, attachment.value, manifest=None, is_placeholder=False)
+        )
         self.state.written_bytes += _estimate_row_bytes(attachment.key, attachment.value)
 
     def _compress_if_worthwhile(self, value: bytes) -> bytes:
@@ -488,12 +498,8 @@ class Transaction:
     def _add_eviction_rank(self, header: EntryHeader, disk_bytes: int, cost_s: float) -> None:
         """Give a new entry its place in the eviction order. The lowest priority goes first.
 
-        Besides ordinary values, there are two special kinds of entry. A *claim* is a placeholder
-        for a result that is being computed. A *token* keeps the values with one tag valid.
+        Besides ordinary values, there are *tokens*, each of which keeps one tag's values valid.
         """
-        if is_claim(header.value_prefix, header.flags):
-            return  # A placeholder must stay until its result has been computed.
-
         if _is_tag_token_key(header.key):
             # Evicting a tag's token invalidates all values with the tag, so it ranks above them.
             self.state.tag_token_count += 1
@@ -642,14 +648,13 @@ def _estimate_row_bytes(key: bytes, body: bytes) -> int:
 
 
 def _build_entry_row(
-    header: EntryHeader, body: bytes, manifest: Manifest | None
+    header: EntryHeader, body: bytes, manifest: Manifest | None, *, is_placeholder: bool
 ) -> tuple[object, ...]:
     """Return the column values with which to insert one entry into the table ``entries``.
 
     This runs for every write, so it avoids bytes, bool and None where it can: sqlite3 looks for an
     adapter for those types, which takes longer than a copy into a bytearray.
     """
-    is_placeholder = header.value_prefix and is_claim(header.value_prefix, header.flags)
     file_id = manifest.id if manifest else 0  # The INSERT statement turns 0 into NULL.
     return (
         header.position,

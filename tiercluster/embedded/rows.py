@@ -85,8 +85,8 @@ class EntryHeader(NamedTuple):
 
     def pack(self) -> bytes:
         """Serialize the header. The key has its own column, so only the checksum covers it."""
-        *fixed_size_fields, value_prefix, key = self
-        return add_checksum(_HEADER_FORMAT.pack(*fixed_size_fields) + value_prefix, key)
+        fixed_size_fields = _HEADER_FORMAT.pack(*self[:-2])
+        return add_checksum(fixed_size_fields + self.value_prefix, self.key)
 
 
 def parse_header(key: Any, stored: Any) -> EntryHeader:

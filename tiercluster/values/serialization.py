@@ -719,6 +719,7 @@ _TAG_AND_TOKEN = struct.Struct(f">16s{TOKEN_BYTES}s")
 _VALUE_SIZE = struct.Struct(">I")
 _TAG_COUNT_OFFSET = 1
 _HAS_TRACE = 0x80  # a bit in the byte that holds the number of tags
+_MANIFEST_FLAGS = bytes((MANIFEST,))
 _INVALID_ENVELOPE_MESSAGE = "stored bytes are not a valid envelope"
 
 # The tag of every claim. It never has a token, so all reads treat a claim as an invalidated value.
@@ -888,7 +889,7 @@ def checked_persist(persist: object) -> bool | None:
 
 def is_manifest(data: bytes, flags: int) -> bool:
     """Return whether this entry only describes a large value whose bytes are in separate files."""
-    return flags & ENCODING == ENVELOPE and data[:1] == bytes((MANIFEST,))
+    return flags & ENCODING == ENVELOPE and data[:1] == _MANIFEST_FLAGS
 
 
 def head_of(data: bytes, flags: int) -> bytes:

@@ -95,6 +95,10 @@ class _Lookup(NamedTuple):
     def keys(self) -> list[Key]:
         return [call.key for call in self.item_calls]
 
+    def select(self, indexes: Sequence[int]) -> _BatchKeys:
+        """Return the keys of the items at these indexes."""
+        return _BatchKeys(self.shared_call, [self.item_calls[index] for index in indexes])
+
 
 class _BatchRun(NamedTuple):
     """What one run of the function on a batch has produced.
@@ -339,15 +343,26 @@ class BatchedCalls(CachedCalls):
 
     # --- keys -------------------------------------------------------------------------------------
 
-    def _derive_keys(self, batch: Batch) -> Procedure[_BatchKeys]:
-        """Derive the cache keys of a batch, without blocking an event loop."""
+    def _derive_keys(
+        self, batch: Batch, earlier: _BatchKeys | None = None
+    ) -> Procedure[_BatchKeys]:
+        """Derive the cache keys of a batch, without blocking an event loop.
+
+        The ``earlier`` keys of the same items are reused if they cannot have changed.
+        """
         if self._payoff.has_slow_keys:  # let other tasks run before hashing blocks them
             yield from yield_to_event_loop()
         shared_call = self._derive_shared_call(batch)
         self._payoff.has_slow_keys = shared_call.check_s > NOTICEABLE_CHECK_S
 
+        scheme = self._keys.scheme
+        if earlier is not None and isinstance(scheme, DefaultKeys):
+            items = batch.values_to_hash(self.tracking.ignored)
+            if scheme.are_item_keys_current(earlier.shared_call, shared_call, items):
+                return _BatchKeys(shared_call, earlier.item_calls)
+
         derive_item_calls = partial(self._derive_item_calls, batch, shared_call, torch_mode())
-        may_read_files = isinstance(self._keys.scheme, DefaultKeys)
+        may_read_files = isinstance(scheme, DefaultKeys)
         if may_read_files:
             item_calls = yield FileWork(derive_item_calls)  # an async client uses a thread
         else:
@@ -441,7 +456,7 @@ class BatchedCalls(CachedCalls):
             return (yield from self._run_in_batches_uncached(batch))
 
         keys = lookup.keys
-        all_rows = yield from self._compute_missing_rows(batch, keys, lookup.cached_rows, mode)
+        all_rows = yield from self._compute_missing_rows(batch, lookup, mode)
 
         # Reconsider whether caching this function saves more time than hashing its inputs takes.
         if mode == switches.ON:
@@ -454,39 +469,51 @@ class BatchedCalls(CachedCalls):
 
     def _run_in_batches_uncached(self, batch: Batch) -> Procedure[Any]:
         """Compute all items without the cache, but still at most ``batch_size`` at a time."""
-        indexes = range(len(batch.items))  # these stand in for the keys
-        rows_by_index = yield from self._compute_missing_rows(
-            batch, keys=indexes, cached_rows={}, mode=switches.OFF
-        )
-        return rows.join(_rows_in_order(rows_by_index, indexes))
+        item_count = len(batch.items)
+        all_rows: list[Row] = []
+        with self._progress_bar(total=item_count, cached=0) as advance:
+            for indexes in self._in_batches(range(item_count)):
+                all_rows += yield from self._run_uncached(batch.select(indexes))
+                advance(len(indexes))
+        return rows.join(all_rows)
+
+    def _run_uncached(self, batch: Batch) -> Procedure[list[Row]]:
+        result = yield Compute(batch.bind(self._function))
+        return self._split_result(result, batch)
 
     def _compute_missing_rows(
-        self, batch: Batch, keys: Sequence[Any], cached_rows: Mapping[Any, Row], mode: str
-    ) -> Procedure[dict[Any, Row]]:
+        self, batch: Batch, lookup: _Lookup, mode: str
+    ) -> Procedure[dict[Key, Row]]:
         """Run the function on the uncached items, in batches. Return the rows of all items by key.
 
         Args:
             batch: The arguments of the user's whole call.
-            keys: The key of each item. Equal items have the same key, and are computed only once.
-            cached_rows: The results that are known already, by key.
-            mode: Whether caching is on, off or refreshing.
+            lookup: The keys of the items, and the rows that are cached.
+            mode: Whether caching is on or refreshing.
         """
-        index_by_key = {key: index for index, key in enumerate(keys)}  # without duplicates
-        missing_keys = [key for key in index_by_key if key not in cached_rows]
-        batch_size = self._batching.batch_size
+        # Equal items have the same key, and are computed only once.
+        keys = lookup.keys
+        index_by_key = {key: index for index, key in enumerate(keys)}
+        all_rows = dict(lookup.cached_rows)
+        missing_indexes = [index for key, index in index_by_key.items() if key not in all_rows]
 
-        all_rows = dict(cached_rows)
-        with self._progress_bar(total=len(index_by_key), cached=len(cached_rows)) as advance:
-            for start in range(0, len(missing_keys), batch_size):
-                batch_keys = missing_keys[start : start + batch_size]
-                sub_batch = batch.select([index_by_key[key] for key in batch_keys])
-
+        with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
+            for indexes in self._in_batches(missing_indexes):
                 new_rows = yield from self._load_batch(
-                    sub_batch, batch_keys, mode, total_missing=len(missing_keys)
+                    batch.select(indexes),
+                    lookup.select(indexes),
+                    mode,
+                    total_missing=len(missing_indexes),
                 )
-                all_rows.update(zip(batch_keys, new_rows, strict=True))
-                advance(len(batch_keys))
+                for index, row in zip(indexes, new_rows, strict=True):
+                    all_rows[keys[index]] = row
+                advance(len(indexes))
         return all_rows
+
+    def _in_batches(self, indexes: Sequence[int]) -> Iterator[Sequence[int]]:
+        batch_size = self._batching.batch_size
+        for start in range(0, len(indexes), batch_size):
+            yield indexes[start : start + batch_size]
 
     @contextmanager
     def _progress_bar(self, total: int, cached: int) -> Iterator[Callable[[int], object]]:
@@ -604,7 +631,11 @@ class BatchedCalls(CachedCalls):
             read_size = self._next_read_size(read_size, hit_count, elapsed_s)
 
         # A custom key may hold a value that some other code has stored, which counts as a miss.
-        cached_rows = {key: value for key, value in values.items() if rows.is_row(value)}
+        cached_rows = {}
+        for key, value in values.items():
+            row = rows.from_stored(value)
+            if row is not None:
+                cached_rows[key] = row
 
         if cached_rows:
             overhead_s = monotonic() - called_at
@@ -651,25 +682,20 @@ class BatchedCalls(CachedCalls):
     # --- computing rows ---------------------------------------------------------------------------
 
     def _load_batch(
-        self, batch: Batch, missed_keys: list[Key], mode: str, total_missing: int
+        self, batch: Batch, missed: _BatchKeys, mode: str, total_missing: int
     ) -> Procedure[list[Row]]:
         """Compute and store one batch of items that have missed, and return a result row for each.
 
         Args:
             batch: The arguments of the batch.
-            missed_keys: The keys under which its items have missed.
-            mode: Whether caching is on, off or refreshing.
+            missed: The keys under which its items have missed.
+            mode: Whether caching is on or refreshing.
             total_missing: The number of uncached items in the user's whole call.
         """
         # Earlier batches may have taken hours, so the inputs may have changed since the lookup.
-        lookup = None
-        if mode != switches.OFF:
-            second_lookup = self._look_up_again(batch, missed_keys, mode)
-            lookup = yield from ignoring_bugs(second_lookup, self.caveats)
-
-        if lookup is None:  # caching is off, or the items have no keys
-            result = yield Compute(batch.bind(self._function))
-            return self._split_result(result, batch)
+        lookup = yield from ignoring_bugs(self._look_up_again(batch, missed, mode), self.caveats)
+        if lookup is None:  # the items have no keys
+            return (yield from self._run_uncached(batch))
 
         keys = lookup.keys
         new_rows = yield from self._compute_uncached_items(batch, lookup, mode, total_missing)
@@ -702,13 +728,13 @@ class BatchedCalls(CachedCalls):
         return self._split_result(value, batch)
 
     def _look_up_again(
-        self, batch: Batch, missed_keys: list[Key], mode: str
+        self, batch: Batch, missed: _BatchKeys, mode: str
     ) -> Procedure[_Lookup | None]:
         """Derive the keys of a batch again just before it runs, and read them if they have changed.
 
         Return None if the items have no keys.
         """
-        keys = yield from self._try_deriving_key(self._derive_keys(batch))
+        keys = yield from self._try_deriving_key(self._derive_keys(batch, earlier=missed))
         if keys is None:
             return None
         shared_call, item_calls = keys
@@ -716,12 +742,13 @@ class BatchedCalls(CachedCalls):
         # The modules that the function imported during an earlier run belong in the keys, too.
         have_imports_changed_keys = yield from self._repeat_batch_imports(shared_call, item_calls)
         if have_imports_changed_keys:
-            return (yield from self._look_up_again(batch, missed_keys, mode))
+            return (yield from self._look_up_again(batch, missed, mode))
 
         # The keys differ if an earlier batch has changed an argument, as ``model.eval()`` does. The
         # same happened when the program last ran, so the results may be cached under the new keys.
         cached_rows: dict[Key, Row] = {}
         current_keys = [call.key for call in item_calls]
+        missed_keys = [call.key for call in missed.item_calls]
         if mode == switches.ON and current_keys != missed_keys:
             cached_rows = yield from self._read_rows(item_calls, called_at=monotonic())
         return _Lookup(shared_call, item_calls, cached_rows)
@@ -914,7 +941,7 @@ def _build_item_traces(
     return (yield from run.build_traces(whole_call, result, items))
 
 
-def _rows_in_order(rows_by_key: Mapping[Any, Row], keys: Sequence[Any]) -> list[Row]:
+def _rows_in_order(rows_by_key: Mapping[Key, Row], keys: Sequence[Key]) -> list[Row]:
     """Return the row of each key.
 
     A repeated item gets a copy, so that changing one result does not change another.

@@ -388,12 +388,17 @@ class CacheFill:
 
     def _encode(self, index: int, result: Storable) -> _Encoded:
         """Serialize a result, with its trace: the list of inputs that a later hit must check."""
-        encoded_key = self._claims[index].encoded_key
-        buffers, pickle_inputs, finish_payload = draft_of(
-            self._api.values, result.value, encoded_key
-        )
+        codec = self._api.values
+        value = result.value
+        content = result.value
+        if result.batch_size is not None:
+            content = rows.part_of(result.value)
+            if codec.is_built_in:  # the user's own serializer may not accept bytes
+                value = rows.to_stored(result.value)
 
-        content = result.value if result.batch_size is None else rows.part_of(result.value)
+        encoded_key = self._claims[index].encoded_key
+        buffers, pickle_inputs, finish_payload = draft_of(codec, value, encoded_key)
+
         has_project_path = contains_path(self._checkout_paths, content, buffers)
         metadata = self._complete_trace(result, pickle_inputs, has_project_path=has_project_path)
 

@@ -8,7 +8,9 @@ its first axis, with a length of one.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache
 from importlib import import_module
+from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.values.classes import package_of
@@ -16,6 +18,7 @@ from tiercluster.values.classes import package_of
 Row = list[Any]  # [type name, part]; it is a plain list because it is stored like this
 
 _SEQUENCE_TYPES: Final = frozenset(("builtins.list", "builtins.tuple"))
+_ARRAY: Final = "numpy.ndarray"
 _WITH_LABELS = " with labels"  # ends the type name of a pandas result whose index names its items
 # The dtypes that pandas gives to a column of Python's values, depending on which are among them.
 _INFERRED_DTYPES = frozenset(("bool", "int64", "float64", "str", "object"))
@@ -228,8 +231,35 @@ def _fields_of(record: Any, depth: int = 0) -> Iterator[Any]:
 # --- single rows ----------------------------------------------------------------------------------
 
 
-def is_row(value: Any) -> bool:
-    """Return whether a cached value is a row. A custom key may hold another writer's value."""
+def to_stored(row: Row) -> Row | bytes:
+    """Return the value to store for a row.
+
+    That is the row itself, except for a small array of numbers, such as an embedding. It becomes
+    the bytes of a .npy file, which take a tenth of the time to encode.
+    """
+    type_name, part = row
+    if type_name != _ARRAY:
+        return row
+    packed: bytes | None = _numpy_formats().pack_small_array(part)
+    return packed or row
+
+
+def from_stored(value: Any) -> Row | None:
+    """Undo `to_stored`. Return None for any other value, which a custom key may hold."""
+    if type(value) is not bytes:
+        return value if _is_row(value) else None
+    try:
+        return [_ARRAY, _numpy_formats().unpack_small_array(value)]
+    except (ValueError, ImportError):  # another writer's bytes, or numpy is not installed
+        return None
+
+
+@cache
+def _numpy_formats() -> ModuleType:
+    return import_module("tiercluster.values.arrays.of_numpy")  # this imports numpy
+
+
+def _is_row(value: Any) -> bool:
     if type(value) is not list or len(value) != 2:
         return False
     type_name = value[0]
@@ -382,7 +412,7 @@ _SPARSE_CLASS_NAMES = [
 _RESULT_TYPES: Final = {
     "builtins.list": _ResultType(list.__getitem__, list),
     "builtins.tuple": _ResultType(tuple.__getitem__, tuple),
-    "numpy.ndarray": _ResultType(lambda array, i: array[i : i + 1].copy(), _join_arrays),
+    _ARRAY: _ResultType(lambda array, i: array[i : i + 1].copy(), _join_arrays),
     "torch.Tensor": _ResultType(lambda tensor, i: tensor[i : i + 1].clone(), _join_arrays),
     "pandas.DataFrame": _ResultType(_take_pandas_row, _join_and_renumber_pandas),
     "pandas.Series": _ResultType(_take_pandas_row, _join_and_renumber_pandas),

@@ -297,8 +297,9 @@ class DefaultKeys:
         item_symbol = argument_symbol(name)
         code_cache: dict[int, Reach] = {}
         # A description collects the code and paths in a value. Strings and numbers can share one.
-        primitive_types = PRIMITIVES - self.settings.tracking.hash_by.keys()
+        primitive_types = self._primitive_types()
         shared_description = hasher.new_description()
+        forget_call = self.calls.discard
 
         for call, item in items:
             is_primitive = type(item) in primitive_types
@@ -315,17 +316,31 @@ class DefaultKeys:
             call.version = shared.version
             call.reaches = shared.reaches
             call.arguments = (argument, *other_arguments)
-            call.inputs = {item_symbol: fingerprint.digest}
             if type(item) not in PRIMITIVES:
                 call.hashed = [[(argument, fingerprint)]]  # to detect if the function mutates it
 
             # If the item holds code, file paths or tensors, its key has to cover those too.
             if description.definitions or description.paths or description.has_tensors:
                 call.is_watched = shared.is_watched
+                call.inputs = {item_symbol: fingerprint.digest}
                 self._add_item_contents(call, description, code_cache, mode)
+                call.inputs = {**shared.inputs, **call.inputs}
+            else:
+                call.inputs = {**shared.inputs, item_symbol: fingerprint.digest}
 
-            call.inputs = {**shared.inputs, **call.inputs}
-            self.calls.add(ref(call, self.calls.discard))  # list it as a call in progress
+            self.calls.add(ref(call, forget_call))  # list it as a call in progress
+
+    def are_item_keys_current(self, old_shared: Call, shared: Call, items: Iterable[Any]) -> bool:
+        """Return whether `complete_items` is sure to give the same calls as for ``old_shared``.
+
+        That is so if the shared inputs are unchanged, and the items are strings or numbers, which
+        can neither change nor refer to anything.
+        """
+        is_shared_unchanged = shared.key == old_shared.key and shared.reaches == old_shared.reaches
+        return is_shared_unchanged and self._primitive_types().issuperset(map(type, items))
+
+    def _primitive_types(self) -> frozenset[type]:
+        return PRIMITIVES.difference(self.settings.tracking.hash_by)
 
     def _add_item_contents(
         self, call: Call, contents: Description, code_cache: dict[int, Reach], torch_state: object

@@ -40,6 +40,7 @@ MAX_CACHED_DTYPES: Final = 64  # and as many parsed headers
 MAX_ITEM_BYTES: Final = 2**31 - 1  # numpy adds up the sizes of fields in 32 bits, unchecked
 MAX_STACKED_BYTES: Final = 16 * 1024  # smaller arrays are cheaper to copy than to store one by one
 MAX_INLINE_BYTES: Final = 8 * 1024
+MAX_PACKED_BYTES: Final = 32 * 1024  # see `pack_small_array`
 HASH_BATCH_BYTES: Final = 2**20  # how much of a non-contiguous array is copied at a time to hash it
 
 _NUMERIC_KINDS = "biufc"  # values of ``dtype.kind``
@@ -63,6 +64,11 @@ _HEADER_PATTERN = re.compile(
     r"'shape': \((?P<shape>[0-9, ]{0,1400})\), \} *\n"
 )
 # Long doubles are left out: "<f16" is one kind of number on x86, and another on ARM.
+_SMALL_HEADER_PATTERN = re.compile(
+    re.escape(_MAGIC_FOR_ASCII) + rb"..\{'descr': '(?P<dtype>[<>|]\w{2,3})', "
+    rb"'fortran_order': False, 'shape': \((?P<shape>[0-9, ]{1,400})\), \} {0,64}\n",
+    re.DOTALL,
+)
 _ALLOWED_TYPE_STRING = re.compile(
     r"[<>|](b1|[iu][1248]|f[248]|c8|c16|[SUV][1-9][0-9]{0,8}"
     r"|[mM]8(\[([1-9][0-9]{0,8})?([YMWDhms]|[munpfa]s)\])?)"
@@ -222,6 +228,41 @@ def _parse_npy_header(data: bytes) -> _NpyHeader:
         shape=tuple(int(size) for size in sizes),
         is_fortran=match["fortran_order"] == "True",
     )
+
+
+def pack_small_array(array: Any) -> bytes | None:
+    """Return a small array of plain numbers in the .npy format, and None for any other array."""
+    dtype_name = _plain_numeric_dtype_name(array.dtype)
+    if dtype_name is None or not 0 < array.nbytes <= MAX_PACKED_BYTES:
+        return None
+    elements: bytes = array.tobytes()
+    return _build_small_header(dtype_name, array.shape) + elements
+
+
+@lru_cache(MAX_CACHED_DTYPES)
+def _build_small_header(dtype_name: str, shape: tuple[int, ...]) -> bytes:
+    return build_npy_header(numpy.dtype(dtype_name), shape, is_fortran=False)
+
+
+def unpack_small_array(data: bytes) -> Any:
+    """Decode untrusted bytes from `pack_small_array` to a read-only array, or raise ValueError."""
+    header_bytes = data.find(b"\n") + 1  # A header ends with its only newline.
+    dtype, shape = _parse_small_header(data[:header_bytes], len(data) - header_bytes)
+    return numpy.ndarray(shape, dtype, data, header_bytes)
+
+
+@lru_cache(MAX_CACHED_DTYPES)
+def _parse_small_header(header: bytes, element_bytes: int) -> tuple[Any, tuple[int, ...]]:
+    """Return the dtype and shape in a header, having checked that they suit so many bytes."""
+    match = _SMALL_HEADER_PATTERN.fullmatch(header)
+    if match is None or match["dtype"].decode() not in _NUMERIC_DTYPE_NAMES_BY_ID.values():
+        raise ValueError("the bytes are not a small array of numbers")
+
+    dtype = numpy.dtype(match["dtype"].decode())
+    shape = tuple(int(size) for size in match["shape"].replace(b",", b" ").split())
+    if not shape or 0 in shape or element_bytes != math.prod(shape) * dtype.itemsize:
+        raise ValueError("an array does not have the size that its header says")
+    return dtype, shape
 
 
 def _check_code_points(array: Any) -> None:
