@@ -1,4 +1,4 @@
-"""A team follows the one-server guide. Each machine is a directory, with a port and a host name."""
+"""A team follows the one-server guide. Each machine has its own home, port and host name."""
 
 from __future__ import annotations
 
@@ -57,9 +57,10 @@ class Machines:
         return output_of(command, variables, 2 * WAIT_TIMEOUT_S)
 
     def python(self, machine: str, code: str, line: str) -> str:
-        (self.directory / "job.py").write_text(self.here(code))
+        (self.directory / machine).mkdir(exist_ok=True)
+        (self.directory / machine / "job.py").write_text(self.here(code))
         exports = self.exports.replace("TOKEN", line)
-        return self.sh(machine, f"{exports}\npython ../job.py 2>log")
+        return self.sh(machine, f"{exports}\npython job.py 2>log")
 
     def start(self, machine: str, command: str) -> Process:
         start = partial(spawn, *self._command(machine, f"exec {command}", {}))
@@ -73,7 +74,7 @@ class Machines:
     ) -> tuple[list[str], dict[str, str]]:
         (home := self.directory / machine).mkdir(exist_ok=True)
         path = f"{Path(sys.executable).parent}:/usr/bin:/bin"
-        variables = environment(PATH=path, TIERCLUSTER_HOST=machine, **env)
+        variables = environment(PATH=path, HOME=str(home), TIERCLUSTER_HOST=machine, **env)
         return ["bash", "-ec", f"cd {home}\n{self.here(commands)}"], variables
 
 

@@ -30,6 +30,7 @@ from tiercluster.values.keys import Key, encode_key
 from tiercluster.values.result_keys import with_variant
 from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope
 
+from .former_names import FormerNames
 from .variants import read_stored_variants
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
@@ -320,10 +321,26 @@ class Explainer:
         has_default_key = bool(call.group)  # a key from ``key=`` has no group
         if has_default_key and not self._recent_records:
             self._recent_records += yield from self.catalog.read_records(MAX_COMPARED)
+            if not self._recent_records:
+                return (yield from self._explain_first_call())
 
         changed = yield from self._compare_with_most_similar(call, list(self._recent_records))
         detail = f"the most similar call differs in {listed(changed)}" if changed else ""
         return self.explanation("never computed", detail, changed)
+
+    def _explain_first_call(self) -> Procedure[Explanation]:
+        """Explain a call of a function without results, which a colleague's script may have."""
+        script = self._keys.home
+        names = FormerNames(self._api, self._keys, self.catalog, script)
+        has_run_elsewhere = yield from names.has_copy_under_other_name()
+        if not has_run_elsewhere:
+            return self.explanation("never computed")
+
+        detail = (
+            f"a function with this name has run in another location than {script.name}. To share "
+            "results, keep the script at the same path in one project, or in each home directory"
+        )
+        return self.explanation("never computed", detail)
 
     def find_changes_since_result(self, call: Call, min_cost_s: float) -> Procedure[list[str]]:
         """Name the inputs that have changed since these arguments last had a costly result.

@@ -78,6 +78,20 @@ class FormerNames:
         entries = yield from self._read_ownership()
         return self._names_owned_by_this_copy(entries)
 
+    def has_copy_under_other_name(self) -> Procedure[bool]:
+        """Return whether an equally named script has run this function, but not under our name."""
+        if not self._script.path:
+            return False
+
+        entries = yield from self._read_ownership()
+        owner = entries[self._current_owner_key]
+        is_name_used_by_others = owner is not None and owner != entries[self._token_key]
+        if is_name_used_by_others:
+            return False
+
+        token_keys = yield from self._catalog.list_copy_tokens(limit=2)  # one may be our own
+        return any(key != self._token_key for key in token_keys)
+
     def revoke_other_copies(self) -> Procedure[list[Home]]:
         """Stop other copies of the script from using results that they stored under former names.
 
@@ -121,7 +135,7 @@ class FormerNames:
 
     @property
     def _is_in_project(self) -> bool:
-        """Whether the script is in a project. If not, no copy can have had an earlier name."""
+        """Whether the script is in a project or a home directory. If not, it has only one name."""
         return bool(self._script.path and self._script.checkout)
 
     @cached_property

@@ -27,6 +27,7 @@ from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError, TierclusterError
+from tiercluster.memoize.code.origins import readable_paths
 from tiercluster.memoize.symbols import Symbol
 from tiercluster.operations.operations import (
     Attachment,
@@ -400,6 +401,11 @@ class Catalog:
         record_keys = yield from scans.all_keys(self._catalog_api, self.keys.records_prefix, limit)
         return (yield from read_records(record_keys))
 
+    def list_copy_tokens(self, limit: int) -> Procedure[list[bytes]]:
+        """Return the keys of up to ``limit`` tokens, one for each copy of the function's script."""
+        prefix = self._catalog_api.space.text(self.copy_tokens_prefix)
+        return scans.all_keys(self._catalog_api, prefix, limit)
+
     def read_related_records(self, result_key: Key, limit: int) -> Procedure[RelatedRecords]:
         """Read the record of a result, and up to ``limit`` others for the same arguments.
 
@@ -601,7 +607,7 @@ def serialize_entry(entry: Record | Symbols | Imports | Uncached) -> bytes:
 def shorten_digests(digests: Mapping[str, bytes] | Mapping[Symbol, bytes]) -> Digests:
     """Truncate labels and hashes for storage. Four bytes of a hash suffice to show a change."""
     return tuple(
-        (escape_unprintable(label.replace("\0", "."))[:MAX_LABEL_CHARS], digest[:4])
+        (escape_unprintable(readable_paths(label))[:MAX_LABEL_CHARS], digest[:4])
         for label, digest in islice(digests.items(), MAX_SYMBOLS)
     )
 

@@ -30,7 +30,7 @@ from tiercluster.values.classes import (
     set_script_origin,
 )
 
-from .projects import Home, home_at, is_project
+from .projects import Home, home_at, is_project, user_home_prefixes
 
 MAX_MODULES: Final = 4096  # modules whose origin is cached
 STANDARD_LIBRARY: Final = os_path.dirname(inspect.__file__) + "/"
@@ -255,6 +255,10 @@ def _is_on_call_stack(namespace: Mapping[str, Any]) -> bool:
 
 # --- scripts and checkouts ------------------------------------------------------------------------
 
+# What `portable_path` puts in place of these two directories.
+_IN_CHECKOUT = "\0"
+_IN_HOME = "\0~"
+
 
 def script_of(function: Any) -> Mapping[str, Any]:
     """Return the globals of the script or notebook that defines a function; empty for a module."""
@@ -328,22 +332,39 @@ def _find_project_root(module: str, file: str) -> str:
 
 
 def portable_path(path: str, checkout: str) -> str:
-    """Return a path in a form that is the same in every checkout of the project.
+    """Return a path in a form that is the same for every user and every checkout of the project.
 
     The checkout's directory is replaced by a NUL character, which no real path has. If ``checkout``
-    is "/app/", then "/app/data.csv" becomes NUL + "/data.csv", and "/tmp/data.csv" is unchanged.
+    is "/app/", then "/app/data.csv" becomes NUL + "/data.csv". Outside the checkout, the user's
+    home directory is replaced by NUL + "~". Any other text, such as "/tmp/data.csv", is unchanged.
     """
-    if not checkout:
+    if not os_path.isabs(path):
         return path
 
-    normalized = slashed(path)
-    if "/.." in normalized:
-        normalized = _resolve_leading_parents(normalized, checkout)
+    for directory, placeholder in portable_directories(checkout).items():
+        normalized = slashed(path)
+        if "/.." in normalized:
+            normalized = _resolve_leading_parents(normalized, directory)
 
-    is_inside_checkout = f"{normalized}/".startswith(checkout)
-    if not is_inside_checkout:
-        return path
-    return "\0" + normalized.removeprefix(checkout.removesuffix("/"))
+        if f"{normalized}/".startswith(directory):
+            return placeholder + normalized.removeprefix(directory.removesuffix("/"))
+    return path
+
+
+def portable_directories(checkout: str) -> dict[str, str]:
+    """Return the directories that `portable_path` replaces, each with its placeholder.
+
+    They end with a slash. The checkout comes first, because it is often in the home directory.
+    """
+    placeholders = {checkout: _IN_CHECKOUT} if checkout else {}
+    for prefix in user_home_prefixes():
+        placeholders.setdefault(prefix, _IN_HOME)
+    return placeholders
+
+
+def readable_paths(text: str) -> str:
+    """Replace the placeholders of `portable_path` by "~" and ".", for a message."""
+    return text.replace(_IN_HOME, "~").replace(_IN_CHECKOUT, ".")
 
 
 def _resolve_leading_parents(path: str, checkout: str) -> str:

@@ -1,8 +1,9 @@
 """Gives a script's location a name (its *home*) that is the same in all checkouts of a project.
 
 All scripts are called ``__main__``, so keys tell them apart by their homes, such as
-"shop/jobs/train.py". Git's files are only read: the program ``git`` would run commands that a
-repository's settings name.
+"shop/jobs/train.py". Outside any project, the user's home directory takes the place of the
+checkout, as in "~/train.py". Git's files are only read: the program ``git`` would run commands that
+a repository's settings name.
 
 See docs/design/keys.md#scripts.
 """
@@ -35,8 +36,10 @@ class Home(NamedTuple):
     """The location of a script or a notebook. Pickles of cached functions contain this class.
 
     Attributes:
-        name: The name of its project and its path there. Outside any project, its whole path.
-        checkout: The directory of that project with a final slash, or empty.
+        name: The name of its project and its path there. Outside any project, "~" and its path in
+            the user's home directory, or else its whole path.
+        checkout: The directory of that project, or the user's home directory, with a final slash.
+            Empty if the script is in neither.
         path: Its absolute path; empty in the `possible_homes`.
     """
 
@@ -70,7 +73,31 @@ def possible_homes(path: str) -> Iterator[Home]:
     for folder in projects:
         yield _home_in_project(path, folder, project_name=folder.name)
 
-    yield Home(name=path)
+    yield _home_outside_projects(path)
+
+
+def _home_outside_projects(path: str) -> Home:
+    for prefix in user_home_prefixes():
+        if f"{path}/".startswith(prefix):
+            return _home_in_project(path, Path(prefix), project_name="~")
+    return Home(name=path)
+
+
+def user_home_prefixes() -> tuple[str, ...]:
+    """Return the user's home directory with a final slash, and its real path if that differs.
+
+    The result is empty if the user has no home directory, as with ``HOME=/`` in a container.
+    """
+    return _prefixes_of(os_path.expanduser("~"))
+
+
+@lru_cache(MAX_HOMES)
+def _prefixes_of(directory: str) -> tuple[str, ...]:
+    if not os_path.isabs(directory):
+        return ()
+    spellings = dict.fromkeys([os_path.normpath(directory), os_path.realpath(directory)])
+    is_file_system_root = any(spelling.endswith("/") for spelling in spellings)
+    return () if is_file_system_root else tuple(f"{spelling}/" for spelling in spellings)
 
 
 def _project_names(folder: Path, script_path: str) -> Iterator[str]:

@@ -14,11 +14,13 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.file_names import file_names_in
+from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import is_remote, os_path
 from tiercluster.platforms.portable import system
 
 from . import environment, files
+from .environment import HOME_VARIABLE
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, Listing, path_and_parents
 from .named_files import CallStrings, is_specific_path
@@ -80,7 +82,12 @@ class Recording:
         self._watch = watch
         self._strings = strings
         self._checker = checker
-        self._rules = FileRules(watch, strings, checker.project, files_in_key)
+        self._files_in_key = files_in_key
+
+        # Every file in a project is taken for the user's data. A home directory that stands in for
+        # a project also holds what libraries have downloaded.
+        project = "" if checker.project in user_home_prefixes() else checker.project
+        self._rules = FileRules(watch, strings, project, files_in_key)
         self._files = self._rules.files
         self._path_of = self._rules.changes.path_of
         self._file_states: dict[str, bytes] = {}  # by absolute name
@@ -104,7 +111,7 @@ class Recording:
             if self._files:
                 self._read_file_states()
             self.caveats += self._find_caveats()
-            return self._inputs_by_item(items)
+            return self._inputs_by_item(result, items)
         except (OSError, ValueError) as error:  # The working directory may have been deleted.
             raise SerializationError(f"its files cannot be checked ({error})") from error
 
@@ -196,9 +203,13 @@ class Recording:
             raise SerializationError(f"the {wanted.label} cannot be checked")
         return state
 
-    def _inputs_by_item(self, items: Sequence[Any]) -> list[tuple[Input, ...]]:
+    def _inputs_by_item(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the inputs of each item of a batch, or of the call if there are no items."""
         shared_inputs = [*self._link_inputs(), *self._listing_inputs(), *self._variable_inputs()]
+        if self._depends_on_home_location(result):
+            home_state = environment.value_digest(os.environ.get(HOME_VARIABLE))
+            shared_inputs.append(_make_input(Kind.VARIABLE, HOME_VARIABLE, [home_state]))
+
         inputs_by_path = {path: self._file_inputs(file) for path, file in self._files.items()}
 
         all_inputs = []
@@ -368,6 +379,8 @@ class Recording:
             yield _make_input(Kind.GLOBAL, name, hashes)
 
         for name, value in sorted(self._variables.items()):
+            if name == HOME_VARIABLE:
+                continue  # `_depends_on_home_location` decides whether this is an input.
             if not is_secret(name, value):
                 # If the run set the variable, as `load_dotenv` does, both values are valid.
                 original = self._watch.original_values.get(name, value)
@@ -376,6 +389,22 @@ class Recording:
 
         if self._watch.has_iterated_environment:
             yield self._settings_input()
+
+    def _depends_on_home_location(self, result: Any) -> bool:
+        """Return whether a user with another home directory must not get this result.
+
+        Most calls use the home directory only to find files, which a colleague then checks in their
+        own home. But a call may also use it as a value, as in ``Path.home().name``.
+        """
+        has_home_as_value = HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
+        if not has_home_as_value or self._watch.exclusions.excludes_variable(HOME_VARIABLE):
+            return False
+
+        used_paths = [file.name for file in self._files.values()]
+        used_paths += [listing.directory for listing in self._rules.listings]
+        used_paths += self._files_in_key
+        uses_file_in_home = any(self._relocator.may_start_from_home(path) for path in used_paths)
+        return not uses_file_in_home or _contains_name_of_home(result)
 
     def _settings_input(self) -> Input:
         """Return one input for the variables that the code may take from a copy of `os.environ`.
@@ -478,6 +507,13 @@ def _always_matters(name: str, read: VariableRead) -> bool:
     """Return whether a variable that was read is an input even if the code never mentions it."""
     is_relevant = read.caller is Caller.USER or environment.selects_service(name)
     return is_relevant and name not in environment.READ_BY_TEMPFILE
+
+
+def _contains_name_of_home(result: Any) -> bool:
+    """Return whether a result contains the word "alice", if the home directory is /home/alice."""
+    name = os_path.basename(os_path.expanduser("~"))
+    whole_word = re.compile(rf"(?<![^\W_]){re.escape(name)}(?![^\W_])")
+    return any(whole_word.search(text) for text in strings_in(result))
 
 
 def _paths_mentioned_in(path: str) -> list[str]:

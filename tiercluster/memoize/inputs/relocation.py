@@ -1,7 +1,7 @@
 """Stores the paths of a cached function's input files so that they work in any checkout.
 
-A colleague who calls the same function has the project in another directory. Their check of a
-result must look at the files that their own run would read.
+A colleague who calls the same function has the project in another directory, and has another home
+directory. Their check of a result must look at the files that their own run would read.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from functools import cached_property
 from os import pardir
 from typing import NamedTuple
 
+from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.platforms.paths import os_path
 
+from .environment import HOME_VARIABLE
 from .named_files import ABSOLUTE_PATH_FUNCTIONS, CallStrings
 from .traces import InputChecker, Root
 from .watching import Watch
@@ -39,13 +41,15 @@ class Relocator:
     def __init__(self, watch: Watch, strings: CallStrings, checker: InputChecker) -> None:
         self._watch = watch
         self._strings = strings
-        self._checker = checker
         self._project = checker.project
+        self._home_prefixes = user_home_prefixes()
 
     def locations_of(self, name: str) -> Iterator[Location]:
         """Yield each place where a colleague's copy of the project might look for a file."""
         if not os_path.isabs(name):
             yield Location(Root.NONE, name)  # relative to the working directory, for everyone
+            if self.may_start_from_home(name):
+                yield Location(Root.HOME, name, is_required=False)
             return
 
         # A path that the code spells out is the same for everyone. Any other was built at run time,
@@ -57,10 +61,47 @@ class Relocator:
         else:
             yield from self._locations_of_built_path(name, rooted)
 
+        # A path that is in the project, or that seems to be spelled out, may still have been built
+        # from the home directory. The colleague's run would then read the file in their own home.
+        path_in_home = self._relative_to_home(name)
+        if path_in_home is not None and self._uses_home:
+            if rooted.root is Root.PROJECT:
+                yield Location(Root.HOME, path_in_home, is_required=False)
+            elif is_hard_coded:
+                yield Location(Root.HOME, path_in_home)
+
         # A path outside the project may also be built from it, as in ``PROJECT / "../data"``.
         is_outside_project = bool(self._project) and rooted.root is not Root.PROJECT
         if is_outside_project and self._may_start_from_project(is_hard_coded=is_hard_coded):
             yield self._location_beside_project(name, rooted, is_hard_coded=is_hard_coded)
+
+    def may_start_from_home(self, name: str) -> bool:
+        """Return whether the call may have built a file's path from the user's home directory."""
+        if not self._uses_home:
+            return False
+        if os_path.isabs(name):
+            return bool(self._relative_to_home(name))
+        # A file that the code only names is recorded as relative if the working directory has it.
+        return f"{self._watch.directory}/" in self._home_prefixes
+
+    def _relative_to_home(self, path: str) -> str | None:
+        """Return a path relative to the user's home directory, or None if it is not inside."""
+        for prefix in self._home_prefixes:
+            if f"{path}/".startswith(prefix):
+                return path[len(prefix) :]
+        return None
+
+    @cached_property
+    def _uses_home(self) -> bool:
+        """Whether the call has the means to build a path from the user's home directory."""
+        if HOME_VARIABLE in self._watch.variables or self._paths_in_home - self._paths_in_project:
+            return True
+        return self._strings.uses_home_directory
+
+    @cached_property
+    def holds_home_itself(self) -> bool:
+        """Whether a variable or argument is the home directory itself, not a path below it."""
+        return any(self._relative_to_home(path) == "" for path in self._paths_in_home)
 
     def _may_start_from_project(self, *, is_hard_coded: bool) -> bool:
         """Return whether the code has the means to build a path from the project's directory."""
@@ -105,7 +146,7 @@ class Relocator:
 
         # If it does, and nothing else explains the path, the path was built from the project's.
         # A colleague who has no file there must then get a miss.
-        is_built_from_home = rooted.root is Root.HOME and self._strings.uses_home_directory
+        is_built_from_home = rooted.root is Root.HOME and self._uses_home
         has_other_origin = is_hard_coded or is_built_from_home
         is_required = is_spelled_in_code and not has_other_origin
         return Location(Root.PROJECT, relative_path, is_required)
@@ -125,7 +166,7 @@ class Relocator:
             real_project = os_path.realpath(self._watch.absolute(self._project))
             prefixes.append((Root.PROJECT, self._project))
             prefixes.append((Root.PROJECT, os_path.join(real_project, "")))
-        prefixes.append((Root.HOME, self._checker.directory_of(Root.HOME)))
+        prefixes += [(Root.HOME, prefix) for prefix in self._home_prefixes]
         return prefixes
 
     @cached_property
@@ -133,6 +174,10 @@ class Relocator:
         if not self._project:
             return set()
         return {path for path in self._strings.paths if f"{path}/".startswith(self._project)}
+
+    @cached_property
+    def _paths_in_home(self) -> set[str]:
+        return {path for path in self._strings.paths if self._relative_to_home(path) is not None}
 
     @cached_property
     def _knows_project_path(self) -> bool:
@@ -144,7 +189,8 @@ class Relocator:
     @cached_property
     def _hard_coded_prefixes(self) -> tuple[str, ...]:
         """The absolute paths that are hashed into the key literally, and so are equal for all."""
-        texts = {*self._strings.all_strings, *self._strings.paths} - self._paths_in_project
+        portable_paths = self._paths_in_project | self._paths_in_home
+        texts = {*self._strings.all_strings, *self._strings.paths} - portable_paths
 
         prefixes = []
         for text in texts:

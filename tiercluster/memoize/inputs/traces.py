@@ -29,6 +29,7 @@ from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.libraries import PYTHON, library_version
 from tiercluster.memoize.code.origins import portable_path
+from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.platforms.machines import host_name
 from tiercluster.platforms.paths import os_path, slashed, spellings_of
 from tiercluster.values.classes import class_named
@@ -68,7 +69,7 @@ class Kind(StrEnum):
     GLOBAL = "global"  # that a plugin reads; see `calls.plugins`
     VARIABLE = "environment variable"
     SETTINGS = "environment variables"  # see `environment.named_settings`
-    CHECKOUT = "location of the checkout"  # the result holds a path that depends on it
+    CHECKOUT = "location of the checkout or home directory, to which the result refers"
     DOUBLE = "presence of"  # a test double; see `doubles`
     UNTRACKED = "option untracked"  # a pattern of that option which excluded an input
     PICKLED = "version of"  # Python, or a library whose objects are in the result's pickle
@@ -280,7 +281,7 @@ class InputChecker(NamedTuple):
 
     def private_path_prefixes(self) -> frozenset[str]:
         """Return the path prefixes that are specific to this user or checkout of the project."""
-        return _private_path_prefixes(self.project, self.directory_of(Root.HOME))
+        return _private_path_prefixes(self.project, user_home_prefixes())
 
     def tie_to_checkout(self, data: bytes) -> bytes:
         """Add the checkout's location to a packed trace, so that other checkouts miss.
@@ -514,15 +515,15 @@ def _try_import(package: str) -> bool:
 
 
 @lru_cache(MAX_CACHED_TRACES)
-def _private_path_prefixes(project: str, home_directory: str) -> frozenset[str]:
+def _private_path_prefixes(project: str, home_prefixes: tuple[str, ...]) -> frozenset[str]:
     """Return the prefixes of paths that would be different for another user or checkout.
 
     Besides the home directory, that is the project with its neighbours: for a project in
     ``/mnt/alice/shop``, the prefix is ``/mnt/alice/``. A top-level directory such as ``/mnt`` is
     assumed to be shared, unless the project lies directly in it.
     """
-    directories = {home_directory}
-    if project:
+    directories = set(home_prefixes)
+    if project and project not in home_prefixes:
         for path in (project, os_path.realpath(project)):
             directories.add(_directory_of_owner(path))
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from inspect import Parameter
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import analyze, digest_of
-from tiercluster.memoize.code.origins import innermost
+from tiercluster.memoize.code.origins import innermost, portable_path
 from tiercluster.memoize.hashing.changes import (
     Fingerprint,
     advice_for_change,
@@ -139,6 +139,11 @@ class ArgumentHasher:
             class_digest = digest_of(description.describe_any_class(value.kind))
             return Fingerprint(class_digest, class_digest)
 
+        # A string argument is data, and is hashed as it is. But a default such as
+        # ``expanduser("~/a.csv")`` is a path, which must hash alike for every user.
+        if _is_default_string(argument) and portable_path(value, self._settings.checkout) != value:
+            value = Path(value)
+
         earlier_path_count = len(description.paths)
         try:
             return description.fingerprint_argument(value)
@@ -172,7 +177,7 @@ class ArgumentHasher:
 
     def _is_default(self, argument: Argument, fingerprint: Fingerprint) -> bool:
         """Return whether an argument is equal to the default of its parameter."""
-        if argument.value is argument.default:
+        if argument.value is argument.default or _is_default_string(argument):
             return True
         if type(argument.value) is not type(argument.default):
             return False
@@ -285,3 +290,8 @@ class ArgumentHasher:
 
         quoted_names = [repr(name) for name in advice_by_name]
         return ChangedArgument(f"it has changed its argument {listed(quoted_names)}")
+
+
+def _is_default_string(argument: Argument) -> bool:
+    are_strings = type(argument.value) is str and type(argument.default) is str
+    return are_strings and argument.value == argument.default

@@ -52,6 +52,7 @@ class FunctionKeys:
         caveats: Collects and shows the warnings about caching this function.
         scheme: Derives the keys.
         advisories: Reports changes of the libraries and secrets that the function uses.
+        home: The location of the function's script. It is empty for an imported module.
         template: The key template, if ``key`` is one.
         pattern: Matches the keys that the template can produce, if that tells them from others.
         own_tag: A tag added to every result if `clear` could not recognize the results by their
@@ -91,6 +92,7 @@ class FunctionKeys:
         """
         _check_options(key, version, watch, tracking)
         home = home or Home()
+        self.home = home
         self._function = function
         self.name = _full_name(function)
         self.prefix = _key_prefix(self.name, function, script_location=home.name)

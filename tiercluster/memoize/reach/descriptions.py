@@ -20,7 +20,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, Sim
 from typing import Any, Final
 
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.memoize.code.origins import is_user_code, portable_path
+from tiercluster.memoize.code.origins import is_user_code, portable_directories, portable_path
 from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.hashing.cache_attributes import Role
 from tiercluster.memoize.hashing.changes import Fingerprint
@@ -103,8 +103,13 @@ class VariableDescription(Description):
         self._large_packages = large_packages
         self._credentials = secrets.credential_variables()
 
-        # Strings need a closer look if they may be paths inside the project's directory.
-        self._primitive_types = PRIMITIVES - {str} if checkout else PRIMITIVES
+        # Strings need a closer look, since they may be paths in the checkout or the home directory.
+        self._primitive_types = PRIMITIVES - {str}
+        self._portable_prefixes = tuple(
+            spelling
+            for directory in portable_directories(checkout)
+            for spelling in spellings_of(directory.removesuffix("/"))
+        )
         self._reset()
 
     def _reset(self) -> None:
@@ -192,7 +197,7 @@ class VariableDescription(Description):
             return secrets.masked(value, self._credentials, self.secrets)
         return value
 
-    # --- paths inside the project, which must hash alike in every checkout ----------------------
+    # --- paths in the checkout or the home directory, which must hash alike for everyone --------
 
     def describe(self, value: Any, levels: int) -> Any:
         if type(value) is str and not (id(value) in DECLARED_CONSTANTS and self.trusts_constants):
@@ -200,19 +205,19 @@ class VariableDescription(Description):
         return super().describe(value, levels)
 
     def _make_relative(self, text: str) -> str:
-        """Return the text to hash for a string, which differs if it is a path in the project."""
+        """Return the text to hash for a string, which differs if it is such a path."""
         relative_path = portable_path(text, self._checkout)
         if relative_path is text:
             return text
-        self.paths.append(slashed(text))  # it was probably built from ``__file__``
+        self.paths.append(slashed(text))  # it was probably built from ``__file__`` or ``~``
         return f"\0in the checkout{relative_path}"
 
     def _hash_primitives(self, leaves: list[Any], kinds: set[type]) -> bytes:
-        """Hash many primitive values at once, making any paths in the project relative."""
-        if self._checkout and str in kinds:
+        """Hash many primitive values at once, making any such paths relative."""
+        if str in kinds:
             # Hot path: a column can have millions of strings, so search them in C.
             texts = leaves if len(kinds) == 1 else filter(str.__instancecheck__, leaves)
-            if any(map(str.startswith, texts, repeat(self._checkout_prefixes()))):
+            if any(map(str.startswith, texts, repeat(self._portable_prefixes))):
                 leaves = [
                     self._make_relative(leaf) if type(leaf) is str else leaf for leaf in leaves
                 ]
@@ -220,18 +225,14 @@ class VariableDescription(Description):
 
     def _accept_plain_rows(self, rows: list[Any], containers: list[Any]) -> bool:
         """Return whether rows can be hashed in bulk, which requires that they hold no such path."""
-        if self._checkout:
+        if self._portable_prefixes:
             serialized_rows = plain_memory(rows)
-            for prefix in self._checkout_prefixes():
+            for prefix in self._portable_prefixes:
                 if prefix.encode(errors="surrogatepass") in serialized_rows:
                     return False
 
         self._watch_builtin_containers(containers)
         return True
-
-    def _checkout_prefixes(self) -> tuple[str, ...]:
-        directory = self._checkout[:-1]  # without the final slash
-        return spellings_of(directory)
 
     # --- code -----------------------------------------------------------------------------------
 

@@ -414,10 +414,10 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     if not selection.has_only_small_primitives:
         return None
 
-    # A path inside the project has to be made relative, which only the full hashing does.
+    # Only the full hashing makes the paths in the checkout or the home directory relative.
     texts = [value for value in selection.values if type(value) is str]
-    has_project_path = any(portable_path(text, origin.checkout) != text for text in texts)
-    if has_project_path:
+    has_portable_path = any(portable_path(text, origin.checkout) != text for text in texts)
+    if has_portable_path:
         return None
 
     result = Reach(origin, Labels())
