@@ -396,15 +396,18 @@ class Recording:
         Most calls use the home directory only to find files, which a colleague then checks in their
         own home. But a call may also use it as a value, as in ``Path.home().name``.
         """
-        has_home_as_value = HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
-        if not has_home_as_value or self._watch.exclusions.excludes_variable(HOME_VARIABLE):
+        if self._watch.exclusions.excludes_variable(HOME_VARIABLE):
             return False
+        if self._relocator.uses_home and _contains_name_of_home(result):
+            return True
 
+        # A call that has the directory itself, but uses no file there, must need it as a value.
+        if HOME_VARIABLE not in self._variables and not self._relocator.holds_home_itself:
+            return False
         used_paths = [file.name for file in self._files.values()]
         used_paths += [listing.directory for listing in self._rules.listings]
         used_paths += self._files_in_key
-        uses_file_in_home = any(self._relocator.may_start_from_home(path) for path in used_paths)
-        return not uses_file_in_home or _contains_name_of_home(result)
+        return not any(self._relocator.may_start_from_home(path) for path in used_paths)
 
     def _settings_input(self) -> Input:
         """Return one input for the variables that the code may take from a copy of `os.environ`.
@@ -512,6 +515,8 @@ def _always_matters(name: str, read: VariableRead) -> bool:
 def _contains_name_of_home(result: Any) -> bool:
     """Return whether a result contains the word "alice", if the home directory is /home/alice."""
     name = os_path.basename(os_path.expanduser("~"))
+    if not name:
+        return False
     whole_word = re.compile(rf"(?<![^\W_]){re.escape(name)}(?![^\W_])")
     return any(whole_word.search(text) for text in strings_in(result))
 

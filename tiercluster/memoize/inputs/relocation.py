@@ -64,7 +64,7 @@ class Relocator:
         # A path that is in the project, or that seems to be spelled out, may still have been built
         # from the home directory. The colleague's run would then read the file in their own home.
         path_in_home = self._relative_to_home(name)
-        if path_in_home is not None and self._uses_home:
+        if path_in_home is not None and self.uses_home:
             if rooted.root is Root.PROJECT:
                 yield Location(Root.HOME, path_in_home, is_required=False)
             elif is_hard_coded:
@@ -77,7 +77,7 @@ class Relocator:
 
     def may_start_from_home(self, name: str) -> bool:
         """Return whether the call may have built a file's path from the user's home directory."""
-        if not self._uses_home:
+        if not self.uses_home:
             return False
         if os_path.isabs(name):
             return bool(self._relative_to_home(name))
@@ -92,11 +92,12 @@ class Relocator:
         return None
 
     @cached_property
-    def _uses_home(self) -> bool:
+    def uses_home(self) -> bool:
         """Whether the call has the means to build a path from the user's home directory."""
-        if HOME_VARIABLE in self._watch.variables or self._paths_in_home - self._paths_in_project:
+        if HOME_VARIABLE in self._watch.variables or self._strings.uses_home_directory:
             return True
-        return self._strings.uses_home_directory
+        # A path in the project was probably built from ``__file__``, even if it is in the home.
+        return self.holds_home_itself or bool(self._paths_in_home - self._paths_in_project)
 
     @cached_property
     def holds_home_itself(self) -> bool:
@@ -146,7 +147,7 @@ class Relocator:
 
         # If it does, and nothing else explains the path, the path was built from the project's.
         # A colleague who has no file there must then get a miss.
-        is_built_from_home = rooted.root is Root.HOME and self._uses_home
+        is_built_from_home = rooted.root is Root.HOME and self.uses_home
         has_other_origin = is_hard_coded or is_built_from_home
         is_required = is_spelled_in_code and not has_other_origin
         return Location(Root.PROJECT, relative_path, is_required)
