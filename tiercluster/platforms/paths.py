@@ -23,6 +23,7 @@ if sys.platform == "win32":
     os_path = windows_paths
     slashed = windows_paths.slashed
     SEPARATORS = "/\\:"
+    HOME_VARIABLE = "USERPROFILE"
     SHARED_TEMP = slashed(os.environ.get("TEMP", "C:/Temp"))
     DEVICE_FOLDERS: tuple[str, ...] = ("//./",)
     SOFTWARE_FOLDERS: tuple[str, ...] = (
@@ -41,6 +42,7 @@ else:
     os_path = os.path
     slashed = os.fspath
     SEPARATORS = "/"
+    HOME_VARIABLE = "HOME"  # which `os.path.expanduser` and `Path.home` read
     SHARED_TEMP = "/tmp"
     DEVICE_FOLDERS = ("/proc/", "/sys/", "/dev/")
     SOFTWARE_FOLDERS = ("/etc/", "/run/", "/bin/", "/sbin/", "/lib/", "/System/", "/Library/")

@@ -15,7 +15,7 @@ import pytest
 from tiercluster import Client, Explanation
 from tiercluster.memoize.code.origins import portable_path
 from tiercluster.memoize.code.projects import home_at
-from tiercluster.memoize.inputs.environment import HOME_VARIABLE
+from tiercluster.platforms.paths import HOME_VARIABLE
 
 from .test_colleagues import NAMED, write
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 from collections.abc import Collection, Mapping
 from typing import Final
 
@@ -37,8 +36,6 @@ READ_BY_PYTHON: Final = re.compile(
     r"HOME|PATH|TZ|LANG(UAGE)?|LC_\w+|COLUMNS|LINES|SSLKEYLOGFILE|REQUEST_METHOD|_?PYTHON\w+"
     r"|USERPROFILE|PATHEXT|ComSpec"
 )
-# `os.path.expanduser` and `Path.home` read this variable.
-HOME_VARIABLE: Final = "USERPROFILE" if sys.platform == "win32" else "HOME"
 # `tempfile` reads these for the user's code, and a scheduler sets them anew for each job.
 READ_BY_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")
 

@@ -16,11 +16,10 @@ from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.memoize.hashing.secrets import is_secret
-from tiercluster.platforms.paths import is_remote, os_path
+from tiercluster.platforms.paths import HOME_VARIABLE, is_remote, os_path
 from tiercluster.platforms.portable import system
 
 from . import environment, files
-from .environment import HOME_VARIABLE
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, Listing, path_and_parents
 from .named_files import CallStrings, is_specific_path

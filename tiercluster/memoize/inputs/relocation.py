@@ -13,9 +13,8 @@ from os import pardir
 from typing import NamedTuple
 
 from tiercluster.memoize.code.projects import user_home_prefixes
-from tiercluster.platforms.paths import os_path
+from tiercluster.platforms.paths import HOME_VARIABLE, os_path
 
-from .environment import HOME_VARIABLE
 from .named_files import ABSOLUTE_PATH_FUNCTIONS, CallStrings
 from .traces import InputChecker, Root
 from .watching import Watch
