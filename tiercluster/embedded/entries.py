@@ -260,6 +260,7 @@ class Transaction:
         self.needs_sync = False
         self.obsolete_files: list[Manifest] = []
         self._removed_by_position: dict[int, EntryHeader] = {}
+        self._removed_ranks: list[tuple[int]] = []
         self._new_entry_rows: list[tuple[object, ...]] = []
         self._new_rank_rows: list[tuple[object, ...]] = []
         self._uncompressed_streak = 0  # how many values in a row were stored uncompressed
@@ -337,9 +338,13 @@ class Transaction:
 
         # A claim is a placeholder for a result that is being computed. When its owner removes it,
         # that invalidates nothing, so a power cut may undo the removal.
-        is_releasing_claim = by_version and is_claim(header.value_prefix, header.flags)
+        is_placeholder = is_claim(header.value_prefix, header.flags)
+        is_releasing_claim = by_version and is_placeholder
         if not is_releasing_claim:
             self._make_removal_durable(header.key)
+
+        if not is_placeholder:  # A placeholder has no rank.
+            self._removed_ranks.append((header.position,))
 
         if header.file_bytes:
             manifest = manifest_in(header.value_prefix, header.flags)
@@ -620,7 +625,7 @@ class Transaction:
             raise CorruptionError("an entry is not in its place")
 
         self._make_attachments_evictable()  # This reads the ranks that are deleted next.
-        sql.executemany("DELETE FROM ranks WHERE position = ?", positions)
+        sql.executemany("DELETE FROM ranks WHERE position = ?", self._removed_ranks)
 
 
 def remove_damaged(keys: Sequence[bytes], transaction: Transaction) -> None:

@@ -473,11 +473,11 @@ class BatchedCalls(CachedCalls):
         all_rows: list[Row] = []
         with self._progress_bar(total=item_count, cached=0) as advance:
             for indexes in self._in_batches(range(item_count)):
-                all_rows += yield from self._run_uncached(batch.select(indexes))
+                all_rows += yield from self._run_batch_uncached(batch.select(indexes))
                 advance(len(indexes))
         return rows.join(all_rows)
 
-    def _run_uncached(self, batch: Batch) -> Procedure[list[Row]]:
+    def _run_batch_uncached(self, batch: Batch) -> Procedure[list[Row]]:
         result = yield Compute(batch.bind(self._function))
         return self._split_result(result, batch)
 
@@ -695,7 +695,7 @@ class BatchedCalls(CachedCalls):
         # Earlier batches may have taken hours, so the inputs may have changed since the lookup.
         lookup = yield from ignoring_bugs(self._look_up_again(batch, missed, mode), self.caveats)
         if lookup is None:  # the items have no keys
-            return (yield from self._run_uncached(batch))
+            return (yield from self._run_batch_uncached(batch))
 
         keys = lookup.keys
         new_rows = yield from self._compute_uncached_items(batch, lookup, mode, total_missing)

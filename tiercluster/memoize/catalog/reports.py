@@ -72,9 +72,10 @@ class CachedResult:
     Attributes:
         key: Its cache key.
         arguments: A short preview of the call's arguments, or the custom key. Empty with
-            ``previews=False``.
+            ``previews=False``, and for most items of a large, quick batch.
         size_bytes: Its serialized size.
-        age_s: Seconds since it was stored, by the clocks of its writer and of this machine.
+        age_s: Seconds since it was stored, by the clocks of its writer and of this machine. For
+            those items of a batch, it is the age of the function's latest batch.
         cost_s: Seconds that it took to compute.
         is_current: False if it was computed by other code, or with other globals.
     """

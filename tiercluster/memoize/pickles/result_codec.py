@@ -255,23 +255,23 @@ class _LateImports:
 
     def __init__(self) -> None:
         self._scope = current_scope.get()
-        self._modules: set[str] = set()
-        if self._scope is not None and len(sys.modules) > self._scope.modules_before:
-            # `sys.modules` is in the order of the imports.
-            self._modules = set(islice(sys.modules.copy(), self._scope.modules_before, None))
+        self._module_count = len(sys.modules)
 
     def start_recording_classes(self) -> None:
         """Empty the encoder's list of the classes that it has stored, if that list is needed."""
-        if self._scope is not None and self._modules:
+        if self._scope is not None and self._module_count > self._scope.modules_before:
             self._scope.stored_classes.clear()
 
     def has_recorded_class(self) -> bool:
         """Return whether the encoder has stored a library's class from one of these modules."""
-        if self._scope is None or not self._modules:
+        scope = self._scope
+        if scope is None or self._module_count <= scope.modules_before or not scope.stored_classes:
             return False
+
+        # `sys.modules` is in the order of the imports.
+        modules = set(islice(sys.modules.copy(), scope.modules_before, self._module_count))
         return any(
-            module_of(kind) in self._modules and not is_user_code(kind)
-            for kind in self._scope.stored_classes
+            module_of(kind) in modules and not is_user_code(kind) for kind in scope.stored_classes
         )
 
 

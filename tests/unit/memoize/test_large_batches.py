@@ -1,0 +1,199 @@
+"""A large batch of quick rows has records for only a few of them, and everything still works."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy
+import pytest
+
+import tiercluster
+from tests.harness.cluster import wait_until
+from tests.harness.memory_node import Going, Memory
+from tiercluster import Client
+from tiercluster.client import background
+from tiercluster.memoize.calls import batches, rows
+from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS, QUICK_ROW_S, SAMPLE_ROWS
+from tiercluster.operations.operations import OnceStoreOp
+
+from .test_batches import Batched
+
+ITEMS = list(range(MAX_UNSAMPLED_ROWS + 8))
+UNRECORDED = ITEMS[-1]
+FACTOR = [2]
+ROW_COST_S = QUICK_ROW_S / 2
+
+
+class Clock:
+    """Advances by the time of one batch whenever it is read."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.step_s = ROW_COST_S * len(ITEMS)
+
+    def __call__(self) -> float:
+        self.now += self.step_s
+        return self.now
+
+
+def scale(items: list[int]) -> Any:
+    return numpy.array([[item * FACTOR[0]] * 3 for item in items], dtype="f4")
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
+    clock = Clock()
+    monkeypatch.setattr(batches, "monotonic", clock)
+    yield clock
+    FACTOR[0] = 2
+
+
+@pytest.fixture(params=["cluster", "local"])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Client]:
+    if request.param == "cluster":
+        yield request.getfixturevalue("cache")
+    else:
+        with tiercluster.local(tmp_path / "cache") as local:
+            yield local
+
+
+def count_records(batched: Batched) -> int:
+    return sum(len(write.attachments) for write in batched.sent(OnceStoreOp))
+
+
+def test_only_a_sample_of_quick_rows_gets_records(memory: Memory) -> None:
+    batched = Batched(memory, scale, size=100)
+    batched(ITEMS)
+    assert count_records(batched) == SAMPLE_ROWS
+
+    assert batched(ITEMS).tolist() == scale(ITEMS).tolist()
+    assert batched.batches == []
+
+
+def test_slow_rows_all_get_records(memory: Memory, clock: Clock) -> None:
+    clock.step_s *= 4
+    batched = Batched(memory, scale, size=100)
+    batched(ITEMS)
+    assert count_records(batched) == len(ITEMS)
+
+
+def test_rows_with_custom_keys_all_get_records(memory: Memory) -> None:
+    batched = Batched(memory, scale, size=100, key="row:{items}")
+    batched(ITEMS)
+    assert count_records(batched) == len(ITEMS)
+
+
+@pytest.mark.parametrize("verb", ["invalidate", "refresh"])
+def test_no_step_undoes_the_invalidation_of_a_row_without_a_record(verb: str) -> None:
+    for step_count in range(16):
+        memory = Memory()
+        price = [1]
+        batched = Batched(memory, lambda items, price: price * len(items), 100, ignore=["price"])
+        going = Going(memory, batched.calls.call((ITEMS, price), {}))
+        for _ in range(step_count):
+            if not going.is_done:
+                going.step()
+
+        price[0] = 2
+        batched([UNRECORDED], price, verb=verb)
+        while not going.is_done:
+            going.step()
+        assert batched([UNRECORDED], price) == [2]
+
+
+def test_listings_count_each_row_once(store: Client) -> None:
+    cached = store.batched(tags=["item:{items}"])(scale)
+    cached(ITEMS)
+    cached.invalidate([ITEMS[0], ITEMS[-1]])
+    store.invalidate_tag(f"item:{ITEMS[-2]}")
+
+    results = cached.results()
+    assert sorted(result.key for result in results) == sorted(
+        cached.key_for([item]) for item in ITEMS[1:-2]
+    )
+    assert all(result.cost_s == pytest.approx(ROW_COST_S) for result in results)
+
+    (function,) = store.functions()
+    assert function.results == len(results)
+    assert function.size_bytes == sum(result.size_bytes for result in results)
+
+
+def test_a_row_without_a_record_is_explained(store: Client) -> None:
+    cached = store.batched(tags=["item:{items}"])(scale)
+    cached(ITEMS)
+    assert cached.explain([UNRECORDED]).reason == "hit"
+    assert "no longer stored" in cached.explain([-1]).detail
+
+    FACTOR[0] = 3
+    explanation = cached.explain([UNRECORDED])
+    assert explanation.reason == "changed"
+    assert explanation.changed == cached.explain([ITEMS[0]]).changed
+    FACTOR[0] = 2
+
+    store.invalidate_tag(f"item:{UNRECORDED}")
+    assert cached.explain([UNRECORDED]).reason == "invalidated"
+    cached.invalidate([ITEMS[-2]])
+    assert cached.explain([ITEMS[-2]]).reason == "invalidated"
+
+
+def test_rows_without_records_are_pruned_and_cleared(store: Client) -> None:
+    cached = store.batched()(scale)
+    cached(ITEMS)
+    FACTOR[0] = 3
+    cached(ITEMS)
+
+    (function,) = store.functions()
+    assert function.earlier_bytes == function.size_bytes / 2
+    assert cached.prune() == len(ITEMS)
+    assert len(cached.results()) == len(ITEMS)
+
+    cached.clear()
+    assert cached.explain(ITEMS).detail.count(f"{len(ITEMS)} of {len(ITEMS)} items miss") == 1
+
+
+def test_rows_without_records_are_exported(store: Client, tmp_path: Path) -> None:
+    store.batched()(scale)(ITEMS)
+    tiercluster.export_archive(store, tmp_path / "rows.tca")
+
+    with tiercluster.local(tmp_path / "other") as other:
+        tiercluster.import_archive(other, tmp_path / "rows.tca", into="")
+        cached = other.batched()(scale)
+        assert cached.explain(ITEMS).reason == "hit"
+        assert len(cached.results()) == len(ITEMS)
+
+
+def test_a_hit_on_a_row_without_a_record_saves_its_time(
+    store: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(background, "HIT_REPORT_INTERVAL_S", 0.01)
+    cached = store.batched()(scale)
+    cached(ITEMS)
+    clock.step_s = 0.0
+    cached(ITEMS[-4:])
+
+    wait_until(lambda: store.functions()[0].saved_s > 0, "the report of the hits")
+    assert store.functions()[0].saved_s == pytest.approx(4 * ROW_COST_S, rel=0.01)
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4", "i8", "u1", "?", "c16", ">f4", "U3", "M8[s]"])
+@pytest.mark.parametrize("shape", [(1,), (1, 10), (1, 2, 5), (1, 0)])
+def test_an_array_comes_back_unchanged(dtype: str, shape: tuple[int, ...]) -> None:
+    part = numpy.arange(numpy.prod(shape)).reshape(shape).astype(dtype)
+    row = rows.from_stored(rows.to_stored(["numpy.ndarray", part]))
+
+    assert row is not None
+    numpy.testing.assert_array_equal(rows.part_of(row), part, strict=True)
+    assert rows.join([row]).flags.writeable
+
+
+def test_other_bytes_are_not_taken_for_a_row() -> None:
+    packed = rows.to_stored(["numpy.ndarray", numpy.ones((1, 2), "f8")])
+    assert isinstance(packed, bytes)
+    assert numpy.load(io.BytesIO(packed)).tolist() == [[1, 1]]
+
+    of_objects = packed.replace(b"<f8", b"|O8")
+    for data in (b"", b"text\n", packed[:-1], packed + b"\0", of_objects):
+        assert rows.from_stored(data) is None
