@@ -69,6 +69,7 @@ def test_the_patches_of_pytest_count(cache: Client, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("double", [fake, mock.MagicMock(return_value=b"FAKE")])
+@pytest.mark.usefixtures("lenient")  # with a MagicMock, the call runs uncached
 def test_a_double_that_the_code_names_is_in_the_key(cache: Client, double: Any) -> None:
     cached = cache.cached(ask)
     assert cached() == b"61"
