@@ -165,3 +165,13 @@ def test_the_advice_for_an_unknown_database_works_when_pasted(
     (warning,) = caplog.messages
     (option,) = re.findall(advice, warning)
     assert (count_runs(option), count_runs(option), caplog.messages) == (1, 0, [warning])
+
+
+def test_an_unhashable_setting_that_the_code_does_not_read_is_harmless(project: Project) -> None:
+    library = LIBRARY | {"driver.py": "secrets = iter([])\ndef draw(): return 1"}
+    app = project.load(program("import driver", "return driver.draw()"), library)
+    assert (app.f(), app.f(), len(app.RUNS)) == (1, 1, 1)
+
+    reader = project.load(program("import driver", "return bool(driver.secrets)"), library)
+    with pytest.raises(SerializationError, match=r"driver\.secrets cannot be hashed"):
+        reader.f.key_for()

@@ -307,8 +307,25 @@ class ReferenceResolver:
             return
 
         is_code_or_module = callable(value) or bool(globals_in(value))
-        if value is not None and not is_code_or_module:
+        if value is None or is_code_or_module:
+            return
+        if name in self._findings.names.possible_attributes:
             self.add_whole_global(namespace, name, context)
+            return
+
+        qualified_name = f"{module_name(namespace)}.{name}"
+        if context.tracking.is_variable_untracked(qualified_name):
+            return
+
+        # The code does not mention the setting, so an unhashable one must not prevent caching.
+        variable = VariableRef(
+            symbol=Symbol(SymbolKind.GLOBAL, qualified_name),
+            getter=partial(namespace.get, name, MISSING),
+            context=context.ignoring_unhashable(),
+            owner=namespace,
+            name=name,
+        )
+        self.add_use(variable, Use(name, is_global=True))
 
 
 def _read_attribute(get_owner: Callable[[], Any], name: str) -> Any:
