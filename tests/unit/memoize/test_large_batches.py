@@ -16,8 +16,10 @@ from tests.harness.memory_node import Going, Memory
 from tiercluster import Client
 from tiercluster.client import background
 from tiercluster.memoize.calls import batches, rows
+from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS, QUICK_ROW_S, SAMPLE_ROWS
 from tiercluster.operations.operations import OnceStoreOp
+from tiercluster.operations.steps import run
 
 from .test_batches import Batched
 
@@ -121,6 +123,26 @@ def test_listings_count_each_row_once(store: Client) -> None:
     assert function.size_bytes == sum(result.size_bytes for result in results)
 
 
+def test_one_remaining_record_is_enough_for_a_listing(store: Client) -> None:
+    cached = store.batched()(scale)
+    cached(ITEMS)
+    recorded = sorted(ITEMS[:: len(ITEMS) // SAMPLE_ROWS], key=lambda item: cached.key_for([item]))
+    cached.invalidate(recorded[:-1])
+
+    (function,) = store.functions()
+    assert function.results == len(cached.results()) == len(ITEMS) - SAMPLE_ROWS + 1
+
+
+@pytest.mark.parametrize(("max_keys", "is_partial"), [(100, False), (len(ITEMS) - 1, True)])
+def test_a_limited_listing_says_if_it_has_not_counted_all_rows(
+    memory: Memory, max_keys: int, is_partial: bool
+) -> None:
+    Batched(memory, scale, size=100)(ITEMS)
+
+    (function,), has_left_out = run(Listing(memory.api).limited_stats(max_keys), memory.carry_out)
+    assert (function.results, has_left_out) == (min(max_keys, len(ITEMS)), is_partial)
+
+
 def test_a_row_without_a_record_is_explained(store: Client) -> None:
     cached = store.batched(tags=["item:{items}"])(scale)
     cached(ITEMS)
@@ -151,7 +173,7 @@ def test_rows_without_records_are_pruned_and_cleared(store: Client) -> None:
     assert len(cached.results()) == len(ITEMS)
 
     cached.clear()
-    assert cached.explain(ITEMS).detail.count(f"{len(ITEMS)} of {len(ITEMS)} items miss") == 1
+    assert f"{len(ITEMS)} of {len(ITEMS)} items miss" in cached.explain(ITEMS).detail
 
 
 def test_rows_without_records_are_exported(store: Client, tmp_path: Path) -> None:

@@ -188,7 +188,7 @@ class _NamespacePlanner:
     ) -> Procedure[None]:
         """Go through a cached function's catalog entries, and keep those that the export needs.
 
-        The catalog has one record for each result, and notes about the function as a whole.
+        The catalog has records of the results, and notes about the function as a whole.
         """
         record_keys_by_version = yield from function.identify(catalog_keys)
         self._note_names_by_function[function] += entry_keys.note_names(catalog_keys)

@@ -28,7 +28,7 @@ from tiercluster.operations.operations import GetOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.keys import Key, encode_key
-from tiercluster.values.result_keys import with_variant
+from tiercluster.values.result_keys import with_variant, without_variant
 from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope
 
 from .former_names import FormerNames
@@ -319,16 +319,19 @@ class Explainer:
         row_keys = yield from scans.all_keys(self._api, call.group, MAX_COMPARED)
         rows = yield from peek_stored_results(self._api, row_keys)
 
-        own_key = self._api.space.encode_key(call.key)
-        if any(row.encoded_key == own_key and row.is_invalidated for row in rows):
-            return self.explanation("invalidated", "by one of its tags")
-
-        other_keys = [row.encoded_key for row in rows if row.encoded_key != own_key]
+        own_key = without_variant(self._api.space.encode_key(call.key))
+        other_keys = []
+        for row in rows:
+            if without_variant(row.encoded_key) != own_key:
+                other_keys.append(row.encoded_key)
+            elif row.is_invalidated:
+                return self.explanation("invalidated", "by one of its tags")
         if not other_keys:
             return None
 
         # The record of another item with the same code and inputs tells what those were.
-        records = yield from self.catalog.read_records_with_same_inputs(other_keys)
+        compared_keys = other_keys[:MAX_COMPARED_VERSIONS]
+        records = yield from self.catalog.read_records_with_same_inputs(compared_keys)
         changed = yield from self._compare_with_most_similar(call, records)
         changed = _without_kind(SymbolKind.ARGUMENT, changed) or ["its code or inputs"]
         return self.explanation("changed", listed(changed), changed)
@@ -366,7 +369,7 @@ class Explainer:
 
         details = []
         if any(record.is_sample for record in self._recent_records):
-            details.append("or no longer stored, as quick rows leave no history")
+            details.append("or else no longer stored (most items of a quick batch have no history)")
         if changed:
             details.append(f"the most similar call differs in {listed(changed)}")
         return self.explanation("never computed", "; ".join(details), changed)

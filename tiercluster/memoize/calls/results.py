@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import ceil
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import NOT_CACHED, Api
@@ -448,13 +449,13 @@ class CacheFill:
     def _build_writes(self, encoded_results: Sequence[_Encoded]) -> list[_Write]:
         """Pair each serialized result with its claim, and with its record if it gets one."""
         catalog = self._context.explainer.catalog
-        record_count = _count_records(encoded_results)
+        recorded_positions = _choose_recorded(encoded_results)
 
         writes = []
         for position, encoded in enumerate(encoded_results):
             record = None
             attachment = None
-            if position < record_count:
+            if position in recorded_positions:
                 record = self._build_record(encoded)
                 attachment = catalog.attachment_for(record)
 
@@ -532,15 +533,19 @@ class CacheFill:
         return outcomes
 
 
-def _count_records(encoded_results: Sequence[_Encoded]) -> int:
-    """Return how many of a run's results get a record. These are the first ones."""
+def _choose_recorded(encoded_results: Sequence[_Encoded]) -> range:
+    """Return the positions of those results of a run that get a record."""
+    positions = range(len(encoded_results))
     if not encoded_results:
-        return 0
+        return positions
 
     first = encoded_results[0].result  # all have the same code version and cost
-    if is_sampled(first.call.version, first.batch_size, first.metadata.cost_s):
-        return SAMPLE_ROWS
-    return len(encoded_results)
+    if not is_sampled(first.call.version, first.batch_size, first.metadata.cost_s):
+        return positions
+
+    # Spread the sample, so that it survives the invalidation of a slice of the items.
+    step = ceil(len(positions) / SAMPLE_ROWS)
+    return positions[::step]
 
 
 class _Writer(NamedTuple):

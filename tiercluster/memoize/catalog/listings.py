@@ -134,9 +134,9 @@ class ListedFunction:
         keys_by_version = yield from self.identify(catalog_keys)
 
         for version, record_keys in keys_by_version.items():
-            if version in self._batched_versions:
-                continue
             for batch in in_batches(record_keys):
+                if version in self._batched_versions:
+                    break
                 if version in self._default_key_versions:
                     yield from self._count_default_key_results(version, batch)
                 else:
@@ -281,8 +281,10 @@ class ListedFunction:
         self._add_to_totals(records)
 
     def _add_to_totals(self, records: Sequence[Record]) -> None:
-        self._result_count += len(records)
         for record in records:
+            if record.version in self._batched_versions:  # `count_rows` finds its result
+                continue
+            self._result_count += 1
             self._bytes_by_version[record.version] += record.size_bytes
 
 
