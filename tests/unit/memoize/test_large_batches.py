@@ -128,9 +128,11 @@ def test_one_remaining_record_is_enough_for_a_listing(store: Client) -> None:
     cached(ITEMS)
     recorded = sorted(ITEMS[:: len(ITEMS) // SAMPLE_ROWS], key=lambda item: cached.key_for([item]))
     cached.invalidate(recorded[:-1])
+    FACTOR[0] = 3
+    cached([-1])  # The listing learns the function's name from this other version.
 
     (function,) = store.functions()
-    assert function.results == len(cached.results()) == len(ITEMS) - SAMPLE_ROWS + 1
+    assert function.results == len(cached.results()) == len(ITEMS) - len(recorded[:-1]) + 1
 
 
 @pytest.mark.parametrize(("max_keys", "is_partial"), [(100, False), (len(ITEMS) - 1, True)])
