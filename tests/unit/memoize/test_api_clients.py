@@ -165,6 +165,7 @@ def test_a_setting_with_the_name_of_a_secret_counts(start: Start, name: str) -> 
     "above",
     [
         "C = sqlite3.connect(':memory:')\nC.close()",
+        "C = redis.Redis()",
         "C = session()\nC.pool = sqlite3.connect(':memory:')\nC.pool.close()",
     ],
 )
@@ -274,13 +275,6 @@ def test_only_a_client_of_a_store_warns(start: Start, caplog: Log, method: str, 
     app.C = client if place == "global" else None
     assert runs(app, *[client if place == "argument" else 0] * 2) == 1
     assert (f"the data behind the {place}" in caplog.text) == (method != "invoke_model")
-
-
-def test_a_database_client_is_hashed_by_its_address(start: Start, caplog: Log) -> None:
-    apps = [start(f"C = redis.Redis('cache', db={db})", "return bool(C)") for db in (0, 0, 1)]
-    first, same, other = (app.f.key_for() for app in apps)
-    assert first == same != other
-    assert caplog.messages == []
 
 
 @pytest.mark.usefixtures("lenient")

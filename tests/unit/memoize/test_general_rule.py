@@ -147,7 +147,7 @@ def test_what_is_pickled_as_the_way_to_find_it_has_no_key() -> None:
         memory.unlink()
 
 
-def test_a_client_without_an_address_in_a_global_has_no_key(project: Project) -> None:
+def test_a_client_in_a_global_has_no_key(project: Project) -> None:
     app = given(project, "[kit.Session(1), 1]", body="return len(given)")
     with pytest.raises(SerializationError, match=r"the global app\.given cannot be hashed"):
         app.f.key_for()

@@ -9,7 +9,6 @@ callables          how to identify functions, and the objects that decorators wr
 type_hints         what a type hint consists of
 bookkeeping        the attributes of libraries' objects that are left out
 clients, secrets   which settings of an API client are hashed, and which credentials are not
-endpoints          which database or service a connection talks to
 constants          the values that were declared not to change
 references         the files and environment variables that an object names
 cache_attributes   which attributes of an object are its internal caches

@@ -71,11 +71,10 @@ from .changes import CacheEntry, Fingerprint, ObjectSnapshot, StreamPosition, fi
 from .clients import Settings, holds_headers, may_be_client, reads_store
 from .columns import BUILT_IN_TYPES, MIN_ROWS, PRIMITIVES, SCALARS, Column, Nesting
 from .constants import DECLARED_CONSTANTS, Constant, has_constant
-from .endpoints import Endpoint
 from .labels import Labels
 from .models import is_model, is_torch_module, model_state, with_sorted_indices
 from .references import DataPath, data_path_in, possible_references, variables_in
-from .secrets import credential_variables, masked, masked_attributes, may_hold_secret
+from .secrets import masked_attributes, may_hold_secret
 from .set_order import SetSorter
 from .states import (
     State,
@@ -405,15 +404,15 @@ class Description:
         """
         definitions_before = dict(self.definitions)
         path_count_before = len(self.paths)
+        handle_count_before = len(self._handles)
 
-        while True:
-            handle_count_before = len(self._handles)
-            digest = self._walk(value)
-            if len(self._handles) == handle_count_before:
-                return digest
+        digest = self._walk(value)
+        if len(self._handles) == handle_count_before:
+            return digest
 
-            self.definitions = dict(definitions_before)
-            del self.paths[path_count_before:]
+        self.definitions = definitions_before
+        del self.paths[path_count_before:]
+        return self._walk(value)
 
     def _walk(self, value: Any) -> bytes:
         """Hash a value, including the nested objects that `describe` puts off until later.
@@ -544,14 +543,12 @@ class Description:
 
         # If the unhashable value, such as a socket, is inside a library's object, then that
         # object is a connection or a similar handle. Record it, to leave out all of its state.
-        if self._context.possible_handle is not None:
-            self._add_handle(self._context.possible_handle, error)
+        handle = self._context.possible_handle
+        if handle is not None:
+            self._handles.setdefault(id(handle), _Handle(handle, error))
 
         # The tag "unseen" marks the place of a value whose contents are not in the hash.
         return ["unseen", self.describe_any_class(type(value))]
-
-    def _add_handle(self, handle: Any, error: Exception) -> None:
-        self._handles.setdefault(id(handle), _Handle(handle, error))
 
     def _tolerate_error(self, error: Exception, value: Any) -> bool:
         """Return whether to skip a value that cannot be hashed, instead of raising the error."""
@@ -1418,22 +1415,6 @@ class Description:
         state = State(attrs={}, extras=tuple(settings.foreign_objects))
         foreign = self._describe_state(client, state, self._context_inside(client), max_depth)
         return ["client", self.describe_any_class(kind), settings.digest, foreign]
-
-    def _describe_endpoint(self, handle: Any, endpoint: Endpoint) -> list[Any]:
-        """Describe a handle, such as a database engine, by its address and other settings."""
-        variables = credential_variables()
-        settings = [
-            (route, masked(text, variables, self.secrets)) for route, text in endpoint.settings
-        ]
-        contents = [*map(Path, endpoint.paths), *endpoint.foreign_objects]
-
-        outer_context = self._context
-        self._context = _IN_USER_DATA
-        try:
-            described_contents = self._describe_items(contents, MAX_DEPTH)
-        finally:
-            self._context = outer_context
-        return ["endpoint", self.describe_any_class(type(handle)), settings, described_contents]
 
     def _read_client_settings(self, client: Any) -> Settings:
         return Settings(client, self.scope.function)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from tiercluster.errors import SerializationError
@@ -64,17 +64,30 @@ def unhashable_variables_error(function: str, variables: Mapping[Symbol, HashedV
     return NoKey(function, brief, f" ({reason}). {advice}")
 
 
-def advise_hash_by(classes: Iterable[type]) -> str:
-    """Return the advice to identify the objects of these classes with ``hash_by``."""
-    names = [_name_in_code(kind) for kind in classes]
-    if not all(names):
+def advise_hash_by(classes: Collection[type]) -> str:
+    """Return the advice to identify the objects of these classes with ``hash_by``.
+
+    The option never has a constant as a placeholder. Pasted as it is, that would give all
+    databases the same key.
+    """
+    names = {kind: _name_in_code(kind) for kind in classes}
+    if not all(names.values()):
         return "Say what identifies the object that holds it with hash_by="
 
-    rules = ", ".join(f"{name}: lambda value: 'NAME'" for name in names)
-    return (
-        f"Pass hash_by={{{rules}}}, and replace 'NAME' by what identifies the value, such as the "
-        "path of a database"
-    )
+    rules = []
+    for kind, name in names.items():
+        function = "repr" if _has_own_repr(kind) else "lambda value: ADDRESS"
+        rules.append(f"{name}: {function}")
+
+    if all(_has_own_repr(kind) for kind in classes):
+        condition = "if repr() shows what identifies the value, such as the URL of a database"
+    else:
+        condition = "with ADDRESS replaced by what identifies the value, such as a database's path"
+    return f"Pass hash_by={{{', '.join(rules)}}}, {condition}"
+
+
+def _has_own_repr(kind: type) -> bool:
+    return any("__repr__" in vars(base) for base in kind.__mro__ if base is not object)
 
 
 def _name_in_code(kind: type) -> str | None:

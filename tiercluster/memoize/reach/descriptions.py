@@ -1,7 +1,7 @@
 """Hashes the value of a variable that a cached function reads, and watches it for later changes.
 
-Unlike an argument, a variable may hold a connection, which is then hashed by its address. A
-`VariableDescription` covers as much as it can, and reports the parts that it has to leave out.
+A `VariableDescription` hashes as much as it can, and lists the parts that it has to leave out. The
+caller then decides whether the function can still be cached.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.clients import Settings
 from tiercluster.memoize.hashing.columns import MIN_ROWS, PRIMITIVES, plain_memory
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS, Constant
-from tiercluster.memoize.hashing.endpoints import find_endpoint
 from tiercluster.memoize.hashing.fingerprints import (
     Description,
     HashBy,
@@ -38,7 +37,6 @@ from tiercluster.memoize.hashing.fingerprints import (
     is_inert,
 )
 from tiercluster.memoize.hashing.labels import Labels
-from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_record, is_standard
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import slashed, spellings_of
@@ -156,24 +154,9 @@ class VariableDescription(Description):
         self._is_library_callable = callable(value) and _is_third_party_class(kind)
         digest = super()._walk(value)
         self._check_size()
-
-        # A callable is normally hashed by its state, but it may be a connection too.
-        may_be_connection = self._is_library_callable and not is_model(kind)
-        if self.omissions and may_be_connection and find_endpoint(value):
-            self._add_handle(value, TypeError("it is a connection"))
         return digest
 
     # --- what cannot be hashed ------------------------------------------------------------------
-
-    def _describe_unhashable(self, value: Any, error: Exception) -> list[Any]:
-        """Describe a connection by its address, if that can be found."""
-        is_outermost = self._context.possible_handle is None
-        if is_outermost and not self._is_strict:
-            endpoint = find_endpoint(value)
-            if endpoint is not None:
-                self.guards.expect(endpoint.is_current, value=True)
-                return self._describe_endpoint(value, endpoint)
-        return super()._describe_unhashable(value, error)
 
     def _tolerate_error(self, error: Exception, value: Any) -> bool:
         """Return whether to skip a value that cannot be hashed, and record the reason."""

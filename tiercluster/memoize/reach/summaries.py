@@ -37,13 +37,12 @@ from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.file_names import may_name_file
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_package, module_name
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
-from tiercluster.memoize.hashing.endpoints import find_endpoint
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.models import is_model
-from tiercluster.memoize.hashing.states import is_standard, peek_attribute
+from tiercluster.memoize.hashing.states import is_compared_by_identity, is_standard, peek_attribute
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.platforms.paths import os_path
-from tiercluster.values.classes import attributes, module_of
+from tiercluster.values.classes import attributes, module_of, native_base
 from tiercluster.values.shapes import library_name
 
 from .guards import Guards
@@ -287,10 +286,8 @@ class _Summarizer:
 
     def _describe_instance(self, name: str, value: Any, levels: int) -> Any:
         kind: Any = type(value)
-        if library_name(kind) or is_model(kind):  # an array, a table or a model
-            return self._leave_to_exact_hash(value)
-        is_third_party = user_package_of(kind) is None and not is_standard(kind)
-        if is_third_party and find_endpoint(value):  # such as a database engine
+        is_array_or_model = library_name(kind) or is_model(kind)
+        if is_array_or_model or _may_be_connection(value):
             return self._leave_to_exact_hash(value)
         return [self._describe(name, kind, levels + 1), self._describe_state(name, value, levels)]
 
@@ -798,6 +795,17 @@ def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
 
 def _is_method_or_descriptor(value: Any) -> bool:
     return callable(value) or hasattr(type(value), "__get__")
+
+
+def _may_be_connection(value: Any) -> bool:
+    """Return whether an object could be a database engine or the like, judging by its class.
+
+    A summary skips the state of a library's objects, so it would not tell two databases apart.
+    """
+    kind: Any = type(value)
+    is_third_party = user_package_of(kind) is None and not is_standard(kind)
+    is_compiled_function = callable(value) and native_base(kind) is not object
+    return is_third_party and is_compared_by_identity(kind) and not is_compiled_function
 
 
 def _is_immutable(kind: type) -> bool:

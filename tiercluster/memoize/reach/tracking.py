@@ -79,7 +79,7 @@ class IfUnhashable(Enum):
     """What to do about a variable whose value cannot be hashed exactly."""
 
     RAISE = auto()  # the variable may be all that distinguishes two functions from one factory
-    WARN = auto()
+    REPORT = auto()  # the calls that read the variable run uncached
     IGNORE = auto()  # the variable is a library's internal state
 
 
@@ -89,8 +89,8 @@ class Context(NamedTuple):
     if_unhashable: IfUnhashable
     tracking: Tracking
 
-    def warning_if_unhashable(self) -> Context:
-        return Context(IfUnhashable.WARN, self.tracking)
+    def reporting_if_unhashable(self) -> Context:
+        return Context(IfUnhashable.REPORT, self.tracking)
 
     def ignoring_unhashable(self) -> Context:
         return Context(IfUnhashable.IGNORE, self.tracking)

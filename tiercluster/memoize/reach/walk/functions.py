@@ -73,7 +73,7 @@ class FunctionAnalyzer:
         if context.if_unhashable is IfUnhashable.IGNORE:
             # We got here through a library's object, where unhashable values are skipped silently.
             # This function's variables are the user's, so they deserve a warning again.
-            context = context.warning_if_unhashable()
+            context = context.reporting_if_unhashable()
         return self._analyze_user_function(label, function, code, context)
 
     # --- the user's functions -------------------------------------------------------------------
@@ -226,7 +226,7 @@ class FunctionAnalyzer:
             # After ``predict = load_model(name)``, the closure holds the user's model. So warn if
             # it cannot be hashed, unless this function is itself part of a library's state.
             if context.if_unhashable is not IfUnhashable.IGNORE:
-                context = context.warning_if_unhashable()
+                context = context.reporting_if_unhashable()
             closure_labels = self._add_closure_without_state(label, function, code, context)
 
         # An argument also needs its code, since a factory may define several functions of one name.
@@ -419,7 +419,7 @@ class FunctionAnalyzer:
         is_nested_or_lambda = "<" in function.__code__.co_qualname  # "<locals>" or "<lambda>"
         if is_nested_or_lambda and function is not self.state.cached_function:
             return context
-        return context.warning_if_unhashable()
+        return context.reporting_if_unhashable()
 
     def _watch_defaults(self, function: FunctionType) -> dict[str, Any]:
         """Return a function's defaults by parameter name, and watch them for replacement."""

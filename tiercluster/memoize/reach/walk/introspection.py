@@ -37,7 +37,7 @@ class Introspection:
             attribute = VariableRef(
                 symbol=Symbol(SymbolKind.OTHER, f"{name} of {label}"),
                 getter=partial(getattr, definition, name, None),
-                context=context.warning_if_unhashable(),
+                context=context.reporting_if_unhashable(),
                 owner=definition,
                 name=name,
             )

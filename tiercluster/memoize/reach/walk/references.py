@@ -93,7 +93,7 @@ class ReferenceResolver:
         variable = VariableRef(
             symbol=Symbol(SymbolKind.GLOBAL, qualified_name),
             getter=getter,
-            context=context.warning_if_unhashable(),
+            context=context.reporting_if_unhashable(),
             owner=namespace,
             name=use.name,
         )

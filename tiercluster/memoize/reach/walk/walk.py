@@ -196,7 +196,7 @@ class Walk:
         if isinstance(definition, FunctionType):
             return self._functions.analyze(label, definition, context)
         if isinstance(definition, type):
-            return self._classes.analyze(symbol, definition, context.warning_if_unhashable())
+            return self._classes.analyze(symbol, definition, context.reporting_if_unhashable())
         if type(definition) is LRU_CACHE_WRAPPER:
             self._record_memoized_helper(definition, context)
             return None  # the function inside it is queued separately
