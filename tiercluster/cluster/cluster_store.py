@@ -18,7 +18,7 @@ from tiercluster.operations import interface
 from tiercluster.operations.interface import Commit, Namespaces, Store
 from tiercluster.operations.key_slots import SLOTS, slot_of
 from tiercluster.operations.operations import FoundIn, GetOp, Operation, PeekOp, Use
-from tiercluster.operations.options import DiskCacheOptions, FromEnvironment
+from tiercluster.operations.options import DiskCacheOptions
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.tiermap import NodeState, TierMap, TierState
@@ -104,7 +104,7 @@ class ClusterStore(Store):
 
     def arguments(self) -> dict[str, Any]:
         """Return the client arguments that connect a copy of the client to the same cluster."""
-        credentials = _credentials_for_copy(self.keys) if self.keys else None
+        credentials = _credentials_for_copy(self.keys)
         arguments: dict[str, Any] = {"nodes": tuple(self.seeds), "credentials": credentials}
 
         proxy = proxy_of(self.seeds)
@@ -359,17 +359,19 @@ def _failed_components(tier_map: TierMap) -> list[str]:
     return names
 
 
-def _credentials_for_copy(keys: CurveKeys) -> str | FromEnvironment:
+def _credentials_for_copy(keys: CurveKeys | None) -> str | None:
     """Return what a pickled client needs to find its credentials.
 
     A pickle may be stored, so it holds the keys themselves only if they are neither in a directory
     nor in the environment.
     """
+    if keys is None:
+        return ""  # no credentials, even if the copy's environment has some
     if keys.directory:
         return keys.directory
 
     from_environment = credentials_in(os.environ) or ""
     with suppress(ValueError):  # Damaged credentials cannot be the ones that this client uses.
         if is_line(from_environment) and load_client_keys(from_environment) == keys:
-            return FromEnvironment()
+            return None  # The copy reads its own environment.
     return line_of(keys)

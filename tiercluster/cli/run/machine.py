@@ -372,7 +372,7 @@ class Machine:
         """Connect to the shards, after rereading the credentials, which may have been rotated."""
         directory = self._settings.credentials
         keys = load_node_keys(directory, self._settings.id).for_links if directory else None
-        return Admin(self._seeds, credentials=keys)
+        return Admin(self._seeds, credentials=keys or "")
 
     def _delete_shard_files(self, number: int) -> None:
         """Delete the directories of a removed shard, and then notify the main thread."""

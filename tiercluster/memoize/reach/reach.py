@@ -212,6 +212,12 @@ class Reach(Findings):
         )
         return hasher.digest(value)
 
+    @cached_property
+    def partly_hashed(self) -> dict[Symbol, HashedVariable]:
+        """The variables that hold something unhashable, so that no result may be shared."""
+        variables = self.variables.items()
+        return {symbol: variable for symbol, variable in variables if variable.omissions}
+
     # --- after a run ----------------------------------------------------------------------------
 
     def accept_own_changes(self) -> list[Symbol]:
@@ -414,10 +420,10 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     if not selection.has_only_small_primitives:
         return None
 
-    # A path inside the project has to be made relative, which only the full hashing does.
+    # Only the full hashing makes the paths in the checkout or the home directory relative.
     texts = [value for value in selection.values if type(value) is str]
-    has_project_path = any(portable_path(text, origin.checkout) != text for text in texts)
-    if has_project_path:
+    has_portable_path = any(portable_path(text, origin.checkout) != text for text in texts)
+    if has_portable_path:
         return None
 
     result = Reach(origin, Labels())
