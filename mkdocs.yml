@@ -62,51 +62,65 @@ plugins:
             signature_crossrefs: true
 
 markdown_extensions:
+  - admonition
   - tables
   - toc: {permalink: true}
   - pymdownx.highlight
   - pymdownx.superfences
 
-# Each section is a folder of docs/.
+# Each section for users is a folder of docs/.
 nav:
-  - Home: README.md
-  - Tutorials:
-      - Fail a tier, then a node: tutorials/failover.md
-      - Cache large results: tutorials/large-results.md
-  - How-to guides:
-      - On your laptop:
-          - Running without a cluster: guides/laptop/local.md
-          - Windows: guides/laptop/windows.md
-          - Caching functions: guides/laptop/caching-functions.md
-          - Caching batches: guides/laptop/batches.md
-          - Using the client: guides/laptop/client.md
-          - Testing your code: guides/laptop/testing.md
-      - In CI and with a team:
-          - Caching in CI: guides/team/ci.md
-          - Running under SLURM: guides/team/slurm.md
-          - Moving results between caches: guides/team/archives.md
-          - One server for a team: guides/team/one-server.md
-      - Running a cluster:
-          - Deploy a cluster: guides/cluster/deployment.md
-          - Share a cluster: guides/cluster/sharing.md
-          - Maintain a cluster: guides/cluster/maintenance.md
-          - Observability: guides/cluster/observability.md
-          - Dashboard: guides/cluster/dashboard.md
-          - Troubleshooting: guides/cluster/troubleshooting.md
-          - Use etcd instead of Raft: guides/cluster/etcd.md
-      - With your tools:
-          - PyTorch: guides/tools/pytorch.md
-          - Dask: guides/tools/dask.md
-          - Ray: guides/tools/ray.md
-          - Spark: guides/tools/spark.md
-          - Streamlit: guides/tools/streamlit.md
-          - Jupyter: guides/tools/jupyter.md
-          - Calls to language models: guides/tools/language-models.md
-          - Framework integrations: guides/tools/frameworks.md
-          - Coming from diskcache and joblib: guides/tools/coming-from-diskcache.md
-          - Coming from Redis and memcached: guides/tools/coming-from-redis.md
+  - Get started:
+      - Why tiercluster: README.md
+      - Install and uninstall: start/install.md
+      - Quickstart: start/quickstart.md
+      - Compared with other caches: start/comparison.md
+      - Windows: start/windows.md
+  - Cache functions:
+      - What makes a function recompute: functions/recomputing.md
+      - Find out why it recomputed: functions/debugging.md
+      - Options and invalidation: functions/options.md
+      - Warnings and their fixes: functions/warnings.md
+      - Databases and SQLAlchemy: functions/databases.md
+      - Identify objects with hash_by: functions/hash-by.md
+      - Batches and embeddings: functions/batches.md
+      - Limit the local cache's size: functions/local-cache.md
+      - Test code that uses a cache: functions/testing.md
+  - Share:
+      - Share results with a colleague: share/one-server.md
+      - Cache in CI: share/ci.md
+      - Export and import results: share/archives.md
+      - Run under SLURM: share/slurm.md
+  - Integrations:
+      - PyTorch: integrations/pytorch.md
+      - Dask: integrations/dask.md
+      - Ray: integrations/ray.md
+      - Spark: integrations/spark.md
+      - Streamlit: integrations/streamlit.md
+      - Jupyter: integrations/jupyter.md
+      - Language models: integrations/language-models.md
+      - Django, Flask and others: integrations/frameworks.md
+      - Coming from diskcache and joblib: integrations/coming-from-diskcache.md
+      - Coming from Redis and memcached: integrations/coming-from-redis.md
+  - Operate:
+      - "Tutorial: watch a failover": operate/failover.md
+      - Deploy a cluster: operate/deployment.md
+      - Share a cluster among teams: operate/teams.md
+      - Maintain a cluster: operate/maintenance.md
+      - Monitor a cluster: operate/observability.md
+      - Dashboard: operate/dashboard.md
+      - Troubleshooting: operate/troubleshooting.md
+      - Use etcd instead of Raft: operate/etcd.md
+  - Concepts:
+      - How it works: concepts/how-it-works.md
+      - Glossary: concepts/glossary.md
+      - Consistency guarantees: concepts/consistency.md
+      - Reliability: concepts/reliability.md
+      - Security: concepts/security.md
+      - Benchmarks: concepts/benchmarks.md
   - Reference:
-      - Cached functions in detail: reference/cached-functions.md
+      - Rules for cache keys: reference/cached-functions.md
+      - Key-value client: reference/client.md
       - Effects on your process and disk: reference/footprint.md
       - Python API:
           - Overview: reference/api/overview.md
@@ -127,51 +141,47 @@ nav:
           - Configuration: reference/cluster/configuration.md
           - Limits: reference/cluster/limits.md
           - Gateway for other languages: reference/cluster/gateway.md
-          - Benchmarks: reference/cluster/benchmarks.md
-  - Explanation:
-      - Consistency guarantees: explanation/consistency.md
-      - Reliability: explanation/reliability.md
-      - Security: explanation/security.md
   # For contributors. A .meta.yml leaves these two folders out of the search results.
-  - Internals:
-      - Architecture: internals/architecture.md
-      - Protocol: internals/protocol.md
-      - Stories:
-          - Overview: internals/stories/README.md
-          - internals/stories/01-a-disk-fails.md
-          - internals/stories/02-a-drain.md
-          - internals/stories/03-a-busy-disk.md
-          - internals/stories/04-a-frozen-owner.md
-          - internals/stories/05-a-replica-out-of-sync.md
-          - internals/stories/06-a-full-stop.md
-          - internals/stories/07-a-crash-of-all.md
-          - internals/stories/08-a-void-ledger.md
-          - internals/stories/09-a-disk-returns.md
-          - internals/stories/10-missed-changes.md
-          - internals/stories/11-a-slow-disk.md
-          - internals/stories/12-a-late-map.md
-          - internals/stories/13-an-old-value-in-a-block.md
-          - internals/stories/14-a-missed-delete.md
-          - internals/stories/15-a-lost-answer.md
-          - internals/stories/16-a-disk-that-seems-well.md
-          - internals/stories/17-a-proposal-without-a-majority.md
-      - Simulation: internals/simulation.md
-  - Design:
-      - Overview: design/README.md
-      - design/structure.md
-      - design/pysyncobj.md
-      - design/voters.md
-      - design/leases.md
-      - design/placement.md
-      - design/replication.md
-      - design/failover.md
-      - design/persistence.md
-      - design/storage.md
-      - design/eviction.md
-      - design/large-values.md
-      - design/connections.md
-      - design/values.md
-      - design/keys.md
-      - design/inputs.md
-      - design/calls.md
-      - design/local-store.md
+  - Contributors:
+      - Internals:
+          - Architecture: internals/architecture.md
+          - Protocol: internals/protocol.md
+          - Stories:
+              - Overview: internals/stories/README.md
+              - internals/stories/01-a-disk-fails.md
+              - internals/stories/02-a-drain.md
+              - internals/stories/03-a-busy-disk.md
+              - internals/stories/04-a-frozen-owner.md
+              - internals/stories/05-a-replica-out-of-sync.md
+              - internals/stories/06-a-full-stop.md
+              - internals/stories/07-a-crash-of-all.md
+              - internals/stories/08-a-void-ledger.md
+              - internals/stories/09-a-disk-returns.md
+              - internals/stories/10-missed-changes.md
+              - internals/stories/11-a-slow-disk.md
+              - internals/stories/12-a-late-map.md
+              - internals/stories/13-an-old-value-in-a-block.md
+              - internals/stories/14-a-missed-delete.md
+              - internals/stories/15-a-lost-answer.md
+              - internals/stories/16-a-disk-that-seems-well.md
+              - internals/stories/17-a-proposal-without-a-majority.md
+          - Simulation: internals/simulation.md
+      - Design:
+          - Overview: design/README.md
+          - design/structure.md
+          - design/pysyncobj.md
+          - design/voters.md
+          - design/leases.md
+          - design/placement.md
+          - design/replication.md
+          - design/failover.md
+          - design/persistence.md
+          - design/storage.md
+          - design/eviction.md
+          - design/large-values.md
+          - design/connections.md
+          - design/values.md
+          - design/keys.md
+          - design/inputs.md
+          - design/calls.md
+          - design/local-store.md

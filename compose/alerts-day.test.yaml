@@ -14,7 +14,7 @@ tests:
           - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
               summary: n1/cold has been drained for a day
-              what_to_do: docs/guides/cluster/maintenance.md#planned-disk-maintenance
+              what_to_do: docs/operate/maintenance.md#planned-disk-maintenance
 
   - name: A rotation that is finished on one node, and forgotten on another
     interval: 5m
@@ -30,4 +30,4 @@ tests:
           - exp_labels: {subject: n2, severity: warning}
             exp_annotations:
               summary: n2 may still accept credentials that were replaced or revoked
-              what_to_do: docs/guides/cluster/troubleshooting.md#credentials-and-certificates
+              what_to_do: docs/operate/troubleshooting.md#credentials-and-certificates

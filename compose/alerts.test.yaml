@@ -22,7 +22,7 @@ tests:
           - exp_labels: {subject: n2/cold, severity: warning}
             exp_annotations:
               summary: n2/cold has failed and has not recovered
-              what_to_do: docs/guides/cluster/troubleshooting.md#a-tier-is-down
+              what_to_do: docs/operate/troubleshooting.md#a-tier-is-down
       - alertname: TierclusterNodeDown
         eval_time: 14m
       - alertname: TierclusterNodeDown
@@ -31,7 +31,7 @@ tests:
           - exp_labels: {subject: n3, severity: critical}
             exp_annotations:
               summary: "n3 is down: the cluster has less redundancy"
-              what_to_do: docs/guides/cluster/troubleshooting.md#a-node-does-not-answer
+              what_to_do: docs/operate/troubleshooting.md#a-node-does-not-answer
 
   - name: A start that waits for nodes wakes somebody only if it lasts
     interval: 1m
@@ -47,7 +47,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: the cluster is stopped, and serves nothing until its nodes are back
-              what_to_do: docs/guides/cluster/troubleshooting.md#the-cluster-is-stopped
+              what_to_do: docs/operate/troubleshooting.md#the-cluster-is-stopped
 
   - name: A node that was drained on purpose may serve nothing, another may not
     interval: 1m
@@ -63,7 +63,7 @@ tests:
           - exp_labels: {subject: n2, severity: critical}
             exp_annotations:
               summary: n2 is running but is not serving data requests
-              what_to_do: docs/guides/cluster/troubleshooting.md#a-node-serves-no-keys
+              what_to_do: docs/operate/troubleshooting.md#a-node-serves-no-keys
 
   - name: Without a quorum, without metrics, and when maps differ
     interval: 1m
@@ -87,35 +87,35 @@ tests:
           - exp_labels: {instance: a, severity: critical}
             exp_annotations:
               summary: "a sees no quorum: failover is not possible"
-              what_to_do: docs/guides/cluster/troubleshooting.md#no-quorum
+              what_to_do: docs/operate/troubleshooting.md#no-quorum
       - alertname: TierclusterVoteMissing
         eval_time: 6m
         exp_alerts:
           - exp_labels: {subject: n1, severity: warning}
             exp_annotations:
               summary: "n1 is not voting: run `tiercluster doctor` to find out why"
-              what_to_do: docs/guides/cluster/troubleshooting.md#a-dead-voter
+              what_to_do: docs/operate/troubleshooting.md#a-dead-voter
       - alertname: TierclusterDiskStuck
         eval_time: 6m
         exp_alerts:
           - exp_labels: {subject: n3, severity: warning}
             exp_annotations:
               summary: the disk of n3 does not answer
-              what_to_do: docs/guides/cluster/troubleshooting.md#a-stuck-disk
+              what_to_do: docs/operate/troubleshooting.md#a-stuck-disk
       - alertname: TierclusterNoMetrics
         eval_time: 6m
         exp_alerts:
           - exp_labels: {instance: b, job: tiercluster, severity: warning}
             exp_annotations:
               summary: b is not responding on its HTTP port
-              what_to_do: docs/guides/cluster/troubleshooting.md#a-node-does-not-answer
+              what_to_do: docs/operate/troubleshooting.md#a-node-does-not-answer
       - alertname: TierclusterMembersDisagree
         eval_time: 6m
         exp_alerts:
           - exp_labels: {instance: a, severity: critical}
             exp_annotations:
               summary: a reports that members disagree, which should never happen
-              what_to_do: docs/guides/cluster/troubleshooting.md#members-disagree
+              what_to_do: docs/operate/troubleshooting.md#members-disagree
 
   - name: No node serves
     interval: 1m
@@ -129,7 +129,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: the cluster has a quorum, but no node is serving keys
-              what_to_do: docs/guides/cluster/troubleshooting.md#a-node-serves-no-keys
+              what_to_do: docs/operate/troubleshooting.md#a-node-serves-no-keys
 
   - name: Another cluster at the address of a member
     interval: 1m
@@ -143,7 +143,7 @@ tests:
           - exp_labels: {subject: n2, severity: critical}
             exp_annotations:
               summary: a node of another cluster has answered at the address of n2
-              what_to_do: docs/guides/cluster/troubleshooting.md#two-clusters-share-an-address
+              what_to_do: docs/operate/troubleshooting.md#two-clusters-share-an-address
 
   - name: What a node turns away, lacks or had to give up
     interval: 1m
@@ -167,7 +167,7 @@ tests:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
               summary: a has lost the last complete replica of some slots or costly values
-              what_to_do: docs/guides/cluster/troubleshooting.md#missing-replicas
+              what_to_do: docs/operate/troubleshooting.md#missing-replicas
       - alertname: TierclusterValuesLost
         eval_time: 40m
       - alertname: TierclusterOverload
@@ -176,7 +176,7 @@ tests:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
               summary: a is shedding load
-              what_to_do: docs/explanation/reliability.md#overload
+              what_to_do: docs/concepts/reliability.md#overload
       - alertname: TierclusterCopiesMissing
         eval_time: 40m
       - alertname: TierclusterCopiesMissing
@@ -185,18 +185,18 @@ tests:
           - exp_labels: {subject: n1, severity: warning}
             exp_annotations:
               summary: "n1 is missing replicas: losing another node may lose entries"
-              what_to_do: docs/guides/cluster/troubleshooting.md#missing-replicas
+              what_to_do: docs/operate/troubleshooting.md#missing-replicas
       - alertname: TierclusterTierErrors
         eval_time: 10m
         exp_alerts:
           - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
               summary: n1/cold is in service, but some of its operations fail
-              what_to_do: docs/guides/cluster/troubleshooting.md#a-tier-is-down
+              what_to_do: docs/operate/troubleshooting.md#a-tier-is-down
       - alertname: TierclusterTierRemedied
         eval_time: 20m
         exp_alerts:
           - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
               summary: n1/cold is too small, or its file system is full
-              what_to_do: docs/guides/cluster/troubleshooting.md#disk-full
+              what_to_do: docs/operate/troubleshooting.md#disk-full

@@ -11,7 +11,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} sees no quorum: failover is not possible"
-          what_to_do: docs/guides/cluster/troubleshooting.md#no-quorum
+          what_to_do: docs/operate/troubleshooting.md#no-quorum
 
       - alert: TierclusterStopped
         expr: max(tiercluster_finding{kind="stopped"})
@@ -20,7 +20,7 @@ groups:
           severity: critical
         annotations:
           summary: the cluster is stopped, and serves nothing until its nodes are back
-          what_to_do: docs/guides/cluster/troubleshooting.md#the-cluster-is-stopped
+          what_to_do: docs/operate/troubleshooting.md#the-cluster-is-stopped
 
       - alert: TierclusterOutage
         expr: max(tiercluster_finding{kind="outage"})
@@ -29,7 +29,7 @@ groups:
           severity: critical
         annotations:
           summary: the cluster has a quorum, but no node is serving keys
-          what_to_do: docs/guides/cluster/troubleshooting.md#a-node-serves-no-keys
+          what_to_do: docs/operate/troubleshooting.md#a-node-serves-no-keys
 
       - alert: TierclusterNodeDown
         expr: max by (subject) (tiercluster_finding{kind="node_down"})
@@ -38,7 +38,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.subject }} is down: the cluster has less redundancy"
-          what_to_do: docs/guides/cluster/troubleshooting.md#a-node-does-not-answer
+          what_to_do: docs/operate/troubleshooting.md#a-node-does-not-answer
 
       - alert: TierclusterNotServing
         expr: max by (subject) (tiercluster_finding{kind=~"not_serving|no_tier|syncing|handoff_stuck"})
@@ -47,7 +47,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.subject }} is running but is not serving data requests"
-          what_to_do: docs/guides/cluster/troubleshooting.md#a-node-serves-no-keys
+          what_to_do: docs/operate/troubleshooting.md#a-node-serves-no-keys
 
       - alert: TierclusterMembersDisagree
         expr: max by (instance) (tiercluster_finding{kind=~"disagree|other_voters"})
@@ -55,7 +55,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} reports that members disagree, which should never happen"
-          what_to_do: docs/guides/cluster/troubleshooting.md#members-disagree
+          what_to_do: docs/operate/troubleshooting.md#members-disagree
 
       - alert: TierclusterTwoClusters
         expr: max by (subject) (tiercluster_finding{kind="stranger"})
@@ -63,7 +63,7 @@ groups:
           severity: critical
         annotations:
           summary: "a node of another cluster has answered at the address of {{ $labels.subject }}"
-          what_to_do: docs/guides/cluster/troubleshooting.md#two-clusters-share-an-address
+          what_to_do: docs/operate/troubleshooting.md#two-clusters-share-an-address
 
       - alert: TierclusterNoMetrics
         expr: up{job="tiercluster"} == 0
@@ -72,7 +72,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is not responding on its HTTP port"
-          what_to_do: docs/guides/cluster/troubleshooting.md#a-node-does-not-answer
+          what_to_do: docs/operate/troubleshooting.md#a-node-does-not-answer
 
       - alert: TierclusterVoteMissing
         expr: max by (subject) (tiercluster_finding{kind="no_vote"})
@@ -81,7 +81,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.subject }} is not voting: run `tiercluster doctor` to find out why"
-          what_to_do: docs/guides/cluster/troubleshooting.md#a-dead-voter
+          what_to_do: docs/operate/troubleshooting.md#a-dead-voter
 
       - alert: TierclusterDiskStuck
         expr: max by (subject) (tiercluster_finding{kind="disk_stuck"})
@@ -90,7 +90,7 @@ groups:
           severity: warning
         annotations:
           summary: "the disk of {{ $labels.subject }} does not answer"
-          what_to_do: docs/guides/cluster/troubleshooting.md#a-stuck-disk
+          what_to_do: docs/operate/troubleshooting.md#a-stuck-disk
 
       - alert: TierclusterTierDown
         expr: max by (subject) (tiercluster_finding{kind=~"tier_down|tier_failing"})
@@ -99,7 +99,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.subject }} has failed and has not recovered"
-          what_to_do: docs/guides/cluster/troubleshooting.md#a-tier-is-down
+          what_to_do: docs/operate/troubleshooting.md#a-tier-is-down
 
       - alert: TierclusterTierErrors
         expr: max by (subject) (tiercluster_finding{kind="tier_errors"})
@@ -108,7 +108,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.subject }} is in service, but some of its operations fail"
-          what_to_do: docs/guides/cluster/troubleshooting.md#a-tier-is-down
+          what_to_do: docs/operate/troubleshooting.md#a-tier-is-down
 
       - alert: TierclusterTierRemedied
         expr: max by (subject) (tiercluster_finding{kind="tier_limited"})
@@ -117,7 +117,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.subject }} is too small, or its file system is full"
-          what_to_do: docs/guides/cluster/troubleshooting.md#disk-full
+          what_to_do: docs/operate/troubleshooting.md#disk-full
 
       - alert: TierclusterCopiesMissing
         expr: max by (subject) (tiercluster_finding{kind=~"lacks_copies|at_risk|unreachable|no_room|out_of_sync"})
@@ -126,7 +126,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.subject }} is missing replicas: losing another node may lose entries"
-          what_to_do: docs/guides/cluster/troubleshooting.md#missing-replicas
+          what_to_do: docs/operate/troubleshooting.md#missing-replicas
 
       - alert: TierclusterValuesLost
         expr: sum by (instance) (increase(tiercluster_node_events_total{kind=~"slots_lost|costly_values_lost"}[15m])) > 0
@@ -134,7 +134,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has lost the last complete replica of some slots or costly values"
-          what_to_do: docs/guides/cluster/troubleshooting.md#missing-replicas
+          what_to_do: docs/operate/troubleshooting.md#missing-replicas
 
       - alert: TierclusterOldCredentials
         expr: max by (subject) (tiercluster_finding{kind="old_credentials"})
@@ -143,7 +143,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.subject }} may still accept credentials that were replaced or revoked"
-          what_to_do: docs/guides/cluster/troubleshooting.md#credentials-and-certificates
+          what_to_do: docs/operate/troubleshooting.md#credentials-and-certificates
 
       - alert: TierclusterOverload
         expr: sum by (instance) (rate(tiercluster_node_events_total{kind=~"refused_shed|dropped_disk_too_slow"}[5m])) > 1
@@ -152,7 +152,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is shedding load"
-          what_to_do: docs/explanation/reliability.md#overload
+          what_to_do: docs/concepts/reliability.md#overload
 
       - alert: TierclusterDrainForgotten
         expr: max by (subject) (tiercluster_finding{kind=~"tier_drained|node_drained"})
@@ -161,4 +161,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.subject }} has been drained for a day"
-          what_to_do: docs/guides/cluster/maintenance.md#planned-disk-maintenance
+          what_to_do: docs/operate/maintenance.md#planned-disk-maintenance

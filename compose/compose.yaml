@@ -2,7 +2,7 @@
 #   docker compose -f compose/compose.yaml up -d --wait
 #   docker compose -f compose/compose.yaml run --rm shell status
 # Members are known by name. Any of them may be recreated, and may get another address.
-# n4 and n5 start when they are asked for, in place of one that will not come back (docs/guides/cluster/deployment.md).
+# n4 and n5 start when they are asked for, in place of one that will not come back (docs/operate/deployment.md).
 name: tiercluster
 
 x-settings: &settings

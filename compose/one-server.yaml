@@ -1,4 +1,4 @@
-# One server that other machines reach (docs/guides/team/one-server.md). SERVER is its name or address for them:
+# One server that other machines reach (docs/share/one-server.md). SERVER is its name or address for them:
 #   export SERVER=cache.example.com COMPOSE_FILE=compose/one-server.yaml
 #   docker compose up -d --wait
 #   docker compose run --rm keygen --client team --token

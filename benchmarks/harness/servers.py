@@ -175,7 +175,7 @@ def version_of(peer: str) -> str:
     if found := re.match(rf"{peer}\D*([\d.]+)", said, re.IGNORECASE):
         return found[1]
     sys.exit(
-        f"{peer} is not on the PATH: docs/reference/cluster/benchmarks.md says how to install it"
+        f"{peer} is not on the PATH: docs/concepts/benchmarks.md says how to install it"
     )
 
 

@@ -1,4 +1,4 @@
-# kubectl apply -k deploy/kubernetes    docs/guides/cluster/deployment.md says what comes before
+# kubectl apply -k deploy/kubernetes    docs/operate/deployment.md says what comes before
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [service.yaml, statefulset.yaml, disruption.yaml]

@@ -1,4 +1,4 @@
-"""The container procedures of docs/guides/cluster/deployment.md, run while applications work.
+"""The container procedures of docs/operate/deployment.md, run while applications work.
 
     ./dev pytest -m slow tests/chaos/test_containers.py
 
@@ -60,7 +60,7 @@ def lose_and_get_back(project: ComposeProject, node: str) -> None:
 def test_a_cluster_in_containers_survives_the_steps_of_its_guide(tmp_path: Path) -> None:
     if reason := missing():
         pytest.skip(reason)
-    blocks = told_by("docs/guides/cluster/deployment.md")
+    blocks = told_by("docs/operate/deployment.md")
     begin, restart_in_turn, replace_n3 = (one for one in blocks if "docker compose" in one)
     with ComposeProject(tmp_path) as project:
         project.sh("docker compose build")

@@ -44,7 +44,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 FILES = int(os.environ.get("MANY_FILES", "100000"))
 SIZES = {"hot": "64MiB", "warm": "64MiB", "cold": "20GiB"}  # a file counts as at least 128 KiB
-DOCUMENTED_BYTES = 110e6 + (1.9 + 1.15) * 64 * MiB  # docs/guides/cluster/deployment.md
+DOCUMENTED_BYTES = 110e6 + (1.9 + 1.15) * 64 * MiB  # docs/operate/deployment.md
 PROGRAM = sys.executable, "-u", "-m", "tiercluster"  # not forked, which would share memory
 POLL_S = 1.0  # more frequent statuses would slow the repair down
 CONTENT = bytes(range(250)) * 4

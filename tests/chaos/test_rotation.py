@@ -27,7 +27,7 @@ from tiercluster.testing.nodes import NodePorts
 KEYS = [f"k{i}" for i in range(100)]
 RENEWED = "keys_renewed"
 RECONNECT_S = (
-    2.0  # as docs/explanation/security.md says: `status` does not show a cut connection at once
+    2.0  # as docs/concepts/security.md says: `status` does not show a cut connection at once
 )
 LOOK_S = 0.3  # instead of 5, between a client's checks of its directory
 

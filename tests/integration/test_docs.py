@@ -33,12 +33,12 @@ PAGES = [
     if any(block.is_run for block in blocks_of(page))
 ]
 HARMLESS = [
-    "docs/guides/laptop/client.md",
-    "docs/guides/laptop/caching-functions.md",
+    "docs/reference/client.md",
+    "docs/functions/recomputing.md",
     "docs/reference/cached-functions.md",
 ]
 README = "README.md"
-MIGRATION = "docs/guides/tools/coming-from-redis.md"
+MIGRATION = "docs/integrations/coming-from-redis.md"
 
 _opened: list[tiercluster.Client] = []
 

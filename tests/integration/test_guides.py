@@ -29,7 +29,7 @@ def run_script(directory: Path, code: str) -> None:
 
 
 def test_the_tutorial_on_large_results_prints_what_it_says(tmp_path: Path) -> None:
-    steps = (ROOT / "docs/tutorials/large-results.md").read_text().partition("\n## 2. ")[2]
+    steps = (ROOT / "docs/start/quickstart.md").read_text().partition("\n## 2. ")[2]
     printed = None
     for language, block in BLOCK.findall(steps):
         if language == "python":  # its first line is a comment with the file's name
@@ -42,7 +42,7 @@ def test_the_tutorial_on_large_results_prints_what_it_says(tmp_path: Path) -> No
 
 
 def test_the_calls_of_diskcache_and_ours_return_the_same(tmp_path: Path) -> None:
-    page = ROOT / "docs/guides/tools/coming-from-diskcache.md"
+    page = ROOT / "docs/integrations/coming-from-diskcache.md"
     rows = re.findall(r"^\| `.*", page.read_text(), re.MULTILINE)
     assert rows
     code = python_of(page)
@@ -54,7 +54,7 @@ def test_the_calls_of_diskcache_and_ours_return_the_same(tmp_path: Path) -> None
 
 
 def test_the_examples_of_the_frameworks_page_run(tmp_path: Path) -> None:
-    code = python_of(ROOT / "docs/guides/tools/frameworks.md")
+    code = python_of(ROOT / "docs/integrations/frameworks.md")
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         code = code.replace("127.0.0.1:7701", cluster.addresses)
         run_script(tmp_path, code.replace('"timeout": 0.5', f'"timeout": {WAIT_TIMEOUT_S}'))

@@ -552,7 +552,7 @@ def test_the_size_survives_a_power_cut(place: Path, tmp_path: Path) -> None:
 
 @slow
 def test_the_examples_of_its_page_are_true(place: Path) -> None:
-    page = (Path(tiercluster.__file__).parent.parent / "docs/guides/laptop/local.md").read_text()
+    page = (Path(tiercluster.__file__).parent.parent / "docs/functions/local-cache.md").read_text()
     blocks = BLOCK.findall(page)
     python = "\n".join(code for kind, code in blocks if kind == "python")
     python_output("-c", asserting(python), HOME=str(place))

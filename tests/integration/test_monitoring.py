@@ -43,7 +43,7 @@ def test_a_node_exports_every_metric_that_is_queried_and_the_docs_list_all(tmp_p
     names = set(re.findall(r"tiercluster_\w+", asked))
     exported = set(re.findall(r"^# TYPE (\w+)", told, re.MULTILINE))
     assert names <= exported
-    page = (ROOT / "docs" / "guides/cluster/observability.md").read_text()
+    page = (ROOT / "docs" / "operate/observability.md").read_text()
     first_cells = "".join(re.findall(r"^\| [^|]+", page, re.MULTILINE))
     assert set(re.findall(r"tiercluster_\w+", first_cells)) == exported
     # These counters are not exported before their first event.

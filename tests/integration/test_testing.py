@@ -68,7 +68,7 @@ def passed(directory: Path, env: dict[str, str], *arguments: str) -> int:
 def test_the_examples_of_the_testing_page_pass(
     tmp_path: Path, arguments: tuple[str, ...], count: int
 ) -> None:
-    page = (ROOT / "docs/guides/laptop/testing.md").read_text()
+    page = (ROOT / "docs/functions/testing.md").read_text()
     code = "\n\n".join(
         re.findall(r"^```python\n(?!# \w+\.py)(.*?)^```", page, re.DOTALL | re.MULTILINE)
     )
@@ -81,7 +81,7 @@ def test_the_examples_of_the_testing_page_pass(
 def test_a_cached_function_of_a_module_leaves_the_real_cache_alone(
     tmp_path: Path, made_by: str
 ) -> None:
-    page = (ROOT / "docs/guides/laptop/testing.md").read_text()
+    page = (ROOT / "docs/functions/testing.md").read_text()
     section = page.partition("## Test a cached function")[2].partition("\n## ")[0]
     module, conftest, tests, for_client = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
     if made_by == "Client":

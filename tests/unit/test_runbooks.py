@@ -80,9 +80,9 @@ ELSEWHERE |= {
 GUIDES = "".join(
     (ROOT / "docs" / name).read_text()
     for name in (
-        "guides/cluster/troubleshooting.md",
-        "guides/cluster/deployment.md",
-        "guides/cluster/maintenance.md",
+        "operate/troubleshooting.md",
+        "operate/deployment.md",
+        "operate/maintenance.md",
     )
 )
 HEADINGS = [*re.findall(r"^## (.+)$", GUIDES, re.MULTILINE), "Use etcd instead of Raft"]

@@ -16,7 +16,7 @@ from tiercluster.common.units import exact_size, short_size
 
 MiB = 2**20
 
-# What a node takes apart from its buffers; measured in docs/reference/cluster/benchmarks.md.
+# What a node takes apart from its buffers; measured in docs/concepts/benchmarks.md.
 PROCESS_BYTES = 110 * 10**6
 EXTRA_SHARD_BYTES = 75 * 10**6
 TIER_FACTOR = 1.15  # the memory of a full tier, as a multiple of its size

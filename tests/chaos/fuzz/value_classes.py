@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import pydantic
 
-CALLS: list[str] = []  # code that ran, other than what docs/explanation/security.md names
+CALLS: list[str] = []  # code that ran, other than what docs/concepts/security.md names
 
 
 def reported(name: str, then: Any = None) -> Any:

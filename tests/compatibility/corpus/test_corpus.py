@@ -47,5 +47,5 @@ def test_only_the_decorator_is_needed(group: str, request: pytest.FixtureRequest
     assert not surprises, "\n".join(surprises)
     assert (
         row(title, [*scores.values()], OURS)
-        in (DOCS / "reference/cluster/benchmarks.md").read_text()
+        in (DOCS / "concepts/benchmarks.md").read_text()
     )

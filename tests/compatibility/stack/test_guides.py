@@ -65,9 +65,9 @@ assert first == second
 SPARK = "check(lambda function, x: spark.sparkContext.parallelize([x]).map(function).collect()[0])"
 JOBLIB = "check(lambda function, x: joblib.Parallel(2)([joblib.delayed(function)(x)])[0])"
 SCRIPTS = {
-    "distributed": ("guides/tools/dask.md", CLASSES + DASK),
-    "ray": ("guides/tools/ray.md", CLASSES + RAY),
-    "pyspark": ("guides/tools/spark.md", CLASSES + SPARK),
+    "distributed": ("integrations/dask.md", CLASSES + DASK),
+    "ray": ("integrations/ray.md", CLASSES + RAY),
+    "pyspark": ("integrations/spark.md", CLASSES + SPARK),
 }
 
 
@@ -79,7 +79,7 @@ def test_the_script_of_a_guide_does_what_it_says(library: str, tmp_path: Path) -
 
 
 def test_the_dataset_of_the_pytorch_guide_is_computed_once(tmp_path: Path) -> None:
-    run_isolated("torch", asserting(blocks_of(DOCS / "guides/tools/pytorch.md")[1].code), tmp_path)
+    run_isolated("torch", asserting(blocks_of(DOCS / "integrations/pytorch.md")[1].code), tmp_path)
 
 
 BEFORE_MODEL = """
@@ -93,7 +93,7 @@ assert not log.buffer, [record.getMessage() for record in log.buffer]
 """
 
 
-@pytest.mark.parametrize("page", ["guides/tools/pytorch.md", "guides/tools/language-models.md"])
+@pytest.mark.parametrize("page", ["integrations/pytorch.md", "integrations/language-models.md"])
 def test_the_model_of_a_guide_hits_in_the_next_run(page: str, tmp_path: Path) -> None:
     hub = pytest.importorskip("huggingface_hub")
     code = asserting(blocks_of(DOCS / page)[0].code)
@@ -127,7 +127,7 @@ assert app.button[0].click().run().caption[0].value == "invalidated"
 def test_the_streamlit_app_hits_and_opens_nothing_when_it_is_rerun(tmp_path: Path) -> None:
     # The server keeps the globals of old runs until it collects them; here they all stay.
     keep = "\nst.session_state.setdefault('clients', []).append(cache)"
-    (tmp_path / "app.py").write_text(python_of(DOCS / "guides/tools/streamlit.md") + keep)
+    (tmp_path / "app.py").write_text(python_of(DOCS / "integrations/streamlit.md") + keep)
     run_isolated("streamlit", RERUNS, tmp_path)
 
 
@@ -145,5 +145,5 @@ for hits in (0, 1):
 
 
 def test_the_notebook_shows_tables_and_hits_in_a_new_kernel(tmp_path: Path) -> None:
-    cells = [asserting(block.code) for block in blocks_of(DOCS / "guides/tools/jupyter.md")]
+    cells = [asserting(block.code) for block in blocks_of(DOCS / "integrations/jupyter.md")]
     run_isolated("nbclient", KERNELS.replace("CELLS", repr(cells)), tmp_path)

@@ -84,7 +84,7 @@ def test_the_import_stays_within_its_budget() -> None:
     assert min(map(float, costs)) < IMPORT_BUDGET
 
 
-PAGE = (ROOT / "docs" / "guides/tools/frameworks.md").read_text()
+PAGE = (ROOT / "docs" / "integrations/frameworks.md").read_text()
 
 
 @pytest.mark.parametrize("module", sorted(set(re.findall(r"tiercluster\.contrib\.(\w+)", PAGE))))

@@ -74,7 +74,7 @@ def website(request: pytest.FixtureRequest, nodes: str, tmp_path: Path) -> Itera
 
 
 def _started_by(framework: str, port: str) -> pytest.MarkDecorator:
-    """The command of docs/guides/tools/frameworks.md, with an argument for a free port."""
+    """The command of docs/integrations/frameworks.md, with an argument for a free port."""
     [line] = [line for line in left_to(ON_THE_PAGE)[0].splitlines() if line.startswith(framework)]
     command = f"{line.partition('#')[0]} {port}"
     return pytest.mark.parametrize("website", [(framework, command)], indirect=True, ids=["-"])

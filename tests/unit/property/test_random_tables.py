@@ -24,7 +24,7 @@ from .random_tables import FAILURES, Step, program, quietly, random_step, replay
 CBOR = ValueCodec("cbor")
 TRIES, FURTHER_STEPS = 12, 3
 FAILED = "failed"
-# What docs/guides/laptop/client.md lists as rejected. Any other refusal fails the test.
+# What docs/reference/client.md lists as rejected. Any other refusal fails the test.
 DOCUMENTED = re.compile(
     "SparseArray|tzfile|tzlocal|tzutc|tzoffset|Int128|extension type|an index has the dtype"
     "|the frequency"  # `tz_convert` of pandas 2 can leave one that does not fit the labels

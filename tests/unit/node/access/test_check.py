@@ -123,7 +123,7 @@ def test_rights_last_through_a_rotation_until_they_are_replaced(tmp_path: Path) 
 
 
 def test_the_example_of_the_guide_gives_its_rights(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[4] / "docs/guides/cluster/sharing.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/operate/teams.md").read_text()
     assert run_keygen(tmp_path, page.partition("keygen --out credentials")[2].splitlines()[0]) == 0
     assert load_node_keys(tmp_path, "n1").restrictions == {"ci": Rights(("team-a*",), ("ci",))}
 
