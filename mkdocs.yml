@@ -84,7 +84,7 @@ nav:
       - Databases and SQLAlchemy: functions/databases.md
       - Identify objects with hash_by: functions/hash-by.md
       - Batches and embeddings: functions/batches.md
-      - Limit the local cache's size: functions/local-cache.md
+      - Limit the size of the cache: functions/local-cache.md
       - Test code that uses a cache: functions/testing.md
   - Share:
       - Share results with a colleague: share/one-server.md
