@@ -224,16 +224,16 @@ def service(host: Host, field: str) -> str:
 
 
 def test_a_laptop_runs_a_cluster(tmp_path: Path, blocks: list[str]) -> None:
-    (start,) = blocks
-    with fresh_machine(tmp_path) as host:
+    install, start = blocks
+    with fresh_machine(tmp_path, "[pandas]") as host:
         all_up = "until tiercluster status | grep 'nodes 3/3 UP'; do :; done"
         without_n1 = "kill %1; wait %1; tiercluster events"
-        host.sh(f"cd {CHECKOUT}\n{start}{all_up}; {without_n1} && kill %2 %3 && wait")
+        host.sh(f"cd {CHECKOUT}\n{install}{start}{all_up}; {without_n1} && kill %2 %3 && wait")
 
 
 def test_the_home_page_installs(tmp_path: Path, blocks: list[str]) -> None:
     (install,) = blocks
-    with fresh_machine(tmp_path) as host:
+    with fresh_machine(tmp_path, "[pandas]") as host:
         host.sh(f"cd {CHECKOUT}\n{install}cd / && tiercluster demo --help")
 
 

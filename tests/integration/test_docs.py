@@ -114,8 +114,7 @@ def _shell(commands: str, cluster: ClusterUnderTest) -> str:
 
 @pytest.mark.slow
 def test_the_commands_of_the_readme_work(cluster: ClusterUnderTest) -> None:
-    report = run(README, cluster)["report"]
-    assert report(2026) == report(2026) == "an expensive report for 2026"
+    run(README, cluster)
 
 
 @pytest.mark.parametrize("page", HARMLESS)

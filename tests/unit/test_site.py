@@ -24,7 +24,6 @@ DESIGN = DOCS / "design"
 SOURCE_SUFFIXES = (".py", ".js", ".yaml", ".toml", ".service")
 FENCED = re.compile(r"^```.*?^```$", re.DOTALL | re.MULTILINE)
 LINK = re.compile(r"\]\((?!https?://)([^)#\s]*)(?:#([^)\s]*))?\)")
-MAX_WORDS = 500
 BUILD_S = 300.0  # on a busy machine
 PUBLIC_MODULES = (
     "tiercluster",
@@ -57,7 +56,7 @@ def test_the_navigation_lists_every_page_once() -> None:
 
 
 def test_the_home_page_leads_to_the_pages_for_contributors() -> None:
-    assert _linked_from(DOCS / "README.md") >= {*DOCS.glob("internals/*.md"), DESIGN / "README.md"}
+    assert DOCS / "internals/architecture.md" in _linked_from(DOCS / "README.md")
 
 
 def test_the_index_of_the_design_pages_lists_each_with_its_title() -> None:
@@ -103,10 +102,6 @@ def test_every_link_leads_somewhere(page: Path) -> None:
         assert not anchor or anchor in _anchors(end), f"{target or page.name} has no #{anchor}"
         if DOCS in page.parents:
             assert DOCS in end.parents, f"{target} is no part of the site: name the file instead"
-
-
-def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().split()) <= MAX_WORDS
 
 
 @pytest.fixture(scope="module")

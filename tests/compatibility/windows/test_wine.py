@@ -91,10 +91,15 @@ def test_the_suite_passes(version: str) -> None:
         print(run(*command, cwd=ROOT, TIERCLUSTER_TEST_CLUSTER=nodes.addresses))
 
 
-def test_the_example_of_the_home_page_hits(windows: Path, tmp_path: Path) -> None:
-    example = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/README.md").read_text())[0]
-    example = example.replace("    return", "    print('ran')\n    return")
-    (tmp_path / "job.py").write_text(f"{example}report(2026)")
+def test_a_second_run_hits_also_after_an_export_and_import(windows: Path, tmp_path: Path) -> None:
+    (tmp_path / "job.py").write_text(
+        "import tiercluster\n"
+        "@tiercluster.local().cached(ttl=3600)\n"
+        "def report(year):\n"
+        "    print('ran')\n"
+        "    return f'the report for {year}'\n"
+        "report(2026)\n"
+    )
     python = partial(run, windows, cwd=tmp_path)
     command = partial(python, "-m", "tiercluster")
     assert [python("job.py"), python("job.py")] == ["ran\n", ""]
