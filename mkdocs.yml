@@ -143,6 +143,11 @@ nav:
           - Gateway for other languages: reference/cluster/gateway.md
   # For contributors. A .meta.yml leaves these two folders out of the search results.
   - Contributors:
+      - Working on tiercluster:
+          - internals/style.md
+          - internals/testing.md
+          - internals/documentation.md
+          - internals/releasing.md
       - Internals:
           - Architecture: internals/architecture.md
           - Protocol: internals/protocol.md

@@ -1,6 +1,6 @@
 # Builds the wheel and the source distribution, and tries both on every supported Python. On a tag
 # such as v0.1.0 it also runs the release gate, and then publishes them to PyPI.
-# See "Making a release" in CONTRIBUTING.md.
+# See docs/internals/releasing.md.
 name: release
 on:
   push:

@@ -1,5 +1,5 @@
 # One job for each stage of ./dev weekly: all of them once a week, and after a push those whose
-# subject it has changed. See "Tests" in CONTRIBUTING.md.
+# subject it has changed. See docs/internals/testing.md.
 name: weekly
 on:
   schedule:
