@@ -89,6 +89,7 @@ from tiercluster.values.serialization import (
 
 from .circuit_breaker import OUTAGE_ERRORS, CircuitBreaker
 from .locks import LockRegistry
+from .lookups import LookupCounts
 from .results import Item
 from .unconfirmed import Unconfirmed
 
@@ -163,6 +164,7 @@ class Api:
         values: Serializes and deserializes values.
         swallowed: Counts and logs the errors that callers do not see.
         locks: The locks that a background thread has to renew or release.
+        lookups: Counts the hits and misses of the user's calls.
         store: The cluster or the local directory.
         unconfirmed: The failed invalidations that are being retried.
         circuit_breaker: Lets cached functions bypass the store during an outage.
@@ -180,12 +182,14 @@ class Api:
         space: Space,
         swallowed: Swallowed,
         locks: LockRegistry | None = None,
+        lookups: LookupCounts | None = None,
     ) -> None:
         self.options = options
         self.space = space
         self.values = options.values
         self.store = options.store
         self.locks = LockRegistry() if locks is None else locks
+        self.lookups = LookupCounts() if lookups is None else lookups
 
         self.swallowed = swallowed
         self.unconfirmed = swallowed.unconfirmed
@@ -396,6 +400,7 @@ class Api:
         yield operation
         if operation.flags[0] == ENVELOPE:
             yield from self.unseal(operation)
+        self.lookups.count(is_hit=operation.datas[0] is not None)
         return operation.value(self.values, default)
 
     def unseal(self, operation: GetOp) -> Procedure[object]:
@@ -575,6 +580,7 @@ class Api:
         yield from self.fetch(read)
 
         result = read.found(0)
+        self.lookups.count(is_hit=result is not None)
         if result is None:
             return None
 
@@ -610,6 +616,15 @@ class Api:
 
         If the call fails partway, ``results`` still receives the values that have arrived.
         """
+        read = yield from self.read_many(keys, results)
+
+        # Hot path: `all` is much faster than `count`, which compares each value with None.
+        misses = 0 if all(read.datas) else read.datas.count(None)
+        self.lookups.count_many(hits=len(read.datas) - misses, total=len(read.datas))
+        return results
+
+    def read_many(self, keys: Iterable[Key], results: dict[Any, Any]) -> Procedure[GetOp]:
+        """Do the work of `get_many` without counting hits and misses, and return the request."""
         keys = tuple(keys)
         encoded_keys = self.space.encode_keys(keys)
         read = GetOp(encoded_keys)
@@ -617,7 +632,7 @@ class Api:
             yield from self.fetch(read)
         finally:
             results.update(self.values.decode_many(keys, read.datas, read.flags, encoded_keys))
-        return results
+        return read
 
     def exists(self, key: Key) -> Procedure[bool]:
         return (yield from self.ttl(key)) is not None

@@ -96,6 +96,7 @@ def _open_for_reading(api: Api, key: Key) -> Procedure[Reading]:
     read = GetOp((encoded_key,), meta=True)
     read.inline_bytes = api.store.inline_bytes
     entry = yield from api.or_miss(api.read_entry(read, Use.HIT), fallback=None)
+    api.lookups.count(is_hit=entry is not None)
     if entry is None:
         raise KeyError(key)
 

@@ -95,9 +95,11 @@ class Stats:
     """A client's counters since it was created, as returned by `Client.stats`.
 
     Attributes:
-        calls: Operations sent to the cluster.
-        hits: Keys that were read from the cluster and found.
-        misses: Keys that were read from the cluster and not found.
+        calls: Requests sent to the cluster or the local cache. One of your calls can take several.
+        hits: Values that you asked for and got from the cache. A read or a call of a cached
+            function counts once. `Client.get_many` and a batched function count once for each item.
+        misses: Values that you asked for and that were not in the cache, counted in the same way.
+            A call that does not look for a result, such as a refresh, is neither a hit nor a miss.
         errors: The total of ``swallowed``.
         swallowed: Errors that were not raised, by exception name: those that ``on_error="miss"``
             turned into misses, and those that the call could recover from, such as a result that

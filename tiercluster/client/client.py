@@ -195,6 +195,7 @@ class Client(BaseClient[Connection]):
             # A value in an envelope needs more work, such as checking its tags or downloading it.
             if read.flags[0] == ENVELOPE:
                 self._run(api.unseal(read))
+            api.lookups.count(is_hit=read.datas[0] is not None)
             return read.value(api.values, default)
         except TierclusterError as error:
             if api.swallow_if_allowed(error):  # as with on_error="miss"
@@ -913,6 +914,7 @@ class CacheMapping(MutableMapping[str, Any]):
     def __getitem__(self, key: Key) -> Any:
         encoded_key = self._api.space.encode_key(key)
         hit = self._run_with_fallback(self._api.lookup(encoded_key), fallback=None)
+        self._api.lookups.count(is_hit=hit is not None)
         if hit is None:
             raise KeyError(key)
         return hit.value

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypedDict, TypeVar, Unpack
 
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.local_secret import LocalSecret
+from tiercluster.calls.lookups import LookupCounts
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
 from tiercluster.common.credentials import credentials_or_default, hmac_key_in
@@ -163,6 +164,7 @@ class BaseClient(StandsFor, Generic[C]):
         swallowed = Swallowed(self._delete_retrier, self._prober)
         self._lock_keeper = LockKeeper(self._store, swallowed.circuit_breaker)
         self._hit_reporter = HitReporter(self._store, self._prober, options.timeout)
+        self._lookups = LookupCounts()
 
         # Stop the threads even if the client is garbage-collected without being closed.
         for thread in (self._lock_keeper, self._delete_retrier, self._prober, self._hit_reporter):
@@ -204,7 +206,9 @@ class BaseClient(StandsFor, Generic[C]):
         self._swallowed = swallowed
         # A shortcut, because every call checks whether this dict is empty.
         self._pending_invalidations = swallowed.unconfirmed.pending
-        self._api = Api(options, Space(namespace), swallowed, self._lock_keeper.locks)
+        self._api = Api(
+            options, Space(namespace), swallowed, self._lock_keeper.locks, self._lookups
+        )
         self._owns_connection = False
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -317,6 +321,7 @@ class BaseClient(StandsFor, Generic[C]):
         self._hit_reporter = owner._hit_reporter
         self._delete_retrier = owner._delete_retrier
         self._prober = owner._prober
+        self._lookups = owner._lookups
 
         self._configure(options, owner._swallowed, namespace)
 
@@ -407,8 +412,8 @@ class BaseClient(StandsFor, Generic[C]):
 
         return Stats(
             calls=totals.calls,
-            hits=totals.hits,
-            misses=totals.misses,
+            hits=self._lookups.hits,
+            misses=self._lookups.misses,
             errors=sum(swallowed_errors.values()),
             swallowed=swallowed_errors,
             retries=totals.retries,

@@ -119,7 +119,9 @@ def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) 
     """
     encoded_key = api.space.encode_key(key)
     tags = checked_tags(tags)
-    if (found := (yield from api.cached(encoded_key))) is not None:
+    found = yield from api.cached(encoded_key)
+    api.lookups.count(is_hit=found is not None)
+    if found is not None:
         return found.value
     # Read the tags first, so that an invalidation during the computation affects the value.
     metadata = yield from api.best_effort(api.add_tag_tokens(tags), None)

@@ -108,11 +108,7 @@ class EmbeddedConnection:
         operation.waived_s = monotonic() - started_at
         operation.until += operation.waived_s
 
-        hits, misses = operation.hits_and_misses()
-        counts = self._counts
-        counts.calls += operation.calls
-        counts.hits += hits
-        counts.misses += misses
+        self._counts.calls += operation.calls
 
     def counts(self) -> Counts:
         return copy(self._counts)

@@ -55,11 +55,9 @@ class PartGone(Unavailable):
 
 @dataclass(slots=True)
 class Counts:
-    """A connection's numbers of calls, hits, retries and so on; `Stats` describes each field."""
+    """A connection's numbers of calls, retries and so on; `Stats` describes each field."""
 
     calls: int = 0
-    hits: int = 0
-    misses: int = 0
     retries: int = 0
     retries_denied: int = 0
     rerouted: int = 0

@@ -123,10 +123,6 @@ class Operation:
         """Return the sum of `size` over all keys."""
         return 0
 
-    def hits_and_misses(self) -> tuple[int, int]:
-        """Return the numbers of keys found and not found; zeros unless values were read."""
-        return 0, 0
-
 
 class Fetched(NamedTuple):
     """The stored bytes and the metadata that a read has found for one key."""
@@ -241,11 +237,6 @@ class GetOp(Operation):
         self.datas[index] = None
         self.flags[index] = 0
         self.claimed = 0
-
-    def hits_and_misses(self) -> tuple[int, int]:
-        # Hot path: `all` is much faster than `count`, which compares each value with None.
-        misses = 0 if all(self.datas) else self.datas.count(None)
-        return len(self.datas) - misses, misses
 
 
 class Attachment(NamedTuple):

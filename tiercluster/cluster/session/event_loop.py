@@ -532,10 +532,6 @@ class MergedRead(ClusterOp):
             self.reads[index].claimed = version
         return ()
 
-    def hits_and_misses(self) -> tuple[int, int]:
-        hits = sum([read.datas[0] is not None for read in self.reads])
-        return hits, self.calls - hits
-
 
 def may_merge(operation: Operation) -> bool:
     """Return whether this is a plain read of one key, which can share a request with others."""

@@ -563,11 +563,7 @@ class Session:
 
     def _count_call(self, operation: Operation) -> None:
         """Add a finished operation to the session's statistics."""
-        counts = self.counts
-        hits, misses = operation.hits_and_misses()
-        counts.calls += operation.calls
-        counts.hits += hits
-        counts.misses += misses
+        self.counts.calls += operation.calls
 
     # --- attempts ---------------------------------------------------------------------------------
 

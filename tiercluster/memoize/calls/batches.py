@@ -497,6 +497,10 @@ class BatchedCalls(CachedCalls):
         all_rows = dict(lookup.cached_rows)
         missing_indexes = [index for key, index in index_by_key.items() if key not in all_rows]
 
+        # A repeated item is a hit, as it would be in a loop. `_load_batch` counts the missing ones.
+        if mode == switches.ON:
+            self._api.lookups.hits += len(keys) - len(missing_indexes)
+
         with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
             for indexes in self._in_batches(missing_indexes):
                 new_rows = yield from self._load_batch(
@@ -646,7 +650,7 @@ class BatchedCalls(CachedCalls):
     def _read_chunk(self, calls: list[Call], into: dict[Key, Any]) -> Procedure[int]:
         """Read the cached values of these calls into a dict, and return how many were found."""
         size_before = len(into)
-        read = self._api.get_many([call.key for call in calls], into)
+        read = self._api.read_many([call.key for call in calls], into)
         yield from self._api.or_recompute(read, self._variants.on_unreadable_result)
 
         has_misses = len(into) - size_before < len(calls)
@@ -698,6 +702,9 @@ class BatchedCalls(CachedCalls):
             return (yield from self._run_batch_uncached(batch))
 
         keys = lookup.keys
+        if mode == switches.ON:
+            self._api.lookups.count_many(hits=len(lookup.cached_rows), total=len(keys))
+
         new_rows = yield from self._compute_uncached_items(batch, lookup, mode, total_missing)
         rows_by_key = lookup.cached_rows | new_rows
         return [rows_by_key[key] for key in keys]

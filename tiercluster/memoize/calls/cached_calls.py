@@ -90,6 +90,7 @@ from .single_flight import (
     load_missing,
     mark_failure,
     single_flight_lock,
+    with_lookup_counted,
 )
 from .variants import Choice, Variants
 
@@ -443,13 +444,14 @@ class CachedCalls:
 
         # Count the hit. This repeats `_count_hit`, to save a method call on the hot path.
         self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, call.key)
+        api.lookups.count(is_hit=True)
         return cached.value
 
     def _renew_and_count(
         self, call: Call, stale: ResultWithTtl, started_at: float
     ) -> Procedure[Any]:
         loader = self._new_loader(call)
-        outcome = yield from self._renew(stale, loader)
+        outcome = yield from with_lookup_counted(self._api, self._renew(stale, loader))
         self._count_outcome(loader.call, outcome, started_at)
         return outcome.value
 
@@ -539,6 +541,7 @@ class CachedCalls:
                     # Read it again with its TTL, since it may be due for renewal.
                     return (yield from self._get_or_compute(choice.call, started_at))
                 self._count_hit(choice.call, started_at)
+                self._api.lookups.count(is_hit=True)
                 return choice.cached.value
             call = choice.call
 
@@ -546,6 +549,7 @@ class CachedCalls:
         cached = yield from self._read_under_former_names(call, started_at)
         if cached is not None:
             yield from claims.withdraw([claim])
+            self._api.lookups.count(is_hit=True)
             return cached.value
 
         return (yield from self._compute_missing(call, claim, started_at, deadline))
@@ -592,7 +596,7 @@ class CachedCalls:
         lock = self._lock if switches.allows_runs() else None
         owned_claim = claim if claim.is_owned else None
         loader = self._new_loader(call, owned_claim)
-        outcome = yield from load_missing(loader, lock, deadline)
+        outcome = yield from with_lookup_counted(self._api, load_missing(loader, lock, deadline))
 
         self._count_outcome(loader.call, outcome, started_at)
         return outcome.value

@@ -287,11 +287,27 @@ def _get_or_load(loader: ValueLoader, lock: SingleFlightLock | None) -> Procedur
     deadline = first_read_deadline(loader.api)
     cached = yield from loader.read()
     if cached is not None:
+        loader.api.lookups.count(is_hit=True)
         return cached.value
 
     loader.check_run_allowed()
-    outcome = yield from load_missing(loader, lock, deadline)
+    outcome = yield from with_lookup_counted(loader.api, load_missing(loader, lock, deadline))
     return outcome.value
+
+
+def with_lookup_counted(api: Api, load: Procedure[Outcome]) -> Procedure[Outcome]:
+    """Run ``load``, and count one hit or miss for `Client.stats`.
+
+    It is a hit if another caller has supplied the value. Otherwise it is a miss, even if the user's
+    function raises an exception.
+    """
+    is_hit = False
+    try:
+        outcome = yield from load
+        is_hit = outcome.status is Status.ALREADY_CACHED
+        return outcome
+    finally:
+        api.lookups.count(is_hit=is_hit)
 
 
 def first_read_deadline(api: Api) -> float:

@@ -127,7 +127,7 @@ def test_all_owners_are_asked_before_an_answer_is_awaited() -> None:
     assert sorted(world.log[3:]) == ["hear n1", "hear n2", "hear n3"]
     assert operation.datas == KEYS
     counts = world.session.counts
-    assert (counts.calls, counts.hits, counts.misses, counts.retries) == (1, 30, 0, 0)
+    assert (counts.calls, counts.retries) == (1, 0)
     for node, request in world.sent():
         assert isinstance(request.fields, Get)
         assert {world.router.owner_of(key) for key in request.fields.keys} == {node}

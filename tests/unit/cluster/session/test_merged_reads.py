@@ -51,4 +51,4 @@ def test_each_read_gets_its_own_value_and_one_left_out_gets_none() -> None:
     assert merged.answered == [True, True, False]
     assert [read.datas[0] for read in reads] == [b"ab", None, None]
     assert (reads[0].flags[0], reads[0].answered_by) == (1, "n1")
-    assert (merged.calls, merged.hits_and_misses()) == (2, (1, 1))
+    assert merged.calls == 2
