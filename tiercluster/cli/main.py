@@ -320,11 +320,29 @@ def _discard_unwritten_output() -> None:
             drop_output(stream)
 
 
+def _print_versions(ctx: click.Context, _option: click.Parameter, is_requested: bool) -> None:
+    """Handle --version. Nodes and clients can work together only if their protocols are equal."""
+    if not is_requested or ctx.resilient_parsing:
+        return
+
+    from tiercluster.common.codec import PROTOCOL  # noqa: PLC0415 - --help does not need cbor2
+
+    click.echo(f"tiercluster, version {__version__}\nprotocol version {PROTOCOL}")
+    ctx.exit()
+
+
 @click.group(
     cls=RootGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
-@click.version_option(__version__, prog_name="tiercluster")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_versions,
+    help="Show the versions of tiercluster and its protocol, and exit.",
+)
 @click.option(
     "--cluster",
     type=members,

@@ -9,7 +9,9 @@ import pytest
 from tests import ROOT
 from tests.harness.docs_reference import commands, markdown
 from tests.harness.process import python_output
+from tiercluster import __version__
 from tiercluster.cli.main import COMMANDS, load
+from tiercluster.common.codec import PROTOCOL
 
 from .conftest import Run
 
@@ -95,6 +97,13 @@ def modules_after(statement: str) -> set[str]:
 
 
 ROOMS = tuple(f"tiercluster.cli.{room}" for room in ("data", "admin", "run", "lab"))
+
+
+def test_version_names_the_package_and_the_protocol(run: Run) -> None:
+    assert run("--version").out.splitlines() == [
+        f"tiercluster, version {__version__}",
+        f"protocol version {PROTOCOL}",
+    ]
 
 
 @pytest.mark.slow
