@@ -1,4 +1,50 @@
-"""A distributed cache for large Python results, with memory and disk tiers and failover."""
+"""Cache the results of slow functions, on your machine or in a cluster that your team shares.
+
+    >>> import tiercluster
+    >>> cache = tiercluster.connect()
+    >>> @cache.cached
+    ... def total_sales(year):
+    ...     print("computing")
+    ...     return year * 100
+    >>> total_sales(2025)
+    computing
+    202500
+    >>> total_sales(2025)  # from the cache, even after a restart
+    202500
+
+The function runs again when its arguments or its code change, or the helpers, globals and files
+that it uses. To find out whether a call would run, and why, use ``explain``:
+
+    >>> total_sales.explain(2026).changed
+    ('argument year',)
+
+The same client also stores values under keys that you choose:
+
+    >>> cache.set("user:1", {"name": "Ada"}, ttl="1h")
+    True
+    >>> cache.get("user:1")
+    {'name': 'Ada'}
+
+Open a cache:
+    connect, async_connect      The cluster in TIERCLUSTER_CLUSTER, or else the local cache
+    local, async_local          A cache in a directory on this machine
+    Client, AsyncClient         A cluster at the addresses that you give
+
+Cache functions:
+    Client.cached               The decorator, with all its options
+    Client.batched              The decorator for functions that process a list of items
+    CachedFunction              What a decorated function can do: explain, invalidate, clear
+    AsyncCachedFunction         The same for an ``async def``
+    constant                    Hash a large value once, instead of at every call
+    cached_off, cached_refresh  Bypass the cache, or recompute, inside a ``with`` block
+
+Store and move values:
+    register_type, Serializer   Store instances of your own classes
+    export_archive              Write cached values to a file
+    import_archive              Load that file into another cache
+
+The exceptions are in ``tiercluster.errors``, and the pytest fixtures in ``tiercluster.testing``.
+"""
 
 from __future__ import annotations
 

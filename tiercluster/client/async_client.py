@@ -87,11 +87,22 @@ _log = logging.getLogger("tiercluster")
 
 
 class AsyncClient(BaseClient[AsyncConnection]):
-    """An asyncio client for a cluster, safe to share between tasks.
+    """An asyncio client for a cache, safe to share between tasks.
+
+    Get a client from `async_connect` or `async_local`, or create one for a cluster.
 
     It takes the same arguments as `Client` and has the same methods, except for `Client.mapping`.
     Calls made in the same iteration of the event loop are sent together. Close the client with
     `aclose`, or use it in an ``async with`` block.
+
+    Examples:
+        >>> import asyncio
+        >>> async def main():
+        ...     async with tiercluster.async_connect() as cache:
+        ...         await cache.set("city", "Oslo")
+        ...         return await cache.get("city")
+        >>> asyncio.run(main())
+        'Oslo'
     """
 
     _event_tasks: tuple[asyncio.Task[None], ...] = ()
@@ -105,7 +116,7 @@ class AsyncClient(BaseClient[AsyncConnection]):
     async def aclose(self) -> None:
         """Close all connections. Calls that are still waiting raise `Unavailable`.
 
-        Unconfirmed invalidations (see `Stats`) are retried for up to 2 more seconds.
+        Deletes that have failed under ``on_error="miss"`` are retried for up to 2 more seconds.
         """
         event_tasks = self._event_tasks
         self._event_tasks = ()
@@ -341,7 +352,7 @@ class AsyncClient(BaseClient[AsyncConnection]):
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
     def cached(
         self,
-        first: TTL | Default | Callable[P, Awaitable[T]] = DEFAULT,
+        function_or_ttl: TTL | Default | Callable[P, Awaitable[T]] = DEFAULT,
         /,
         key: KeyMaker = None,
         *,
@@ -361,11 +372,25 @@ class AsyncClient(BaseClient[AsyncConnection]):
         stale: Duration = 0.0,
         persist: bool | None = None,
     ) -> Any:
-        """Return a decorator that caches a coroutine function's results.
+        """Cache the results of a coroutine function. Use it as ``@cache.cached``.
 
         See `Client.cached`.
+
+        Examples:
+            >>> import asyncio
+            >>> cache = tiercluster.async_connect()
+            >>> @cache.cached(ttl="1h")
+            ... async def fetch_price(product):
+            ...     print("fetching")
+            ...     return 42
+            >>> async def main():
+            ...     async with cache:
+            ...         return await fetch_price("tea"), await fetch_price("tea")
+            >>> asyncio.run(main())
+            fetching
+            (42, 42)
         """
-        function, ttl = function_and_ttl(first, ttl)
+        function, ttl = function_and_ttl(function_or_ttl, ttl)
         caching = Caching(
             ttl=ttl,
             key=key,
@@ -407,7 +432,7 @@ class AsyncClient(BaseClient[AsyncConnection]):
         progress: bool = False,
         **options: Any,
     ) -> Any:
-        """Return a decorator for a coroutine function that processes a list, to cache each result.
+        """Cache a coroutine function that processes a list, with a separate result for each item.
 
         See `Client.batched`.
         """
@@ -442,11 +467,11 @@ class AsyncClient(BaseClient[AsyncConnection]):
         return await self._run(self._require_cluster("tiers()").tiers())
 
     async def stats(self) -> Stats:
-        """Return the counters of this client, including those of its `namespaced` clients."""
+        """Return the hits, misses and errors of this client and its `namespaced` clients."""
         return self._collect_stats()
 
     async def on_event(self, callback: Callable[[Event], object]) -> None:
-        """Subscribe to changes of the tier map, such as failovers, until the client is closed.
+        """Subscribe to changes in the cluster, such as failovers, until the client is closed.
 
         ``callback`` may be a function or a coroutine function. It runs in a task of the event loop.
         See `Client.on_event`.

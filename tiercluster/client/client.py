@@ -79,11 +79,14 @@ P = ParamSpec("P")
 
 
 class Client(BaseClient[Connection]):
-    """A blocking client for a cluster, safe to share between threads and across forks.
+    """A client for a cache. It caches the results of functions, and stores values under keys.
 
-    The client connects on its first call. It routes each request to the node that owns the key, and
-    retries on another node after a failure. Create one client per program, and close it with
-    `close` or by using it as a context manager.
+    Get a client from `connect` or `local`, or create one for a cluster with
+    ``Client("cache1:7701,cache2:7701")``. In the examples of the methods, ``cache`` is a client.
+
+    Create one client per program; it is safe to share between threads and across forks. It connects
+    on its first call, and retries on another node after a failure. Close it with `close`, or use it
+    in a ``with`` block.
 
     A cache key is a ``str`` or ``bytes`` of 1 to 1,024 bytes; any other key raises `InvalidKey`.
     Any call that reaches the cluster can raise `Unavailable`, `DeadlineExceeded` or another
@@ -91,6 +94,23 @@ class Client(BaseClient[Connection]):
 
     A duration is a number of seconds, a ``timedelta``, or a string such as ``"10m"`` or ``"7d"``. A
     size is a number of bytes, or a string such as ``"2G"``.
+
+    Examples:
+        >>> cache = tiercluster.connect()
+        >>> cache.set("user:1", {"name": "Ada"}, ttl="1h")
+        True
+        >>> cache.get("user:1")
+        {'name': 'Ada'}
+
+        >>> @cache.cached
+        ... def square(number):
+        ...     print("computing")
+        ...     return number**2
+        >>> square(3)
+        computing
+        9
+        >>> square(3)
+        9
 
     Args:
         nodes: Addresses of one or more nodes, as ``"host:port,host:port"`` or an iterable. One
@@ -116,8 +136,8 @@ class Client(BaseClient[Connection]):
             cannot be used, reads go to the cluster.
         disk_cache_size: The maximum total size of those copies, in bytes or as a string.
         persist: Whether values survive a crash of all the nodes that store them. A call or a cached
-            function can override this. With None, values are persistent if they are large, or took
-            a second or more to compute.
+            function can override this. With None, a value is persistent if it took a second or
+            more to compute, or if it is above 4 MiB and stored in a cluster.
         credentials: The token that ``tiercluster keygen --client NAME --token`` prints, or that
             client's directory. It defaults to ``TIERCLUSTER_CREDENTIALS``. A client with
             credentials never connects without them, so pass ``""`` to ignore that variable for a
@@ -155,8 +175,8 @@ class Client(BaseClient[Connection]):
     def close(self) -> None:
         """Close all connections. Later calls raise `Unavailable`.
 
-        Calls that are still running in other threads finish first. Unconfirmed invalidations (see
-        `Stats`) are retried for up to 2 more seconds.
+        Calls that are still running in other threads finish first. Deletes that have failed under
+        ``on_error="miss"`` are retried for up to 2 more seconds.
         """
         if self._event_watcher is not None:
             self._event_watcher.stop()
@@ -177,6 +197,14 @@ class Client(BaseClient[Connection]):
 
     def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if the key does not exist.
+
+        Examples:
+            >>> cache.set("city", "Oslo")
+            True
+            >>> cache.get("city")
+            'Oslo'
+            >>> cache.get("country", default="unknown")
+            'unknown'
 
         Args:
             key: The cache key.
@@ -205,6 +233,13 @@ class Client(BaseClient[Connection]):
     def gets(self, key: Key) -> Item[Any] | None:
         """Return the value of a key with its version, remaining TTL and location.
 
+        Examples:
+            >>> cache.set("city", "Oslo")
+            True
+            >>> item = cache.gets("city")
+            >>> item.value, item.ttl
+            ('Oslo', None)
+
         Args:
             key: The cache key.
 
@@ -215,6 +250,12 @@ class Client(BaseClient[Connection]):
 
     def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
         """Return the values of several keys, with one request per node.
+
+        Examples:
+            >>> cache.set("a", 1)
+            True
+            >>> cache.get_many(["a", "b"])
+            {'a': 1}
 
         Args:
             keys: The cache keys.
@@ -230,6 +271,12 @@ class Client(BaseClient[Connection]):
     def exists(self, key: Key) -> bool:
         """Return whether a key exists. ``key in cache`` does the same.
 
+        Examples:
+            >>> cache.set("city", "Oslo")
+            True
+            >>> cache.exists("city"), "country" in cache
+            (True, False)
+
         Args:
             key: The cache key.
         """
@@ -241,6 +288,12 @@ class Client(BaseClient[Connection]):
 
     def ttl(self, key: Key) -> float | None:
         """Return the remaining time to live of a key.
+
+        Examples:
+            >>> cache.set("city", "Oslo", ttl="1h")
+            True
+            >>> round(cache.ttl("city") / 3600)
+            1
 
         Args:
             key: The cache key.
@@ -264,23 +317,28 @@ class Client(BaseClient[Connection]):
     ) -> bool:
         """Store a value, replacing any previous value of the key.
 
+        Examples:
+            >>> cache.set("user:1", {"name": "Ada"})
+            True
+            >>> cache.set("session:7", "active", ttl="30m", tags=["user:1"])
+            True
+
         Args:
             key: The cache key.
-            value: The value to store. It may be larger than memory tiers and single disks.
+            value: The value to store. In a cluster, it may be larger than any one node's disk.
             ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``. With 0, the value expires immediately.
             tags: Up to 32 tags. `invalidate_tag` on any of them invalidates the value.
-            cost: How long the value took to compute, such as ``90`` or ``"2h"``. When a disk is
-                full, it keeps the large values that save the most time per byte, and still accepts
-                any small value that took 0.1 s or more. A value that took 1 s or more is persistent
-                by default.
+            cost: How long the value took to compute, such as ``90`` or ``"2h"``. A full disk
+                keeps the values that save the most time per byte. A value that took 1 s or more is
+                persistent by default.
             persist: Whether the value survives a crash of all the nodes that store it. With None,
                 the client's ``persist`` applies. Changing or deleting a persistent value waits for
                 a disk write.
 
         Returns:
-            True if the value was stored. False if no tier could take it, or if the cluster failed
-            and ``on_error`` is ``"miss"``.
+            True if the value was stored. False if the cache had no room for it, or if the cluster
+            failed and ``on_error`` is ``"miss"``.
 
         Raises:
             CannotWrite: The serializer cannot store the value.
@@ -297,6 +355,10 @@ class Client(BaseClient[Connection]):
         persist: bool | None = None,
     ) -> list[Any]:
         """Store several values. The call is not atomic.
+
+        Examples:
+            >>> cache.set_many({"a": 1, "b": 2}, ttl="1h")
+            []
 
         Args:
             mapping: The cache keys and their values.
@@ -319,6 +381,14 @@ class Client(BaseClient[Connection]):
     def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete a key.
 
+        Examples:
+            >>> cache.set("city", "Oslo")
+            True
+            >>> cache.delete("city")
+            True
+            >>> cache.delete("city")
+            False
+
         Args:
             key: The cache key.
             version: Delete the key only if it still has this version, as returned by `gets`.
@@ -331,6 +401,12 @@ class Client(BaseClient[Connection]):
 
     def delete_many(self, keys: Iterable[Key]) -> int:
         """Delete several keys.
+
+        Examples:
+            >>> cache.set("a", 1)
+            True
+            >>> cache.delete_many(["a", "b"])
+            1
 
         Args:
             keys: The cache keys.
@@ -347,6 +423,14 @@ class Client(BaseClient[Connection]):
         Once this call has succeeded, no read returns any of those values. The time that the call
         takes does not depend on the number of values.
 
+        Examples:
+            >>> cache.set("page:7", "<html>", tags=["user:1"])
+            True
+            >>> cache.invalidate_tag("user:1")
+            1
+            >>> "page:7" in cache
+            False
+
         Args:
             tag: A tag, as passed to `set`.
 
@@ -358,6 +442,14 @@ class Client(BaseClient[Connection]):
 
     def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
         """Set a new time to live for a key, without changing its value.
+
+        Examples:
+            >>> cache.set("session:7", "active", ttl="30m")
+            True
+            >>> cache.touch("session:7", ttl=None)
+            True
+            >>> cache.ttl("session:7")
+            inf
 
         Args:
             key: The cache key.
@@ -387,6 +479,14 @@ class Client(BaseClient[Connection]):
         A file opened with ``"wb"`` stores its contents when it is closed without an error. Until
         then the key keeps its old value. Use it in a ``with`` block. Failures of a write are raised
         even with ``on_error="miss"``.
+
+        Examples:
+            >>> with cache.open("report", "wb") as file:
+            ...     file.write(b"year,sales")
+            10
+            >>> with cache.open("report") as file:
+            ...     file.read(4)
+            b'year'
 
         Args:
             key: The cache key.
@@ -420,6 +520,12 @@ class Client(BaseClient[Connection]):
 
         Cluster failures are raised even with ``on_error="miss"``.
 
+        Examples:
+            >>> cache.add("leader", "host-1")
+            True
+            >>> cache.add("leader", "host-2")
+            False
+
         Args:
             key: The cache key.
             value: The value to store.
@@ -440,6 +546,14 @@ class Client(BaseClient[Connection]):
         """Atomically store a value only if the key already exists.
 
         Cluster failures are raised even with ``on_error="miss"``.
+
+        Examples:
+            >>> cache.replace("city", "Lima")
+            False
+            >>> cache.set("city", "Oslo")
+            True
+            >>> cache.replace("city", "Lima")
+            True
 
         Args:
             key: The cache key.
@@ -466,6 +580,15 @@ class Client(BaseClient[Connection]):
 
         Cluster failures are raised even with ``on_error="miss"``.
 
+        Examples:
+            >>> cache.set("stock", 10)
+            True
+            >>> item = cache.gets("stock")
+            >>> cache.cas("stock", item.value - 1, item.version)
+            True
+            >>> cache.cas("stock", item.value - 1, item.version)  # the version has changed
+            False
+
         Args:
             key: The cache key.
             value: The value to store.
@@ -491,6 +614,12 @@ class Client(BaseClient[Connection]):
         """Atomically add to a 64-bit counter, and return its new value.
 
         Cluster failures are raised even with ``on_error="miss"``.
+
+        Examples:
+            >>> cache.incr("visits", initial=0)
+            1
+            >>> cache.incr("visits", 10)
+            11
 
         Args:
             key: The cache key.
@@ -519,6 +648,10 @@ class Client(BaseClient[Connection]):
         """Atomically subtract from a 64-bit counter, and return its new value.
 
         Cluster failures are raised even with ``on_error="miss"``.
+
+        Examples:
+            >>> cache.decr("tickets", initial=100)
+            99
 
         Args:
             key: The cache key.
@@ -549,13 +682,19 @@ class Client(BaseClient[Connection]):
 
         If another caller stores a persistent value during the computation, the cache keeps it.
 
+        Examples:
+            >>> cache.get_or_set("total", lambda: sum(range(100)), ttl="1h")
+            4950
+            >>> cache.get("total")
+            4950
+
         Args:
             key: The cache key.
             default: The value to store on a miss, or a function without arguments that computes it.
             ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``.
-            lock: Turns on single flight: one caller in the cluster computes the value, and the
-                others wait for as long as the cluster is reachable. With True, the lock is renewed
+            lock: Lets only one caller compute a missing value, while the other callers wait for
+                it as long as the cluster is reachable. With True, the lock is renewed
                 while the function runs, for up to a day. If the process dies, another caller takes
                 over 10 s after the last renewal. With a duration, the lock is not renewed, and
                 another caller takes over after that time. If ``on_error`` is also ``"miss"``, no
@@ -576,6 +715,12 @@ class Client(BaseClient[Connection]):
         once, even while nodes fail, leave or join. A key that is added or deleted during the scan
         may or may not be yielded. Cluster failures are raised even with ``on_error="miss"``.
 
+        Examples:
+            >>> cache.set_many({"user:1": "Ada", "user:2": "Alan", "city": "Oslo"})
+            []
+            >>> sorted(cache.scan("user:"))
+            ['user:1', 'user:2']
+
         Args:
             prefix: Yield only keys that start with this prefix.
             match: Yield only keys that match this Redis-style glob pattern, such as
@@ -591,6 +736,12 @@ class Client(BaseClient[Connection]):
 
         The keys are deleted on all nodes first, and counted afterwards.
 
+        Examples:
+            >>> cache.set_many({"user:1": "Ada", "user:2": "Alan", "city": "Oslo"})
+            []
+            >>> cache.delete_prefix("user:")
+            2
+
         Args:
             prefix: The start of the keys to delete.
 
@@ -605,6 +756,12 @@ class Client(BaseClient[Connection]):
 
         It works like `delete_prefix`: the keys are deleted first, and counted afterwards.
 
+        Examples:
+            >>> cache.set_many({"user:1:name": "Ada", "user:1:city": "London"})
+            []
+            >>> cache.delete_pattern("user:*:name")
+            1
+
         Args:
             pattern: A Redis-style glob pattern, such as ``"user:*:name"``.
 
@@ -615,6 +772,13 @@ class Client(BaseClient[Connection]):
 
     def clear(self) -> int:
         """Delete all keys of this client's namespace.
+
+        Examples:
+            >>> drafts = cache.namespaced("drafts")
+            >>> drafts.set("title", "Untitled")
+            True
+            >>> drafts.clear()
+            1
 
         Returns:
             The number of keys deleted, as for `delete_prefix`.
@@ -645,7 +809,7 @@ class Client(BaseClient[Connection]):
     ) -> Decorator: ...
     def cached(
         self,
-        first: TTL | Default | Callable[P, T] = DEFAULT,
+        function_or_ttl: TTL | Default | Callable[P, T] = DEFAULT,
         /,
         key: KeyMaker = None,
         *,
@@ -665,14 +829,39 @@ class Client(BaseClient[Connection]):
         stale: Duration = 0.0,
         persist: bool | None = None,
     ) -> Any:
-        """Return a decorator that caches a function's results.
+        """Cache the results of a function. Use it as ``@cache.cached``, with or without options.
 
-        ``@cache.cached`` without parentheses is the same as ``@cache.cached()``. An ``async def``
-        becomes an `AsyncCachedFunction`. A generator runs uncached, with a warning.
+        The function runs again when its arguments or its code change, or the helpers, globals and
+        files that it uses. It becomes a `CachedFunction`, which has methods such as ``explain`` and
+        ``invalidate``. An ``async def`` becomes an `AsyncCachedFunction`. A generator runs
+        uncached, with a warning.
+
+        Examples:
+            >>> @cache.cached
+            ... def square(number):
+            ...     print("computing")
+            ...     return number**2
+            >>> square(3)
+            computing
+            9
+            >>> square(3)
+            9
+
+            Keep each result for an hour, and leave an argument out of the key:
+
+            >>> @cache.cached(ttl="1h", ignore=["verbose"])
+            ... def cube(number, verbose=False):
+            ...     print("computing")
+            ...     return number**3
+            >>> cube(2)
+            computing
+            8
+            >>> cube(2, verbose=True)
+            8
 
         Args:
-            first: The function to cache, if the decorator is used without parentheses. Otherwise,
-                this is ``ttl`` passed by position.
+            function_or_ttl: The function to cache, if the decorator is used without parentheses.
+                You can also pass ``ttl`` in this position, as in ``@cache.cached(60)``.
             ttl: Time to live of each result, as for `set`.
             key: A template such as ``"user:{id}"`` or ``"cart:{self.id}"``, or a function that
                 builds the cache key from the arguments. By default the key is derived from the
@@ -701,13 +890,14 @@ class Client(BaseClient[Connection]):
                 cached.
             tags: Tag templates, such as ``"user:{id}"``. Pass the formatted tag to
                 `invalidate_tag`.
-            lock: Turns on single flight, as for `get_or_set`.
+            lock: Lets only one caller compute a missing result while the others wait, as for
+                `get_or_set`.
             stale: How long after its TTL an old result is still served while one caller
                 recomputes it.
-            persist: Whether results survive a crash. With None, the client's ``persist`` applies,
-                which by default covers large results and those that took a second or more.
+            persist: Whether results survive a crash. With None, the client's ``persist`` applies.
+                By default, a result that took a second or more to compute survives.
         """
-        function, ttl = function_and_ttl(first, ttl)
+        function, ttl = function_and_ttl(function_or_ttl, ttl)
         caching = Caching(
             ttl=ttl,
             key=key,
@@ -755,7 +945,7 @@ class Client(BaseClient[Connection]):
         progress: bool = False,
         **options: Any,
     ) -> Any:
-        """Return a decorator for a function that processes a list, to cache each item's result.
+        """Cache a function that processes a list, with a separate result for each item.
 
         The function's first argument (after ``self``) is a list of items. It returns a list, a
         tuple, an array, a tensor, a table or a sparse matrix, with one element or row per item.
@@ -763,6 +953,18 @@ class Client(BaseClient[Connection]):
         The function receives only the items that are not cached, without duplicates. The caller
         gets the results of all items, in their original order. Each batch is stored as soon as it
         is done, so an interrupted call keeps its finished batches.
+
+        Examples:
+            >>> @cache.batched
+            ... def lengths(texts):
+            ...     print("computing", texts)
+            ...     return [len(text) for text in texts]
+            >>> lengths(["tea", "coffee"])
+            computing ['tea', 'coffee']
+            [3, 6]
+            >>> lengths(["coffee", "milk"])
+            computing ['milk']
+            [6, 4]
 
         Args:
             function: The function to cache, if the decorator is used without parentheses.
@@ -792,6 +994,15 @@ class Client(BaseClient[Connection]):
         """List the cached functions of this namespace with their size, hits and time saved.
 
         The functions are sorted by size, largest first. The list prints as a table.
+
+        Examples:
+            >>> @cache.cached
+            ... def square(number):
+            ...     return number**2
+            >>> square(3), square(4)
+            (9, 16)
+            >>> [function.results for function in cache.functions()]
+            [2]
         """
         return self._run(self._list_functions())
 
@@ -799,6 +1010,12 @@ class Client(BaseClient[Connection]):
         """Return a dict-like view of the namespace.
 
         ``len()`` and iteration scan all keys of the namespace.
+
+        Examples:
+            >>> settings = cache.mapping()
+            >>> settings["theme"] = "dark"
+            >>> dict(settings)
+            {'theme': 'dark'}
 
         Args:
             ttl: Time to live of the values written through the view, as for `set`, except that by
@@ -834,10 +1051,10 @@ class Client(BaseClient[Connection]):
         return self._run(self._require_cluster("tiers()").tiers())
 
     def on_event(self, callback: Callable[[Event], object]) -> None:
-        """Subscribe to changes of the tier map, such as failovers, until the client is closed.
+        """Subscribe to changes in the cluster, such as failovers, until the client is closed.
 
         Args:
-            callback: Called with each new `Event`, in commit order, from a background thread.
+            callback: Called with each new `Event`, in order, from a background thread.
 
         Raises:
             NeedsCluster: This is a client of `local`.
@@ -848,7 +1065,18 @@ class Client(BaseClient[Connection]):
         self._event_watcher.add_callback(callback)
 
     def stats(self) -> Stats:
-        """Return the counters of this client, including those of its `namespaced` clients."""
+        """Return the hits, misses and errors of this client and its `namespaced` clients.
+
+        Examples:
+            >>> @cache.cached
+            ... def square(number):
+            ...     return number**2
+            >>> square(3), square(3), square(3)
+            (9, 9, 9)
+            >>> stats = cache.stats()
+            >>> stats.hits, stats.misses
+            (2, 1)
+        """
         return self._collect_stats()
 
     # --- running procedures ---------------------------------------------------------------------

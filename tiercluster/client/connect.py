@@ -30,6 +30,14 @@ def connect(
     cluster, and ``credentials``, ``proxy``, ``disk_cache`` and ``disk_cache_size`` for the local
     cache.
 
+    Examples:
+        >>> cache = tiercluster.connect(namespace="reports")
+        >>> @cache.cached
+        ... def square(number):
+        ...     return number**2
+        >>> square(3)
+        9
+
     Args:
         directory: Where to keep the local cache, as for `local`.
         size: The maximum size of the local cache, as for `local`.

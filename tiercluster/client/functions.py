@@ -400,8 +400,8 @@ class CachedFunction(_CachedBase, Generic[P, T]):
     """A function decorated with `Client.cached`.
 
     Call it like the original function, which is available as ``__wrapped__``. It works as a method,
-    and can be pickled. If no cache key can be derived from the arguments, a call runs uncached and
-    warns; pass ``hash_by`` or ``ignore`` to the decorator in that case.
+    and can be pickled. If an argument cannot be hashed, the call runs uncached and logs a warning;
+    pass ``hash_by`` or ``ignore`` to the decorator in that case.
     """
 
     # Type checkers ignore `classmethod` and `staticmethod` here, so these overloads infer the kind
@@ -454,6 +454,18 @@ class CachedFunction(_CachedBase, Generic[P, T]):
 
         The result replaces that of any call that started earlier, even one that is still
         running.
+
+        Examples:
+            >>> @cache.cached
+            ... def square(number):
+            ...     print("computing")
+            ...     return number**2
+            >>> square(3)
+            computing
+            9
+            >>> square.refresh(3)
+            computing
+            9
         """
         recompute = self._make_view(bound_args=(), is_refresh=True)
         return recompute(*self._prepend_instance(args), **kwargs)
@@ -462,6 +474,20 @@ class CachedFunction(_CachedBase, Generic[P, T]):
         """Delete the cached result for these arguments, even if it is still being computed.
 
         This includes the results of other versions of the code, its globals and its files.
+
+        Examples:
+            >>> @cache.cached
+            ... def square(number):
+            ...     print("computing")
+            ...     return number**2
+            >>> square(3)
+            computing
+            9
+            >>> square.invalidate(3)
+            True
+            >>> square(3)
+            computing
+            9
 
         Returns:
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
@@ -474,6 +500,19 @@ class CachedFunction(_CachedBase, Generic[P, T]):
         """Invalidate the results for all arguments, and of all versions of the code.
 
         Cluster failures are raised even with ``on_error="miss"``.
+
+        Examples:
+            >>> @cache.cached
+            ... def square(number):
+            ...     print("computing")
+            ...     return number**2
+            >>> square(3)
+            computing
+            9
+            >>> square.clear()
+            >>> square(3)
+            computing
+            9
         """
         self._runner.run(self._runner.calls.clear())
 
@@ -499,13 +538,37 @@ class CachedFunction(_CachedBase, Generic[P, T]):
         return int(self._runner.run(procedure))
 
     def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
-        """Report whether this call would be a hit, and if not why, without running the function."""
+        """Report whether this call would be a hit, and if not why, without running the function.
+
+        Examples:
+            >>> TAX_RATE = 0.25
+            >>> @cache.cached
+            ... def tax(price):
+            ...     return price * TAX_RATE
+            >>> tax(100)
+            25.0
+            >>> tax.explain(100).reason
+            'hit'
+            >>> TAX_RATE = 0.5
+            >>> tax.explain(100).changed
+            ('global __main__.TAX_RATE',)
+        """
         procedure = self._runner.calls.explain(self._prepend_instance(args), kwargs)
         explanation: Explanation = self._runner.run(procedure)
         return explanation
 
     def results(self) -> list[CachedResult]:
-        """List the stored results, newest first. The list prints as a table."""
+        """List the stored results, newest first. The list prints as a table.
+
+        Examples:
+            >>> @cache.cached
+            ... def square(number):
+            ...     return number**2
+            >>> square(3)
+            9
+            >>> [result.arguments for result in square.results()]
+            ['number=3']
+        """
         results: list[CachedResult] = self._runner.run(self._runner.calls.results())
         return results
 

@@ -32,6 +32,14 @@ def local(
     The input files of cached functions are hashed by short-lived helper processes, which keep the
     hashes in the user's cache directory.
 
+    Examples:
+        >>> with tiercluster.local(".cache", size="2GiB") as cache:
+        ...     cache.set("city", "Oslo")
+        True
+        >>> with tiercluster.local(".cache") as cache:
+        ...     cache.get("city")
+        'Oslo'
+
     Args:
         directory: Where to keep the cache; by default the user's cache directory, such as
             ``~/.cache``. The cache is kept in its subdirectory ``tiercluster-UID``.

@@ -303,6 +303,13 @@ class BaseClient(StandsFor, Generic[C]):
         Closing the new client leaves the connections open. Closing the original closes them for
         both.
 
+        Examples:
+            >>> carts = cache.namespaced("carts")
+            >>> carts.set("user:1", ["tea"])
+            True
+            >>> "user:1" in cache
+            False
+
         Args:
             name: The namespace. It replaces this client's namespace; namespaces do not nest.
         """

@@ -69,6 +69,19 @@ def cached_off() -> AbstractContextManager[None]:
 
     It applies to the current thread or task. ``TIERCLUSTER_CACHED=off`` does the same for a whole
     process and its children. Invalidations still take effect.
+
+    Examples:
+        >>> @cache.cached
+        ... def square(number):
+        ...     print("computing")
+        ...     return number**2
+        >>> square(3)
+        computing
+        9
+        >>> with tiercluster.cached_off():
+        ...     square(3)
+        computing
+        9
     """
     return _using_mode(OFF)
 
@@ -78,6 +91,19 @@ def cached_refresh() -> AbstractContextManager[None]:
 
     It applies to the current thread or task. ``TIERCLUSTER_CACHED=refresh`` does the same for a
     whole process and its children.
+
+    Examples:
+        >>> @cache.cached
+        ... def square(number):
+        ...     print("computing")
+        ...     return number**2
+        >>> square(3)
+        computing
+        9
+        >>> with tiercluster.cached_refresh():
+        ...     square(3)
+        computing
+        9
     """
     return _using_mode(REFRESH)
 

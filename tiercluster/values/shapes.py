@@ -731,10 +731,11 @@ def register_type(
     decode: Callable[..., T],
     version: int = 1,
 ) -> None:
-    """Let the default serializer store instances of a class, and cached functions take them.
+    """Register a class, so that its instances can be stored without pickle, and used as arguments.
 
-    Call it in every process that writes or reads them. It replaces an earlier registration of a
-    class with the same module and name. A script's class takes its registration along to workers.
+    Call this in every process that writes or reads the instances. It replaces an earlier
+    registration of a class with the same module and name. If the class is defined in a script,
+    workers that receive your cached function get the registration automatically.
 
     Args:
         cls: The class. Each subclass needs a registration of its own.
@@ -745,7 +746,8 @@ def register_type(
         decode: Takes the parts as arguments, and returns the instance. Anyone who can write to the
             cache chooses their values, so treat them as untrusted input. If it raises an
             exception, the read raises `SerializationError`.
-        version: Raise it when the meaning of the parts changes. Other versions are not read.
+        version: Increase it when the meaning of the parts changes. Values that were stored with
+            another version are not read.
 
     Raises:
         TypeError: An argument has the wrong type.

@@ -75,6 +75,15 @@ def export_archive(
     of cached functions. The cache may be in use during the export. An existing archive is replaced
     only once the new one is complete.
 
+    Examples:
+        >>> @cache.cached
+        ... def square(number):
+        ...     return number**2
+        >>> square(3), square(4)
+        (9, 16)
+        >>> tiercluster.export_archive(cache, "results.zip", functions=["square"]).values
+        2
+
     Args:
         cache: The client to read with.
         path: The file to write, such as ``"results.zip"``, or an fsspec URL, such as

@@ -137,6 +137,15 @@ def import_archive(
     The whole file is verified before anything is written. An import can bring back values that were
     deleted or invalidated since the export. If an import is interrupted, it is safe to repeat it.
 
+    Examples:
+        >>> cache.set("city", "Oslo")
+        True
+        >>> exported = tiercluster.export_archive(cache, "results.zip")
+        >>> with tiercluster.local("other") as other_cache:
+        ...     imported = tiercluster.import_archive(other_cache, "results.zip")
+        ...     other_cache.get("city")
+        'Oslo'
+
     Args:
         cache: The client to write with. Its secret signs the imported pickles.
         path: The archive's path or fsspec URL.

@@ -116,11 +116,13 @@ class _BatchRun(NamedTuple):
     busy_s: float | None
 
 
-def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
+def batch_caching(
+    function: Any, batch_size: int, progress: bool, options: dict[str, Any]
+) -> Caching:
     """Check the arguments of `Client.batched`, and return them as a `Caching`.
 
     Args:
-        first: The decorator's positional argument: the function, or None.
+        function: The decorator's positional argument: the function, or None.
         batch_size: The most items in one run of the function.
         progress: Whether to show a progress bar.
         options: The other keyword arguments.
@@ -129,9 +131,9 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
         TypeError: An option is unknown, positional or of the wrong type.
         ValueError: An option has an invalid value.
     """
-    is_function = callable(first) or isinstance(first, classmethod)
-    if first is not None and not is_function:
-        raise TypeError(f"batched() takes its options by name, such as batch_size={first!r}")
+    is_function = callable(function) or isinstance(function, classmethod)
+    if function is not None and not is_function:
+        raise TypeError(f"batched() takes its options by name, such as batch_size={function!r}")
 
     unknown = sorted(name for name in options if name not in _OPTION_NAMES)
     if unknown:

@@ -99,7 +99,7 @@ T = TypeVar("T")
 _miss_log = logging.getLogger("tiercluster.misses")
 
 
-def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
+def function_and_ttl(function_or_ttl: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
     """Interpret the first argument of `cached`, as in ``@cached`` or ``@cached(60)``.
 
     Returns:
@@ -108,13 +108,13 @@ def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default
     Raises:
         TypeError: The TTL was given twice.
     """
-    if callable(first) or isinstance(first, classmethod):
-        return first, ttl
-    if first is DEFAULT:
+    if callable(function_or_ttl) or isinstance(function_or_ttl, classmethod):
+        return function_or_ttl, ttl
+    if function_or_ttl is DEFAULT:
         return None, ttl
     if ttl is not DEFAULT:
         raise TypeError("cached() got multiple values for argument 'ttl'")
-    return None, first
+    return None, function_or_ttl
 
 
 class CommonOptions(TypedDict, total=False):

@@ -45,7 +45,7 @@ class Explanation:
         reason: ``"hit"``, ``"never computed"``, ``"changed"``, ``"expired"``, ``"invalidated"``,
             ``"not stored"``, ``"no longer stored"``, ``"unreadable"``, ``"unavailable"`` during an
             outage, or ``"bypassed"`` if the call would not read the cache.
-        detail: More about the reason, for people.
+        detail: A readable description of the reason. Its wording may change between releases.
         changed: What differs from the most similar call that was cached, such as
             ``"global shop.RATES"`` or ``"argument year"``. For a hit, the libraries and secrets
             that have changed since it was computed.
@@ -94,14 +94,16 @@ class FunctionStats:
 
     Attributes:
         namespace: The namespace of its results.
-        name: Its module and name. What follows ``@`` tells scripts, notebooks and lambdas apart.
+        name: Its module and name. A suffix after ``@`` identifies a script, notebook or lambda.
         results: The number of its stored results.
         size_bytes: Their serialized size.
-        earlier_bytes: How much of that is from other code or globals than its newest result.
+        earlier_bytes: The size of the results that earlier versions of its code or globals
+            have computed.
         hits: Calls that were answered from the cache. Processes report them every few seconds.
-        saved_s: The seconds that it would have taken to compute those, less what the hits and the
-            slow keys of misses took. Negative if caching has lost time.
-        uncached: Why a call has run without the cache since its newest result; mostly empty.
+        saved_s: The computing time that the hits have saved, in seconds, minus the time spent on
+            hashing inputs and reading results. Negative if caching has made the function slower.
+        uncached: If a call has run without the cache since the newest result was stored, the
+            reason. Otherwise empty.
     """
 
     namespace: str

@@ -27,12 +27,20 @@ def constant(value: T) -> T:
     """Declare that a value will not change, so that cached functions need not check it.
 
     Use this for a large model or table, as in ``model = constant(load_model())``. The value is
-    hashed once, now, and is known by its identity afterwards, wherever a cached function meets it.
-    So a hit is quick, and a value with other contents still gets other results. Your own code in
-    the value, and the files that the value names, are still checked at each call.
+    hashed once, now, instead of at every call of a cached function that uses it. Hits are then
+    quick, and a different model still gets different results. Your own code in the value, and the
+    files that the value names, are still checked at each call.
 
     **A later change of the value goes unnoticed**, until you pass the value to ``constant`` again.
     If the value cannot be hashed, this only logs a warning.
+
+    Examples:
+        >>> PRICES = tiercluster.constant({"tea": 3, "coffee": 4})
+        >>> @cache.cached
+        ... def price_of(product):
+        ...     return PRICES[product]
+        >>> price_of("tea")
+        3
 
     Returns:
         The value itself.
