@@ -94,7 +94,7 @@ def cache(site: Site, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Iterat
     """Yield a client with the value under "k" that takes no busy node for failing or distant."""
     monkeypatch.setattr(round_trip, "LAN_S", WAIT_TIMEOUT_S)  # a distant node's part is relayed
     monkeypatch.setattr(channels, "MAX_OPENING_S", WAIT_TIMEOUT_S)
-    monkeypatch.setattr(transfer, "MAX_PATIENCE_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(transfer, "MAX_FIRST_TRY_S", WAIT_TIMEOUT_S)
     assert site.cluster.order("status", "--wait", f"--timeout={WAIT_TIMEOUT_S}").code == 0
     with site.client(namespace=namespace) as client:
         assert client.set("k", site.value)

@@ -41,7 +41,7 @@ def cache(store: StoreUnderTest) -> Iterator[Client]:
 
 @cluster_only
 def test_a_writer_renews_its_lease_in_the_middle_of_a_part(cache: Client) -> None:
-    renewed, renew, send = threading.Event(), upload.Upload._renew, upload._Outgoing.send
+    renewed, renew, send = threading.Event(), upload.Upload._renew_lease, upload._OutgoingPart.send
 
     def noted_renew(*arguments: Any) -> Any:
         yield from renew(*arguments)
@@ -54,8 +54,8 @@ def test_a_writer_renews_its_lease_in_the_middle_of_a_part(cache: Client) -> Non
 
     with (
         patch.object(upload, "RENEW_S", 0.0),
-        patch.object(upload.Upload, "_renew", noted_renew),
-        patch.object(upload._Outgoing, "send", slow_send),
+        patch.object(upload.Upload, "_renew_lease", noted_renew),
+        patch.object(upload._OutgoingPart, "send", slow_send),
     ):
         assert cache.set("far", VALUE)
     assert cache.get("far") == VALUE
@@ -101,7 +101,7 @@ def test_an_async_call_works_if_no_thread_can_be_had(
 def test_a_ticket_does_not_wait_for_the_channels_of_other_async_calls(
     cache: Client, store: StoreUnderTest
 ) -> None:
-    all_open, send = threading.Barrier(3, timeout=WAIT_S), upload._Outgoing.send
+    all_open, send = threading.Barrier(3, timeout=WAIT_S), upload._OutgoingPart.send
 
     def slow_send(outgoing: Any, channel: Channel) -> None:
         all_open.wait()
@@ -114,6 +114,6 @@ def test_a_ticket_does_not_wait_for_the_channels_of_other_async_calls(
     with (
         patch.object(event_loop, "MAX_FILE_THREADS", 1),
         patch.object(transfer, "SLICE_S", 2 * WAIT_S),
-        patch.object(upload._Outgoing, "send", slow_send),
+        patch.object(upload._OutgoingPart, "send", slow_send),
     ):
         asyncio.run(main())

@@ -312,7 +312,7 @@ class ClusterStore(Store):
         transfer = Transfer(self.access, read)
         if len(manifests) == 1:
             [(key, manifest)] = manifests.items()
-            is_complete = yield from transfer.is_whole(key, manifest, use)
+            is_complete = yield from transfer.has_all_parts(key, manifest, use)
             return set() if is_complete else {key}
 
         # Checking a few parts of each value is enough. Values are evicted as a whole, and a value
@@ -327,7 +327,7 @@ class ClusterStore(Store):
         for start in range(0, len(parts), MAX_FOUND_PARTS):
             transfer.note_progress()
             batch = parts[start : start + MAX_FOUND_PARTS]
-            missing |= yield from transfer.missing(batch, use)
+            missing |= yield from transfer.find_lost_parts(batch, use)
         return {part.key for part in missing}
 
 

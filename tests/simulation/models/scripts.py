@@ -69,7 +69,7 @@ class Scripts:
 
         waits = [self._loop.now]  # emptied once the procedure has been resumed
         self._loop.after(SLICE_S, partial(resume, is_due=True))
-        is_new = "own" in work.keywords
+        is_new = "inline_count" in work.keywords
         for job in jobs:
             if is_new or id(job) in self._running:
                 self._running[id(job)] = partial(resume, is_due=False)

@@ -45,7 +45,7 @@ def _named_after_its_key(original: Any) -> Any:
     def begin(self: Any, access: Any, encoded_key: bytes, *rest: Any, **options: Any) -> None:
         original(self, access, encoded_key, *rest, **options)
         self._id = xxh3_128_digest(encoded_key)
-        self._lease = lease_key(self._id, self._key)
+        self._lease_key = lease_key(self._id, self._key)
 
     return begin
 
@@ -71,7 +71,7 @@ def _never_again(self: Any, read: Any, index: int, sealed: bytes, tries: int) ->
 def _skips(original: Any) -> Any:
     def ask(self: Any, node: str, wanted: Any, jobs: Any) -> Any:
         state = yield from original(self, node, wanted, jobs)
-        if node in wanted.lacking:
+        if node in wanted.nodes_without_part:
             wanted.advance(len(wanted.piece))
         return state
 
@@ -108,7 +108,9 @@ LARGE_BUGS = {
     "the writes of a key share their parts": _bug(
         wrapped(Upload, "__init__", _named_after_its_key), 3, STALE
     ),
-    "a reader skips a piece that a member lacks": _bug(wrapped(Download, "_ask", _skips), 3, WHOLE),
+    "a reader skips a piece that a member lacks": _bug(
+        wrapped(Download, "_request_from", _skips), 3, WHOLE
+    ),
     "parts are collected under their writer": _bug(
         set_to(Collector, "_without_lease", _without_leases), 1, KEPT
     ),

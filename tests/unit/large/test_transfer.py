@@ -537,7 +537,7 @@ def test_only_a_cheap_result_does_not_join_a_long_queue(
     upload = one.api.store.upload(one.api.space.encode_key("k"), metadata)
     monkeypatch.setattr(DiskActivity, "queue_s", lambda *_: 10.0)
     with nullcontext() if is_stored else pytest.raises(NotKept, match="too busy"):
-        one.run(upload.send([value(1)], is_all=True))
+        one.run(upload.send([value(1)], is_whole_value=True))
 
 
 def test_only_so_many_detours_are_remembered() -> None:

@@ -1,4 +1,4 @@
-"""How long a transfer may go on if its caller prefers a miss to a long wait. Pure."""
+"""Limits how long a transfer may go on if its caller prefers a miss to a long wait."""
 
 from __future__ import annotations
 

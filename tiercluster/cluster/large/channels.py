@@ -1,4 +1,4 @@
-"""A channel: a TCP connection that carries one transfer at a time to or from a disk process.
+"""Channels: TCP connections that carry the parts of large values to or from a node's disk process.
 
     caller --MovePart over ZeroMQ--> shard    decides, and answers with a `ChannelTicket`
     caller --MAGIC, number--> direct port     the shard passes the socket to its cold process
@@ -84,31 +84,34 @@ class Channel:
         self.has_had_notice = False
         self._timeouts = Timeouts(0.0)
         self._opened_at = self._moved_at = monotonic()
-        self._notice_at = math.inf
+        self._next_notice_at = math.inf
 
     def send(self, data: bytes | memoryview) -> None:
-        rest = memoryview(data)
-        while rest:
+        """Send all the bytes. Signs of life from the other end extend the socket's timeout."""
+        unsent = memoryview(data)
+        while unsent:
             try:
-                count = self._socket.send(rest[:SEND_BYTES])
+                sent_bytes = self._socket.send(unsent[:SEND_BYTES])
             except TimeoutError:
-                if not (self._has_notices() or self._is_patient()):
+                if not (self._read_notices() or self._may_keep_waiting()):
                     raise
             else:
-                rest = rest[count:]
-                self.moved_bytes += count
+                unsent = unsent[sent_bytes:]
+                self.moved_bytes += sent_bytes
                 self._moved_at = monotonic()
 
     def receive(self, into: memoryview) -> None:
-        """Fill the buffer."""
-        at = 0
+        """Fill the buffer. A node also tells the sender now and then that bytes are arriving."""
+        filled_bytes = 0
         size_bytes = len(into)
-        while at < size_bytes:
-            count = self._receive_some(into[at:])
-            at += count
-            self.moved_bytes += count
-            if self._moved_at >= self._notice_at and at < size_bytes:
-                self._notice_at = self._moved_at + RECEIVING_S
+        while filled_bytes < size_bytes:
+            received_bytes = self._receive_some(into[filled_bytes:])
+            filled_bytes += received_bytes
+            self.moved_bytes += received_bytes
+
+            is_notice_due = self._moved_at >= self._next_notice_at
+            if is_notice_due and filled_bytes < size_bytes:
+                self._next_notice_at = self._moved_at + RECEIVING_S
                 self._socket.send(NOTICE)
 
     def send_piece(self, piece: memoryview) -> None:
@@ -119,10 +122,10 @@ class Channel:
 
     def receive_piece(self, into: memoryview) -> None:
         """Fill the buffer with the next piece, waiting for as long as notices come."""
-        found = memoryview(bytearray(1))
-        while self._receive_some(found) and found == NOTICE:
+        marker = memoryview(bytearray(1))
+        while self._receive_some(marker) and marker == NOTICE:
             self.has_had_notice = True
-        if found != PIECE:
+        if marker != PIECE:
             raise ConnectionAbortedError("the other side has sent something unexpected")
         self.receive(into)
 
@@ -133,28 +136,29 @@ class Channel:
                 self._socket.send(NOTICE)
 
     def _receive_some(self, into: memoryview) -> int:
+        """Receive at least one byte into the buffer, and return how many have arrived."""
         while True:
             try:
-                count = self._socket.recv_into(into, len(into))
+                received_bytes = self._socket.recv_into(into, len(into))
             except TimeoutError:
-                if not self._is_patient():
+                if not self._may_keep_waiting():
                     raise
             else:
-                if not count:
+                if not received_bytes:
                     raise ConnectionResetError("the other side has hung up")
                 self._moved_at = monotonic()
-                return count
+                return received_bytes
 
-    def _is_patient(self) -> bool:
+    def _may_keep_waiting(self) -> bool:
         """Return whether to keep waiting on this connection although no bytes are moving.
 
         A silence may last as long as the transfer had been running before it, up to
         `Timeouts.longest_s`, plus an allowance for a distant node.
         """
-        moved_s = min(self._moved_at - self._opened_at, self._timeouts.longest_s)
-        return monotonic() < self._moved_at + moved_s + self._timeouts.slack_s
+        tolerated_silence_s = min(self._moved_at - self._opened_at, self._timeouts.longest_s)
+        return monotonic() < self._moved_at + tolerated_silence_s + self._timeouts.slack_s
 
-    def _has_notices(self) -> bool:
+    def _read_notices(self) -> bool:
         """Read any progress notices without blocking, and return whether there were some.
 
         The other end sends nothing but notices while we still have bytes to send.
@@ -172,9 +176,10 @@ class Channel:
         return has_any
 
     def expect(self, expected: bytes = MAGIC) -> None:
-        """Receive exactly these bytes."""
-        self.receive(found := memoryview(bytearray(len(expected))))
-        if not hmac.compare_digest(found, expected):
+        """Receive as many bytes as ``expected`` has, and raise OSError if they differ from it."""
+        received = memoryview(bytearray(len(expected)))
+        self.receive(received)
+        if not hmac.compare_digest(received, expected):
             raise ConnectionAbortedError("the other side has sent something unexpected")
 
     def store(self, views: Iterable[memoryview]) -> None:
@@ -185,14 +190,19 @@ class Channel:
         self.await_stored()
 
     def await_stored(self) -> None:
-        """Wait until the other side has written all that was sent."""
-        found = b""
+        """Wait until the other side confirms, with MAGIC, that it has written all that was sent."""
+        confirmation = b""
         buffer = memoryview(bytearray(MAX_NOTICES))
-        while len(found) < len(MAGIC):
-            found += buffer[: self._receive_some(buffer)]
-            self.has_had_notice |= found.startswith(NOTICE)
-            found = found.lstrip(NOTICE)
-        if found != MAGIC:
+        while len(confirmation) < len(MAGIC):
+            received_bytes = self._receive_some(buffer)
+            confirmation += buffer[:received_bytes]
+
+            # Any number of notices may come before the confirmation.
+            if confirmation.startswith(NOTICE):
+                self.has_had_notice = True
+                confirmation = confirmation.lstrip(NOTICE)
+
+        if confirmation != MAGIC:
             raise ConnectionAbortedError("the other side has sent something unexpected")
 
     def accept(self, tls: SSLContext | None, secret: bytes, idle_s: float) -> None:
@@ -207,15 +217,17 @@ class Channel:
             OSError: The connection has failed, or the secret is wrong.
         """
         self._socket.settimeout(idle_s)
-        self._notice_at = math.inf
+        self._next_notice_at = math.inf  # send no notices during the handshake
+
         if tls is not None:
             self._socket = secure = tls.wrap_socket(
                 self._socket, server_side=True, do_handshake_on_connect=False
             )
             secure.do_handshake()
+
         self.expect(secret)
         self.send(MAGIC)
-        self._notice_at = monotonic() + RECEIVING_S
+        self._next_notice_at = monotonic() + RECEIVING_S
 
     def open(self, ticket: ChannelTicket) -> None:
         """Have a new connection passed to the node's disk process, and start any TLS."""
@@ -231,10 +243,12 @@ class Channel:
     def present(self, ticket: ChannelTicket, timeouts: Timeouts) -> None:
         """Begin a transfer as the caller, authenticating with a one-time ticket."""
         self._socket.settimeout(timeouts.opening_s)
-        self._timeouts = Timeouts(0.0)
+        self._timeouts = Timeouts(0.0)  # nothing extends the timeout of the handshake
         self.name = ticket.secret
         self.send(ticket.secret)
-        self.expect()
+        self.expect(MAGIC)
+
+        # The node has accepted the ticket, so the transfer starts now.
         self._socket.settimeout(timeouts.idle_s + timeouts.slack_s)
         self._timeouts = timeouts
         self._opened_at = monotonic()
@@ -276,8 +290,8 @@ def connect(
     """
     try:
         if channel is None:
-            where = split(address)[0], ticket.port
-            channel = Channel(socket.create_connection(where, timeouts.opening_s))
+            host, _ = split(address)
+            channel = Channel(socket.create_connection((host, ticket.port), timeouts.opening_s))
             channel.open(ticket)
         channel.present(ticket, timeouts)
     except (OSError, UnicodeError) as error:  # UnicodeError: a malformed host name

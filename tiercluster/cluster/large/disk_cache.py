@@ -1,4 +1,4 @@
-"""Copies of large values on the reader's machine, shared by all processes of a user.
+"""Caches copies of large values on the reader's disk, where all processes of a user share them.
 
 A copy is named after its manifest, which is new for each write, and every read gets the manifest
 from the cluster. So a copy is never stale, and nothing has to invalidate it.
@@ -63,7 +63,7 @@ QUICK_SHARE = 4  # a step should take less than the timeout divided by this
 SPARE_SHARE = 20
 MAX_SPARE_BYTES = 2**30
 
-_NAME = re.compile(r"[0-9a-f]{32}-[0-9a-f]{32}-([0-9]+)(\.part)?")
+_NAME = re.compile(r"[0-9a-f]{32}-[0-9a-f]{32}-(?P<size_bytes>[0-9]+)(\.part)?")
 
 
 class CopiedDownload:
@@ -80,16 +80,21 @@ class CopiedDownload:
         self.keep = download.keep
         self.read = download.read
         self._download = download
-        self._copy = partial(read, options, download, timeout=timeout, report=report)
+        self._map_local_copy = partial(read, options, download, timeout=timeout, report=report)
 
     def open(self) -> Procedure[memoryview | None]:
         yield from self._download.open()
-        return (yield from self._copy(is_writable=False))
+        return (yield from self._map_local_copy(is_writable=False))
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
-        if (copy := (yield from self._copy(is_writable))) is None:
+        """Return the whole value from the disk cache, or from the cluster if that cache fails."""
+        mapped = yield from self._map_local_copy(is_writable)
+        if mapped is None:
             return (yield from self._download.whole(is_writable))
-        return copy if is_writable else (yield FileWork(copy.tobytes))
+        if is_writable:
+            return mapped
+        value: bytes = yield FileWork(mapped.tobytes)
+        return value
 
 
 def read(
@@ -106,10 +111,12 @@ def read(
     Returns:
         The mapped value. None if the cache directory is unusable; ``report`` then gets the error.
     """
-    copy = _Copy(options, download, is_writable, report)
+    copy = _LocalCopy(options, download, is_writable, report)
     try:
-        found = yield from _find_or_reserve(copy, download, STALLED_TIMEOUTS * timeout)
-        return found or (yield from _fill(copy, download, timeout))
+        mapped = yield from _find_or_reserve(copy, download, STALLED_TIMEOUTS * timeout)
+        if mapped:
+            return mapped
+        return (yield from _fill(copy, download, timeout))
     except DiskCacheError as error:
         report(error)
         return None
@@ -118,48 +125,61 @@ def read(
 
 
 def _find_or_reserve(
-    copy: _Copy, download: Download, patience_s: float
+    copy: _LocalCopy, download: Download, max_stall_s: float
 ) -> Procedure[memoryview | None]:
     """Find the local copy, waiting for another process that is already downloading it.
 
     Returns:
         The mapped value, or None if a file has been reserved that the caller must fill.
     """
-    last = None
-    since = 0.0
+    previous_mtime = None
+    progress_at = 0.0
     pause_s = FIRST_PAUSE_S
-    while not (found := (yield from copy.run(copy.find))):
-        # Check first, or we would evict copies for a value that is gone.
+    while True:
+        mapped = yield from copy.run(copy.find)
+        if mapped:
+            return mapped
+
+        # Check that the value still exists, or we would evict other copies for nothing.
         yield from download.check()
-        if (progress := (yield from copy.run(copy.reserve))) is None:
+        other_writer_mtime = yield from copy.run(copy.reserve)
+        if other_writer_mtime is None:
             return None
-        if progress != last:
-            last = progress
-            since = monotonic()
-        elif monotonic() > since + patience_s:
+
+        # Another process is ahead of us. Wait for as long as it makes progress.
+        if other_writer_mtime != previous_mtime:
+            previous_mtime = other_writer_mtime
+            progress_at = monotonic()
+        elif monotonic() > progress_at + max_stall_s:
             yield from copy.run(copy.give_up_waiting)
         yield Pause(pause_s)
         pause_s = min(2 * pause_s, MAX_PAUSE_S)
-    return found
 
 
-def _fill(copy: _Copy, download: Download, timeout: float) -> Procedure[memoryview]:
+def _fill(copy: _LocalCopy, download: Download, timeout: float) -> Procedure[memoryview]:
     """Download the value into the reserved file, publish the file and map it.
 
     The step size doubles only while steps are quick, because waiting processes must see the file
     grow.
     """
     size_bytes = download.manifest.size_bytes
-    start = 0
-    count = PIECES_PER_WRITE
     buffer = memoryview(bytearray(min(size_bytes, bytes_of(MAX_STEP_PIECES))))
-    while some := buffer[: min(bytes_of(count), size_bytes - start)]:
-        began = monotonic()
-        yield from download.read(start, some)
-        yield from copy.run(partial(copy.write, start, some))
-        is_quick = monotonic() - began < timeout / QUICK_SHARE
-        count = min(2 * count, MAX_STEP_PIECES) if is_quick else max(count // 2, PIECES_PER_WRITE)
-        start += len(some)
+    step_pieces = PIECES_PER_WRITE
+    offset = 0
+
+    while offset < size_bytes:
+        chunk = buffer[: min(bytes_of(step_pieces), size_bytes - offset)]
+        started_at = monotonic()
+        yield from download.read(offset, chunk)
+        yield from copy.run(partial(copy.write, offset, chunk))
+        offset += len(chunk)
+
+        was_quick = monotonic() - started_at < timeout / QUICK_SHARE
+        if was_quick:
+            step_pieces = min(2 * step_pieces, MAX_STEP_PIECES)
+        else:
+            step_pieces = max(step_pieces // 2, PIECES_PER_WRITE)
+
     return (yield from copy.run(copy.publish))
 
 
@@ -172,12 +192,12 @@ def _directory_of(parent: Path, user: int) -> LocalDirectory:
     return LocalDirectory(parent)
 
 
-class _Partial(NamedTuple):
+class _PartialFile(NamedTuple):
     file: LockFile
     writer: PartFile
 
 
-class _Copy:
+class _LocalCopy:
     """The file operations for one read of a value through the disk cache.
 
     All operations except `close` block, and must be called through `run`.
@@ -196,28 +216,31 @@ class _Copy:
         self._directory = _directory_of(options.directory, system.geteuid())
         manifest = download.manifest
         self._part = part = Part(manifest.id, 0, 0, manifest.size_bytes, download.encoded_key)
-        self._key = xxh3_128_hexdigest(part.key)
+        self._key_hash = xxh3_128_hexdigest(part.key)
         self._name = f"{self._key}-{part.id.hex()}-{file_bytes(part)}"
-        self._partial: _Partial | None = None
-        self._working = threading.Lock()
+        self._partial: _PartialFile | None = None
+        self._work_lock = threading.Lock()
         self._is_closed = False
 
     def run(self, work: Callable[[], T]) -> Procedure[T]:
         """Run blocking file I/O, in a thread if the client is async; DiskCacheError on failure."""
-        result: T = yield FileWork(partial(self._guarded, work))
+        result: T = yield FileWork(partial(self._run_unless_closed, work))
         return result
 
-    def _guarded(self, work: Callable[[], T]) -> T | None:
+    def _run_unless_closed(self, work: Callable[[], T]) -> T | None:
+        """Run file I/O and return its result, or return None if this object has been closed."""
         try:
-            with self._working:
-                return None if self._is_closed else work()
+            with self._work_lock:
+                if self._is_closed:
+                    return None
+                return work()
         except (OSError, Unavailable) as error:
-            raise self._error(error) from error
+            raise self._wrap_error(error) from error
         finally:
-            if self._is_closed:
+            if self._is_closed:  # `close` could not clean up while we held the lock
                 self.close()
 
-    def _error(self, cause: Exception) -> DiskCacheError:
+    def _wrap_error(self, cause: Exception) -> DiskCacheError:
         return DiskCacheError(f"disk_cache {self._options.directory}: {cause}")
 
     def close(self) -> None:
@@ -227,16 +250,21 @@ class _Copy:
         removes the file when it is done, so that no descriptor is closed while in use.
         """
         self._is_closed = True
-        if self._working.acquire(blocking=False):
-            ours, self._partial = self._partial, None
-            self._working.release()
-            if ours is not None:
-                with suppress(OSError, Unavailable), self._folder() as folder:
-                    if _is_at(ours.file.descriptor, path := folder / f"{self._name}{PARTIAL}"):
-                        path.unlink()
-                ours.file.close()
+        if not self._work_lock.acquire(blocking=False):
+            return
+        unfinished = self._partial
+        self._partial = None
+        self._work_lock.release()
+        if unfinished is None:
+            return
 
-    def _folder(self) -> AbstractContextManager[Path]:
+        with suppress(OSError, Unavailable), self._open_folder() as folder:
+            path = folder / self._partial_name
+            if _is_same_file(unfinished.file.descriptor, path):
+                path.unlink()
+        unfinished.file.close()
+
+    def _open_folder(self) -> AbstractContextManager[Path]:
         return self._directory.opened_copies()
 
     # --- a hit ------------------------------------------------------------------------------------
@@ -247,13 +275,15 @@ class _Copy:
             descriptor = self._directory.open_file(f"{COPIES}/{self._name}", os.O_RDONLY)
         except FileNotFoundError:
             return None
+
         try:
             return PartFile(self._part, descriptor).map(self._is_writable, touches=True)
         except DamagedFile as damage:
-            self._report(self._error(damage))
-            with suppress(FileNotFoundError), self._folder() as folder:
+            self._report(self._wrap_error(damage))
+            with suppress(FileNotFoundError), self._open_folder() as folder:
                 check_formats(folder)  # a newer format looks like damage
-                if _is_at(descriptor, path := folder / self._name):
+                path = folder / self._name
+                if _is_same_file(descriptor, path):
                     path.unlink()
         finally:
             os.close(descriptor)
@@ -265,60 +295,68 @@ class _Copy:
         """Make room for the value and create its download file, unless another process is ahead.
 
         Returns:
-            None if the file was created. Otherwise the caller must wait, and gets a number that
-            changes whenever the other process makes progress.
+            None if the file was created. Otherwise the caller must wait, and gets a modification
+            time that changes whenever the other process makes progress.
         """
         self._create_folder()
-        with self._folder() as folder:
-            path = folder / f"{self._name}{PARTIAL}"
-            if _is_being_written(path):
-                return _mtime(path)
-            lock = LockFile(*file_locks.for_folder(folder))
-            with lock.taken(file_locks.EXCLUSIVE) as is_our_turn:
-                # In this order, or a download that is renamed between the two would be missed.
-                if not is_our_turn or _is_being_written(path) or (folder / self._name).exists():
+        with self._open_folder() as folder:
+            partial_path = folder / self._partial_name
+            if _is_being_written(partial_path):
+                return _mtime(partial_path)
+
+            folder_lock = LockFile(*file_locks.for_folder(folder))
+            with folder_lock.taken(file_locks.EXCLUSIVE) as has_lock:
+                if not has_lock:
                     return _mtime(folder)
+                # In this order, or a download that is renamed between the two would be missed.
+                if _is_being_written(partial_path) or (folder / self._name).exists():
+                    return _mtime(folder)
+
                 record_formats(folder, ("copies", "parts"))
-                _make_room(folder, self._key, file_bytes(self._part), self._options.size_bytes)
-                self._partial = self._begin(path)
+                _make_room(folder, self._key_hash, file_bytes(self._part), self._options.size_bytes)
+                self._partial = self._create_partial_file(partial_path)
         return None
 
     def _create_folder(self) -> None:
+        """Create the cache folder, private to this user, unless it exists. It must be local."""
         directory = self._directory
         if directory.copies.is_dir() and not directory.copies.is_symlink():
             return
-        if kind := network_file_system(directory.parent):
-            raise OSError(f"it is on a network file system ({kind}): choose a local disk")
+
+        file_system = network_file_system(directory.parent)
+        if file_system:
+            raise OSError(f"it is on a network file system ({file_system}): choose a local disk")
+
         directory.parent.mkdir(0o700, parents=True, exist_ok=True)
         directory.path.mkdir(0o700, exist_ok=True)
-        with self._folder() as folder:
+        with self._open_folder() as folder:
             folder.mkdir(0o700, exist_ok=True)
             for name, text in TAGS.items():
                 (folder / name).write_text(text)
 
-    def _begin(self, path: Path) -> _Partial:
+    def _create_partial_file(self, path: Path) -> _PartialFile:
         """Create, lock and allocate the download file.
 
         The file is renamed to ``path`` only after locking, because an unlocked download looks
         abandoned to other processes.
         """
-        new = path.with_name(NEW)
-        file = LockFile(new, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+        temporary_path = path.with_name(NEW)
+        file = LockFile(temporary_path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
             file.take(file_locks.EXCLUSIVE)
             writer = PartFile(self._part, file.descriptor)
             writer.allocate()
-            new.rename(path)
+            temporary_path.rename(path)
         except BaseException:
             file.close()
-            new.unlink(missing_ok=True)
+            temporary_path.unlink(missing_ok=True)
             raise
-        return _Partial(file, writer)
+        return _PartialFile(file, writer)
 
     def give_up_waiting(self) -> None:
         """Remove a stopped process's download, so that later reads do not wait for it, and fail."""
-        with self._folder() as folder:
-            (folder / f"{self._name}{PARTIAL}").unlink(missing_ok=True)
+        with self._open_folder() as folder:
+            (folder / self._partial_name).unlink(missing_ok=True)
         raise OSError("another process that is writing to it makes no progress")
 
     def write(self, start: int, data: memoryview) -> None:
@@ -334,9 +372,12 @@ class _Copy:
         assert self._partial is not None
         file, writer = self._partial
         writer.seal()
-        with suppress(FileNotFoundError), self._folder() as folder:
-            if _is_at(file.descriptor, path := folder / f"{self._name}{PARTIAL}"):
+
+        with suppress(FileNotFoundError), self._open_folder() as folder:
+            path = folder / self._partial_name
+            if _is_same_file(file.descriptor, path):
                 path.rename(folder / self._name)
+
         value = writer.map(self._is_writable)
         self._partial = None
         file.close()
@@ -346,7 +387,7 @@ class _Copy:
 # --- eviction -------------------------------------------------------------------------------------
 
 
-def _make_room(folder: Path, key: str, needed_bytes: int, limit_bytes: int) -> None:
+def _make_room(folder: Path, key_hash: str, needed_bytes: int, limit_bytes: int) -> None:
     """Evict cached copies until a new copy of this key fits.
 
     The caller must hold the folder's lock.
@@ -354,37 +395,56 @@ def _make_room(folder: Path, key: str, needed_bytes: int, limit_bytes: int) -> N
     Raises:
         OSError: The copy cannot fit. If the sizes alone show that, no live copy has been evicted.
     """
-    (folder / NEW).unlink(missing_ok=True)
-    sizes = {match[0]: int(match[1]) for match in map(_NAME.fullmatch, os.listdir(folder)) if match}
-    for name in [name for name in sizes if _is_dead(folder, name, key)]:
-        # A download that has just been completed still counts, as does a mapped file on Windows.
-        with suppress(FileNotFoundError, PermissionError):
-            (folder / name).unlink()
-            del sizes[name]
+    sizes = _remove_obsolete_files(folder, key_hash)
     disk = shutil.disk_usage(folder)
-    copies = [n for n in sizes if not n.endswith(PARTIAL)]
     spare_bytes = min(disk.total // SPARE_SHARE, MAX_SPARE_BYTES)
     room_bytes = min(limit_bytes - sum(sizes.values()), disk.free - spare_bytes)
-    if room_bytes + sum(sizes[name] for name in copies) < needed_bytes:
+
+    evictable_names = [name for name in sizes if not name.endswith(PARTIAL)]
+    evictable_bytes = sum(sizes[name] for name in evictable_names)
+    if room_bytes + evictable_bytes < needed_bytes:
         raise OSError(
             f"no room for a value of {short_size(needed_bytes)}: disk_cache_size is "
             f"{short_size(limit_bytes)}, and the disk has {short_size(disk.free)} free"
         )
+
     while room_bytes < needed_bytes:
-        if not copies:
+        if not evictable_names:
             raise OSError("no room for another value: the copies that fill it cannot be deleted")
-        copies.remove(victim := _victim(folder, copies))
-        with suppress(PermissionError):  # Windows deletes no mapped file
+        victim = _choose_victim(folder, evictable_names)
+        evictable_names.remove(victim)
+        with suppress(PermissionError):  # Windows cannot delete a mapped file
             (folder / victim).unlink(missing_ok=True)
             room_bytes += sizes[victim]
 
 
-def _is_dead(folder: Path, name: str, key: str) -> bool:
+def _remove_obsolete_files(folder: Path, key_hash: str) -> dict[str, int]:
+    """Delete abandoned downloads and older values of a key; return the other sizes by name."""
+    (folder / NEW).unlink(missing_ok=True)
+
+    sizes = {}
+    for name in os.listdir(folder):
+        match = _NAME.fullmatch(name)
+        if match:
+            sizes[name] = int(match["size_bytes"])
+
+    obsolete_names = [name for name in sizes if _is_obsolete(folder, name, key_hash)]
+    for name in obsolete_names:
+        # A download that has just been completed still counts, as does a mapped file on Windows.
+        with suppress(FileNotFoundError, PermissionError):
+            (folder / name).unlink()
+            del sizes[name]
+    return sizes
+
+
+def _is_obsolete(folder: Path, name: str, key_hash: str) -> bool:
     """Return whether a cached file is an abandoned download, or an older value of this key."""
-    return not _is_being_written(folder / name) if name.endswith(PARTIAL) else name.startswith(key)
+    if name.endswith(PARTIAL):
+        return not _is_being_written(folder / name)
+    return name.startswith(key_hash)
 
 
-def _victim(folder: Path, names: list[str]) -> str:
+def _choose_victim(folder: Path, names: list[str]) -> str:
     """Choose a copy to evict: the less recently used of two random copies.
 
     With exact LRU, a loop over slightly more data than fits would never hit. See Psounis and
@@ -395,19 +455,21 @@ def _victim(folder: Path, names: list[str]) -> str:
 
 
 def _is_being_written(path: Path) -> bool:
+    """Return whether a process holds the lock of this download file."""
     try:
         return LockFile(path, os.O_RDONLY | system.O_NONBLOCK).is_held
     except FileNotFoundError:
         return False
 
 
-def _is_at(descriptor: int, path: Path) -> bool:
+def _is_same_file(descriptor: int, path: Path) -> bool:
     """Return whether the path still names the open file; FileNotFoundError if the path is gone."""
     # The device is the same, but Wine forgets it when an open file is renamed.
     return os.fstat(descriptor).st_ino == path.stat().st_ino
 
 
 def _mtime(path: Path) -> int:
+    """Return a file's modification time in nanoseconds. A missing file counts as the oldest."""
     try:
         return path.stat().st_mtime_ns
     except FileNotFoundError:

@@ -1,9 +1,21 @@
-"""Reading a large value: its parts come from several members at once, straight into one buffer.
+"""Downloads a large value from the members that store its parts, straight into one buffer.
 
     the manifest --> are all parts there? --> each part, from the first member that has it
 
-If a member fails, the next one continues at the piece where it ended. The same happens if a
-member is much slower than another holder of the part (`Speeds`), but only once for each member.
+Several parts arrive at once. If a member fails, the next one continues at the piece where it ended.
+
+A download can have three reasons to ask a member only after the others:
+
+- The member is the key's owner, and has sent only the manifest of a value that it would normally
+  send whole (`_owner_without_value`). This is known before the download begins.
+- The member is much slower than another holder of the part. Either the client has measured that
+  lately (`Speeds`, which all its downloads share), or this download has interrupted the member
+  (`_abandoned_as_slow`), which it does only once for each member.
+- The member has failed during this download (`Transfer.sort_by_failures`). This outweighs the other
+  two reasons.
+
+A member that has denied having a part is different: it is not asked for that part again until a
+search of the cluster has shown that the part still exists (`_PendingRange.nodes_without_part`).
 """
 
 from __future__ import annotations
@@ -33,23 +45,23 @@ from .transfer import MAX_CHANNELS, PartTransfer, Transfer, TransferContext
 KEEP_S = 1.0  # how often the nodes are reminded to keep the parts of a value being read
 
 GONE = "the value was overwritten, deleted or lost while it was being read"
-_TRIED = PartState.READY, PartState.FAILED  # after any other answer the next member is asked
+_ENDS_ATTEMPT = PartState.READY, PartState.FAILED  # after any other answer the next member is asked
 
 
 @dataclass(slots=True)
-class _Range:
+class _PendingRange:
     """The bytes of one part of a large value that are still to be downloaded.
 
     Attributes:
         start: The offset in the part of the next byte to read.
         into: The unfilled rest of the destination buffer.
-        lacking: The members that have said that they cannot serve the part.
+        nodes_without_part: The members that have said that they cannot serve the part.
     """
 
     part: Part
     start: int
     into: memoryview
-    lacking: set[str] = field(default_factory=set)
+    nodes_without_part: set[str] = field(default_factory=set)
 
     @property
     def piece(self) -> memoryview:
@@ -57,11 +69,16 @@ class _Range:
         return self.into[: bytes_of(1)]
 
     def advance(self, size_bytes: int) -> None:
+        """Record that the next ``size_bytes`` have arrived."""
         self.start += size_bytes
         # Even an empty view of the buffer would make `BytesIO.getvalue` copy it.
-        self.into = self.into[size_bytes:] or memoryview(b"")
+        if size_bytes < len(self.into):
+            self.into = self.into[size_bytes:]
+        else:
+            self.into = memoryview(b"")
 
     def receive(self, channel: Channel) -> None:
+        """Fill the rest of the range from a channel, piece by piece."""
         while self.into:
             channel.receive_piece(self.piece)
             self.advance(len(self.piece))
@@ -71,7 +88,7 @@ class _Receiving(NamedTuple):
     """A job, and the range that it downloads."""
 
     job: PartTransfer
-    wanted: _Range
+    pending: _PendingRange
 
 
 class Download:
@@ -82,28 +99,32 @@ class Download:
     """
 
     def __init__(
-        self, access: TransferContext, read: Operation, encoded_key: bytes, manifest: Manifest
+        self, context: TransferContext, read: Operation, encoded_key: bytes, manifest: Manifest
     ) -> None:
         self.encoded_key = encoded_key
         self.manifest = manifest
-        self._transfer = Transfer(access, read)
-        self._kept_at: float | None = None
-        self._speeds = access.speeds
-        self._avoided: tuple[str, ...] = ()
-        self._abandoned: set[str] = set()  # the members that this download has found too slow
+        self._transfer = Transfer(context, read)
+        self._reminded_at: float | None = None
+        self._speeds = context.speeds
+        self._owner_without_value: str | None = None
+        self._abandoned_as_slow: set[str] = set()  # the members that this download has interrupted
 
     def avoid_owner(self, read: GetOp) -> None:
         """Prefer other members to the key's owner, which has not sent the value with ``read``."""
-        self._avoided = self._first_holders[:1]
-        for owner in self._avoided:
-            waited_s = read.answer_times.pop(owner, 0.0)
-            # A late answer from a near owner means that it gave up waiting for its disk.
-            attempt = Measurement(bytes_of(1), waited_s)
-            if not attempt.is_fast and not read.path.is_far:
-                self._speeds.note(owner, attempt, monotonic())
+        if not self._key_holders:
+            return
+        owner = self._key_holders[0]
+        self._owner_without_value = owner
+
+        # A late answer from a nearby owner means that it gave up waiting for its disk.
+        waited_s = read.answer_times.pop(owner, 0.0)
+        attempt = Measurement(bytes_of(1), waited_s)
+        if not attempt.is_fast and not read.path.is_far:
+            self._speeds.note(owner, attempt, monotonic())
 
     @property
-    def _first_holders(self) -> tuple[str, ...]:
+    def _key_holders(self) -> tuple[str, ...]:
+        """The members that hold the key and the value's first part, beginning with the owner."""
         return self._transfer.placement.holders(self.manifest.part(self.encoded_key, 0))
 
     def open(self) -> Procedure[memoryview | None]:
@@ -111,7 +132,7 @@ class Download:
 
         This does no I/O. It only postpones the next keep-alive to the nodes.
         """
-        self._kept_at = monotonic()
+        self._reminded_at = monotonic()
         yield from ()
         return None
 
@@ -121,12 +142,15 @@ class Download:
         The nodes then keep the files even if the value is overwritten. The first call counts as a
         hit of the value. A missing file raises `PartGone`.
         """
-        use = Use.HIT if self._kept_at is None else Use.KEEP
+        use = Use.HIT if self._reminded_at is None else Use.KEEP
         try:
-            if not (yield from self._transfer.is_whole(self.encoded_key, self.manifest, use)):
+            is_complete = yield from self._transfer.has_all_parts(
+                self.encoded_key, self.manifest, use
+            )
+            if not is_complete:
                 raise PartGone(GONE)
         finally:
-            self._kept_at = monotonic()
+            self._reminded_at = monotonic()
 
     def keep(self) -> Procedure[None]:
         """Remind the nodes to keep the value's parts, at most every KEEP_S, ignoring errors.
@@ -134,186 +158,241 @@ class Download:
         A slow reader's own fetches are too rare, and reach too few nodes, to keep the parts of an
         overwritten value alive.
         """
-        if self._kept_at is None or monotonic() >= self._kept_at + KEEP_S:
+        if self._reminded_at is None or monotonic() >= self._reminded_at + KEEP_S:
             with suppress(TierclusterError):  # the parts still needed may be on other nodes
                 yield from self.check()
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """Download the whole value, as bytes or as a writable buffer that can back arrays."""
         yield from self.check()
-        fill = partial(self.read, 0)
+
+        size_bytes = self.manifest.size_bytes
+        read_from_start = partial(self.read, 0)
         try:
             return (
-                yield from fill_new_buffer(self.manifest.size_bytes, fill, is_writable=is_writable)
+                yield from fill_new_buffer(size_bytes, read_from_start, is_writable=is_writable)
             )
         except Stalled:
-            if not self._avoided or self._avoided != self._first_holders:
-                raise
-            raise PartGone(GONE) from None  # its only disk hangs, so it is a miss, like an entry
+            is_only_on_stalled_owner = self._key_holders == (self._owner_without_value,)
+            if is_only_on_stalled_owner:
+                # The value's only disk hangs. Report a miss, as for an ordinary entry on that disk.
+                raise PartGone(GONE) from None
+            raise
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
         """Fill the buffer with the value's bytes from ``offset`` on.
 
         The range must begin at a multiple of 1 MiB, and end at one or at the end of the value.
         """
-        transfer = self._transfer
-        ranges = list[_Range]()
-        end = offset + len(into)
-        transfer.start_anew()
-        while (ranges := [wanted for wanted in ranges if wanted.into]) or into:
-            while into and len(ranges) < MAX_CHANNELS:
-                number, start = divmod(offset, self.manifest.part_bytes)
-                part = self.manifest.part(self.encoded_key, number)
-                ranges.append(_Range(part, start, some := into[: part.size_bytes - start]))
-                offset = offset + len(some)
-                into = into[len(some) :]
-            yield from transfer.next_round()
-            yield from transfer.update_map()
-            yield from self._round(ranges, is_last=not into and end == self.manifest.size_bytes)
+        reaches_end_of_value = offset + len(into) == self.manifest.size_bytes
+        ranges = list[_PendingRange]()
+        self._transfer.restart_timeouts()
 
-    def _round(self, ranges: list[_Range], *, is_last: bool) -> Procedure[None]:
+        while ranges or into:
+            # Split ranges off the front of the buffer, until each channel has one to download.
+            while into and len(ranges) < MAX_CHANNELS:
+                part_number, start_in_part = divmod(offset, self.manifest.part_bytes)
+                part = self.manifest.part(self.encoded_key, part_number)
+                range_bytes = min(part.size_bytes - start_in_part, len(into))
+                ranges.append(_PendingRange(part, start_in_part, into[:range_bytes]))
+                offset += range_bytes
+                into = into[range_bytes:]
+
+            yield from self._transfer.back_off()
+            yield from self._transfer.update_map()
+            yield from self._run_round(ranges, is_last=reaches_end_of_value and not into)
+            ranges = [pending for pending in ranges if pending.into]
+
+    def _run_round(self, ranges: list[_PendingRange], *, is_last: bool) -> Procedure[None]:
         """Make one attempt to download each of these byte ranges of a large value.
 
         While bytes arrive, the nodes are reminded not to delete the value. ``is_last`` says that
         these ranges end the value, so that no reminder is needed once they are complete.
         """
-        transfer = self._transfer
-        jobs = list[_Receiving]()
-        seen = [pending.start for pending in ranges]
+        downloads = list[_Receiving]()
+        previous_offsets = [pending.start for pending in ranges]
 
-        def keep_if_moving() -> Procedure[None]:
-            if seen != (starts := [pending.start for pending in ranges]):
-                seen[:] = starts
-                if any(pending.into for pending in ranges) or not is_last:
-                    yield from self.keep()
-                transfer.note_progress()
+        def note_any_progress() -> Procedure[None]:
+            nonlocal previous_offsets
+            offsets = [pending.start for pending in ranges]
+            if offsets == previous_offsets:
+                return
+            previous_offsets = offsets
+            if not is_last or any(pending.into for pending in ranges):
+                yield from self.keep()
+            self._transfer.note_progress()
 
-        def watch() -> Procedure[None]:
-            self._abandon_slow_members(jobs)
-            return keep_if_moving()
+        def while_waiting() -> Procedure[None]:
+            self._abandon_slow_members(downloads)
+            return note_any_progress()
 
-        for wanted in ranges:
-            nodes = self._members_to_ask(wanted)
-            if not nodes:
-                if not (yield from transfer.find([wanted.part], Use.KEEP)):
-                    raise PartGone(GONE)
-                wanted.lacking.clear()
-            for node in nodes:
-                if (yield from self._ask(node, wanted, jobs)) in _TRIED:
-                    break
-        abandoned_before = self._abandoned.copy()
-        yield from transfer.run([job for job, _ in jobs], watch, is_watched=True)
-        self._note_speeds(jobs, noted=self._abandoned - abandoned_before)
-        yield from keep_if_moving()
+        for pending in ranges:
+            yield from self._request_range(pending, downloads)
+
+        abandoned_before = self._abandoned_as_slow.copy()
+        jobs = [download.job for download in downloads]
+        yield from self._transfer.run_jobs(jobs, while_waiting, watches_speed=True)
+
+        self._note_speeds(downloads, already_noted=self._abandoned_as_slow - abandoned_before)
+        yield from note_any_progress()
+
+    def _request_range(
+        self, pending: _PendingRange, downloads: list[_Receiving]
+    ) -> Procedure[None]:
+        """Ask one member after another for a byte range, until one serves it or fails.
+
+        If the bytes will come over a channel, the job for them is appended to ``downloads``.
+        """
+        nodes = self._members_to_ask(pending)
+        if not nodes:
+            # Every member has denied having the part, but it may have been moving between them.
+            lost_parts = yield from self._transfer.find_lost_parts([pending.part], Use.KEEP)
+            if lost_parts:
+                raise PartGone(GONE)
+            pending.nodes_without_part.clear()  # the next round asks them all again
+            return
+
+        for node in nodes:
+            state = yield from self._request_from(node, pending, downloads)
+            if state in _ENDS_ATTEMPT:
+                return
 
     # --- the choice of a member -------------------------------------------------------------------
 
-    def _members_to_ask(self, wanted: _Range) -> list[str]:
-        """Return the members that may have the range, in the order in which to try them."""
-        members = self._transfer.placement.members(wanted.part)
-        members = [node for node in members if node not in wanted.lacking]
-        members.sort(key=lambda node: node in self._avoided or self._is_slow(node, wanted))
-        return self._transfer.best_first(members)
+    def _members_to_ask(self, pending: _PendingRange) -> list[str]:
+        """Return the members that may have the range, in the order in which to try them.
 
-    def _is_slow(self, node: str, wanted: _Range) -> bool:
+        Members that are expected to be slow come after the others, and failed members come last.
+        """
+
+        def is_expected_to_be_slow(node: str) -> bool:
+            return node == self._owner_without_value or self._is_slow(node, pending)
+
+        members = self._transfer.placement.members(pending.part)
+        candidates = [node for node in members if node not in pending.nodes_without_part]
+        candidates.sort(key=is_expected_to_be_slow)
+        return self._transfer.sort_by_failures(candidates)
+
+    def _is_slow(self, node: str, pending: _PendingRange) -> bool:
         """Return whether the member is known to be much slower than another holder of the range."""
-        if node in self._abandoned:
-            return bool(self._alternatives(node, wanted))
+        if node in self._abandoned_as_slow:
+            return bool(self._other_holders(node, pending))
         if node not in self._speeds.suspects:
             return False
-        return self._speeds.is_avoided(node, self._alternatives(node, wanted), monotonic())
+        return self._speeds.is_avoided(node, self._other_holders(node, pending), monotonic())
 
-    def _alternatives(self, node: str, wanted: _Range) -> list[str]:
-        """Return the other holders of the range that have not let this download down."""
+    def _other_holders(self, node: str, pending: _PendingRange) -> list[str]:
+        """Return the holders that could serve the range instead of ``node``.
+
+        Holders are left out if they are missing the part, have been too slow, or have failed.
+        """
         placement = self._transfer.placement
-        excluded = {node, *wanted.lacking, *self._abandoned}
+        excluded = {node, *pending.nodes_without_part, *self._abandoned_as_slow}
         return [
             other
-            for other in placement.holders(wanted.part)
+            for other in placement.holders(pending.part)
             if other in placement.durable
             and other not in excluded
             and not self._transfer.has_failed(other)
         ]
 
-    def _abandon_slow_members(self, jobs: list[_Receiving]) -> None:
-        """Stop the running jobs that another holder would finish much sooner."""
+    def _abandon_slow_members(self, downloads: list[_Receiving]) -> None:
+        """Stop the running downloads of parts that another member would deliver much sooner."""
         now = monotonic()
-        running = [receiving for receiving in jobs if receiving.job.ended_at is None]
-        for node, own in _by_member(running).items():
+        running = [download for download in downloads if download.job.ended_at is None]
+        for node, node_downloads in _group_by_member(running).items():
             path = self._transfer.path_to(node)
-            proof_s = self._transfer.proof_s + (path.slack_s if path.is_far else 0.0)
-            read = self._measure(node, own, now)
-            if node in self._abandoned or read.seconds < proof_s:
+            min_observed_s = self._transfer.slow_after_s
+            if path.is_far:
+                min_observed_s += path.slack_s
+
+            speed = self._measure(node, node_downloads, now)
+            if node in self._abandoned_as_slow or speed.seconds < min_observed_s:
                 continue
 
-            too_slow = [
+            slow_jobs = [
                 job
-                for job, wanted in own
-                if self._speeds.is_much_slower(node, read, self._alternatives(node, wanted), now)
+                for job, pending in node_downloads
+                if self._speeds.is_much_slower(node, speed, self._other_holders(node, pending), now)
             ]
-            for job in too_slow:
-                job.abandon()
-            if too_slow:
-                self._abandoned.add(node)
-                self._speeds.note(node, read, now)
-                self._transfer.start_anew()
+            if slow_jobs:
+                for job in slow_jobs:
+                    job.abandon()
+                self._abandoned_as_slow.add(node)
+                self._speeds.note(node, speed, now)
+                self._transfer.restart_timeouts()
 
-    def _note_speeds(self, jobs: list[_Receiving], noted: set[str]) -> None:
-        """Record the speed of each member in a finished round, except those ``noted`` already."""
+    def _note_speeds(self, downloads: list[_Receiving], already_noted: set[str]) -> None:
+        """Record the speed of each member in a finished round, except those ``already_noted``."""
         now = monotonic()
-        for node, own in _by_member(jobs).items():
-            read = self._measure(node, own, now)
-            has_failed_quickly = read.is_fast and any(job.error for job, _ in own)
-            if node not in noted and read.seconds > 0 and not has_failed_quickly:
-                self._speeds.note(node, read, now)
+        for node, node_downloads in _group_by_member(downloads).items():
+            speed = self._measure(node, node_downloads, now)
+            has_failed = any(download.job.error for download in node_downloads)
+            # A quick failure must not make the member look fast.
+            is_meaningful = speed.seconds > 0 and not (has_failed and speed.is_fast)
+            if is_meaningful and node not in already_noted:
+                self._speeds.note(node, speed, now)
 
-    def _measure(self, node: str, own: list[_Receiving], now: float) -> Measurement:
+    def _measure(self, node: str, downloads: list[_Receiving], now: float) -> Measurement:
         """Return what a member's concurrent jobs have delivered together."""
-        size_bytes = sum([job.bytes_so_far for job, _ in own])
-        if any(wanted.into for _, wanted in own):
+        size_bytes = sum([job.bytes_so_far for job, _ in downloads])
+        if any(pending.into for _, pending in downloads):
             size_bytes += bytes_of(1)  # a member sends nothing until it has read a whole piece
-        seconds = max([job.open_s(now) for job, _ in own])
+        seconds = max([job.seconds_open(now) for job, _ in downloads])
         return Measurement(size_bytes, seconds, self._transfer.path_to(node).is_far)
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def _ask(self, node: str, wanted: _Range, jobs: list[_Receiving]) -> Procedure[int]:
+    def _request_from(
+        self, node: str, pending: _PendingRange, downloads: list[_Receiving]
+    ) -> Procedure[int]:
         """Request a byte range of a large value from one node, and return its `PartState` answer.
 
-        If the bytes will come over a dedicated TCP connection, a job that receives them is appended
-        to ``jobs``. Otherwise the reply brings the next bytes, which are copied into ``wanted``.
+        If the bytes will come over a channel, a job that receives them is appended to
+        ``downloads``. Otherwise the reply brings the next bytes, which are copied into ``pending``.
         """
         path = self._transfer.path_to(node)
-        via = self._transfer.via(node)
-        # Slow answers alone must not decide this, or an overload would feed itself:
-        # 1. Many readers make a node answer slowly.
-        # 2. They take it for distant, and have its serving thread relay their values.
-        # 3. That thread falls further behind, until the node loses its lease.
-        if path.is_far and len(self.manifest.numbers) == 1:
-            via = Via.RELAY  # a new channel would take a dozen round trips to get up to speed
-        size_bytes = len(wanted.into)
+        via = self._choose_via(node)
+        size_bytes = len(pending.into)
         if via is Via.RELAY:
-            size_bytes = min(size_bytes, bytes_of(RELAYED_PIECES if path.slack_s else 1))
-        fields = MovePart(wanted.part.pack(), wanted.start, wanted.start + size_bytes, via)
-        began = monotonic()
-        answer, body = yield from self._transfer.move(node, fields)
+            max_pieces = RELAYED_PIECES if path.slack_s else 1
+            size_bytes = min(size_bytes, bytes_of(max_pieces))
+
+        fields = MovePart(pending.part.pack(), pending.start, pending.start + size_bytes, via)
+        sent_at = monotonic()
+        answer, body = yield from self._transfer.request_move(node, fields)
+
         if answer.state == PartState.READY and via is Via.CHANNEL:
-            if job := self._transfer.job(node, answer.ticket, wanted.receive):
-                jobs.append(_Receiving(job, wanted))
+            job = self._transfer.create_job(node, answer.ticket, pending.receive)
+            if job is not None:
+                downloads.append(_Receiving(job, pending))
         elif answer.state == PartState.READY:
             check(len(body) == size_bytes, "size of a piece")
-            wanted.into[:size_bytes] = body
-            wanted.advance(size_bytes)
+            pending.into[:size_bytes] = body
+            pending.advance(size_bytes)
             self._transfer.note_progress()
             now = monotonic()
-            self._speeds.note(node, Measurement(size_bytes, now - began, path.is_far), now)
+            self._speeds.note(node, Measurement(size_bytes, now - sent_at, path.is_far), now)
         elif answer.state not in (PartState.BUSY, PartState.QUEUED, PartState.FAILED):
-            wanted.lacking.add(node)
+            pending.nodes_without_part.add(node)
         return answer.state
 
+    def _choose_via(self, node: str) -> Via:
+        """Return whether to download from a member over a channel, or in its replies (relayed)."""
+        usual_via = self._transfer.via(node)
 
-def _by_member(jobs: Iterable[_Receiving]) -> dict[str, list[_Receiving]]:
+        # `is_far` must not rest on slow answers alone, or an overload would feed itself:
+        # 1. Many readers make a node answer slowly.
+        # 2. They take the node for distant, and have its serving thread relay their values.
+        # 3. That thread falls further behind, until the node loses its lease.
+        has_single_part = len(self.manifest.numbers) == 1
+        if self._transfer.path_to(node).is_far and has_single_part:
+            return Via.RELAY  # a new channel would take a dozen round trips to get up to speed
+        return usual_via
+
+
+def _group_by_member(downloads: Iterable[_Receiving]) -> dict[str, list[_Receiving]]:
     by_member = defaultdict[str, list[_Receiving]](list)
-    for receiving in jobs:
-        by_member[receiving.job.node].append(receiving)
+    for download in downloads:
+        by_member[download.job.node].append(download)
     return by_member

@@ -1,4 +1,4 @@
-"""Which members should have a part, and where to look for it. Pure; clients and nodes share it.
+"""Decides which members should store each part of a large value, and where to look for a part.
 
 A part belongs on the holders of its slot. If one of them cannot take it, the next member on the
 slot's preference list stands in, and hands it over later: the sloppy quorum and hinted handoff of
@@ -21,7 +21,9 @@ RECENT_PARTS = 256  # a round of the replicator asks for the slot of each part a
 @lru_cache(RECENT_PARTS)
 def slot_of_part(part: Part) -> int:
     """Return a part's slot. The first part is with its key, and the others are scattered."""
-    return xxh3_64_intdigest(part.id, part.number) % SLOTS if part.number else slot_of(part.key)
+    if part.number == 0:
+        return slot_of(part.key)
+    return xxh3_64_intdigest(part.id, part.number) % SLOTS
 
 
 def takes_parts(member: Member) -> bool:
@@ -48,7 +50,9 @@ def others_needed(me: Member | None, tier_map: TierMap) -> int:
     If ``me`` is leaving or its disk has failed, one other member is enough. That member is then
     responsible for further copies, so that the value is counted only once.
     """
-    return tier_map.copies - 1 if me is not None and counts_as_copy(me) else 1
+    if me is not None and counts_as_copy(me):
+        return tier_map.copies - 1
+    return 1
 
 
 class PartPlacement:
@@ -63,10 +67,11 @@ class PartPlacement:
         self.map = tier_map
         self._holders = holders(tier_map)
         self._ring = ring_of(tier_map)
-        self._takers: dict[int, list[str]] = {}  # by slot
+        self._takers_by_slot: dict[int, list[str]] = {}  # by slot
+
         self.up = {member.id: member for member in tier_map.members if member.state is NodeState.UP}
         self.durable = {node for node, member in self.up.items() if counts_as_copy(member)}
-        self._open = {
+        self._accepting_nodes = {
             node
             for node, member in self.up.items()
             if takes_parts(member) and not member.tier(Tier.COLD).is_read_only
@@ -83,16 +88,20 @@ class PartPlacement:
 
     def takers(self, part: Part) -> list[str]:
         """Return the nodes that could store this part of a large value, the preferred first."""
-        if (slot := slot_of_part(part)) not in self._takers:
-            self._takers[slot] = [node for node in self.members(part) if node in self._open]
-        return self._takers[slot].copy()
+        slot = slot_of_part(part)
+        if slot not in self._takers_by_slot:
+            self._takers_by_slot[slot] = [
+                node for node in self.members(part) if node in self._accepting_nodes
+            ]
+        return self._takers_by_slot[slot].copy()
 
     def search_order(self, part: Part) -> list[str]:
         """Return the nodes to ask, in order, before this part of a large value counts as lost."""
         # Under one map, a member drops its copy only for members ahead of it. So the search ends
-        # by going backwards. With only the way forwards:
+        # by going backwards. If it only went forwards, this could happen:
         # 1. We ask the holder, which has not got the part yet.
         # 2. The member that stood in for it hands the part over, and drops its own copy.
         # 3. We ask that member, and conclude that nobody has the part.
         members = self.members(part)
-        return members + members[-2::-1]
+        way_back = list(reversed(members[:-1]))
+        return members + way_back

@@ -1,4 +1,8 @@
-"""Tickets that open channels (`channels.py`), idle channels, and unreachable direct ports."""
+"""Bookkeeping for channels, the TCP connections that carry large values (`channels.py`).
+
+A ticket permits one transfer on a channel. Idle channels are pooled for reuse. If a node's port for
+channels is unreachable, transfers take a detour through ordinary requests.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +44,25 @@ class ChannelTicket(NamedTuple):
     fingerprint: bytes
 
     def pack(self) -> bytes:
-        return _HEAD.pack(*self[:-1]) + self.fingerprint
+        return _HEAD.pack(self.port, self.number, self.secret) + self.fingerprint
 
 
 def read_ticket(data: bytes) -> ChannelTicket:
     """Parse a packed `ChannelTicket`, raising ProtocolError if it is truncated."""
     if len(data) < _HEAD.size:
         raise ProtocolError("the ticket for a transfer is cut off")
-    return ChannelTicket._make((*_HEAD.unpack_from(data), data[_HEAD.size :]))
+    port, number, secret = _HEAD.unpack_from(data)
+    return ChannelTicket(port, number, secret, fingerprint=data[_HEAD.size :])
+
+
+class _IdleRecord(NamedTuple):
+    key: Hashable
+    expires_at: float
+
+
+class _Detour(NamedTuple):
+    ends_at: float
+    length_s: float
 
 
 class IdleChannels(Generic[T]):
@@ -62,27 +77,30 @@ class IdleChannels(Generic[T]):
         self._close = close
         self._limit = limit
         self._idle_s = idle_s
-        self._idle: dict[T, tuple[Hashable, float]] = {}  # with its key and its expiry
+        self._idle: dict[T, _IdleRecord] = {}  # the oldest first
 
     def add(self, key: Hashable, channel: T, now: float) -> None:
-        self._idle[channel] = key, now + self._idle_s
+        self._idle[channel] = _IdleRecord(key, expires_at=now + self._idle_s)
         self.expire(now)
 
     def take(self, key: Hashable, now: float) -> T | None:
         """Remove and return the channel that was last added under this key, if any."""
         self.expire(now)
-        for channel, (its_key, _) in reversed(self._idle.copy().items()):
-            if its_key == key and self._idle.pop(channel, None) is not None:
+        for channel, record in reversed(self._idle.copy().items()):
+            # The pop fails if another thread has taken the channel meanwhile.
+            if record.key == key and self._idle.pop(channel, None) is not None:
                 return channel
         return None
 
     def discard(self, key: Hashable, now: float) -> None:
+        """Close all idle channels that were added under this key."""
         while channel := self.take(key, now):
             self._close(channel)
 
     def expire(self, now: float) -> None:
-        for channel, (_, expires) in self._idle.copy().items():
-            if now < expires and len(self._idle) <= self._limit:
+        """Close the channels that have been idle for too long, and the oldest beyond the limit."""
+        for channel, record in self._idle.copy().items():
+            if now < record.expires_at and len(self._idle) <= self._limit:
                 return
             if self._idle.pop(channel, None):
                 self._close(channel)
@@ -101,18 +119,26 @@ class Detours:
     """
 
     def __init__(self) -> None:
-        self._by_node: dict[str, tuple[float, float]] = {}  # the end of the detour, and its length
+        self._by_node: dict[str, _Detour] = {}
 
     def is_needed(self, node: str, now: float) -> bool:
-        return now < self._by_node.get(node, (now, 0.0))[0]
+        detour = self._by_node.get(node)
+        return detour is not None and now < detour.ends_at
 
     def note(self, node: str, now: float, *, was_opened: bool) -> None:
         """Record whether a node's port for bulk transfers was reached; if not, avoid it a while."""
         if was_opened:
             self._by_node.pop(node, None)
-        elif not self.is_needed(node, now):
-            if len(self._by_node) >= MAX_DETOURS:
-                self._by_node.clear()
-            last_s = self._by_node.get(node, (now, 0.0))[1]
-            length_s = min(max(2 * last_s, MIN_DETOUR_S), MAX_DETOUR_S)
-            self._by_node[node] = now + length_s, length_s
+            return
+        if self.is_needed(node, now):  # the port is already being avoided
+            return
+
+        if len(self._by_node) >= MAX_DETOURS:
+            self._by_node.clear()
+
+        previous = self._by_node.get(node)
+        if previous is None:
+            length_s = MIN_DETOUR_S
+        else:
+            length_s = min(2 * previous.length_s, MAX_DETOUR_S)
+        self._by_node[node] = _Detour(ends_at=now + length_s, length_s=length_s)

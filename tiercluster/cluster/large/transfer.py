@@ -1,19 +1,34 @@
-"""What uploads and downloads share: they ask members about parts, and move several at a time.
+"""The logic that uploads and downloads of large values share: requests, retries and timeouts.
 
-The bytes of a part take the first of these ways that works (`Via`):
+A large value is stored as parts, which are files on the disks of the cluster's members. The bytes
+of a part travel in the first of these ways that works (`Via`):
 
-    CHANNEL   a connection to the member's disk process (`channels.py`), in a thread
-    RELAY     a few pieces in each request or reply, through the member's shard
+    CHANNEL   over a TCP connection to the member's disk process (`channels.py`), in a thread
+    RELAY     a few pieces in each request or reply, through the member's serving thread
 
-A member that fails is tried last from then on. A transfer fails when it has waited for the client's
-timeout without progress or a sign of life. Only unanswered requests, channels and backoff use that
-time up, so a client that is short of CPU time does not take its own delays for an outage.
+A transfer works in rounds. In each round it asks members for some parts, and moves those
+concurrently. A member that fails is tried last from then on.
 
-A member whose queue stands still is left quickly the first time. After that, or if there is no
-other, the transfer waits while that member's disk works. The upload of a value that also fits an
-entry never waits like this, since memory can take the value.
+Four time limits apply. They differ in what they measure, and in what happens when they run out:
 
-A hurried transfer (`Patience.HURRIED`) also has an `Allowance`, which only moving bytes refill.
+1. The *progress timeout* (`_timeout_left_s`) ends the transfer. It is the client's timeout, and
+   restarts with any progress or sign of life. Only unanswered requests, failed channels and backoff
+   use it up, so a client that is short of CPU time does not mistake its own delays for an outage.
+2. The *answer timeout* (`_answer_timeout_s`) ends one wait for a silent member. It is short at
+   first, so that enough of the progress timeout remains to try another member.
+3. The *allowance* (`_hurried_allowance`) ends the transfer, but only if the caller prefers a miss
+   to a long wait. Unlike the progress timeout it ignores signs of life, and each MiB earns only a
+   limited time, so it also stops a trickle.
+4. The *slow-member limit* (`slow_after_s`) never ends the transfer. After this time a download may
+   leave a member that is delivering bytes for one that would be much faster.
+
+Three flags say how willing a transfer is to wait:
+
+- `_prefers_miss` comes from the caller (`Patience.HURRIED`), and turns the allowance on.
+- `_can_store_inline` comes from the value, which is small enough for an ordinary entry. The upload
+  then raises `DiskTooSlow` instead of waiting for a disk, since memory can take the value.
+- `is_last_resort` comes from events, and is the only flag that changes. Once it is set, members are
+  asked to wait for their slow disks instead of refusing, unless the value can be stored inline.
 """
 
 from __future__ import annotations
@@ -24,6 +39,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from operator import methodcaller
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -57,30 +73,34 @@ from .tickets import ChannelTicket, Detours, IdleChannels, read_ticket
 
 MAX_CHANNELS = 4  # the most concurrent channels of one call
 MAX_UPLOADS = 4  # the most concurrent uploads of one client
-PLACE_PAUSE_S = 0.002  # a queued upload sleeps this long for each upload ahead of it
-MAX_PLACE_PAUSE_S = 0.25
+QUEUE_PAUSE_S = 0.002  # a queued upload sleeps this long for each upload ahead of it
+MAX_QUEUE_PAUSE_S = 0.25
 # A silent member gets the timeout divided by this, which leaves time to try another member.
-PATIENCE_SHARE = 3
-MAX_PATIENCE_S = 2.0
+FIRST_TRY_DIVISOR = 3
+MAX_FIRST_TRY_S = 2.0
 # The bounds of the backoff after a round without progress.
-MIN_PAUSE_S = 0.001
-MAX_PAUSE_S = 0.05
+MIN_BACKOFF_S = 0.001
+MAX_BACKOFF_S = 0.05
 MAX_QUEUED_S = 30.0  # the longest wait without progress for a member that answers BUSY
 STALLED_S = 5.0  # after a disk was too slow, values that fit an entry avoid files for this long
 # The target duration of one relayed message to a distant member. The link idles for a round trip
 # after each message.
-RELAY_S = 2.0
+RELAY_TARGET_S = 2.0
+MIN_MEASURED_S = 0.001  # a shorter duration is rounded up, so that throughput stays finite
 # A detour around a distant member's direct port lasts longer by this multiple of
 # `RoundTrip.slack_s`, because each attempt to connect costs more.
-DETOUR_SLACKS = 10
+DETOUR_SLACK_FACTOR = 10
 SLICE_S = 1.0  # the longest that a call waits for its channels without doing anything else
-CHECKS = 3  # how often a call checks its channels in the time that it gives a slow member
+SPEED_CHECKS = 3  # how often a call checks its channels within `Transfer.slow_after_s`
 
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
 
 
 def _as_stalled(error: TierclusterError) -> TierclusterError:
-    return Stalled(str(error)) if isinstance(error, DeadlineExceeded) else error
+    """Convert a timeout to `Stalled`, and return any other error unchanged."""
+    if isinstance(error, DeadlineExceeded):
+        return Stalled(str(error))
+    return error
 
 
 @lru_cache(1)
@@ -99,13 +119,16 @@ class DiskSizes:
     """
 
     def __init__(self) -> None:
-        self._last: tuple[TierMap | None, dict[str, int]] = None, {}
+        # One tuple, so that another thread never sees a map with the sizes of a different map.
+        self._map_and_sizes: tuple[TierMap | None, dict[str, int]] = None, {}
 
-    def under(self, tier_map: TierMap) -> dict[str, int]:
+    def for_map(self, tier_map: TierMap) -> dict[str, int]:
         """Return the known disk sizes in bytes by member id. The caller may add to the dict."""
-        if (last := self._last)[0] != tier_map:
-            self._last = last = tier_map, {}
-        return last[1]
+        cached_map, sizes = self._map_and_sizes
+        if cached_map != tier_map:
+            sizes = {}
+            self._map_and_sizes = tier_map, sizes
+        return sizes
 
 
 class UploadQueue:
@@ -116,7 +139,7 @@ class UploadQueue:
     """
 
     def __init__(self) -> None:
-        self._lines: dict[tuple[int, int], list[object]] = {}  # by process
+        self._queues: dict[tuple[int, int], list[object]] = {}  # by process
         self._progress_at = 0.0
         self._stalled_until = 0.0
 
@@ -131,23 +154,29 @@ class UploadQueue:
     def note_progress(self) -> None:
         self._progress_at = monotonic()
 
-    def in_turn(self, upload: Procedure[int], timeout: float) -> Procedure[int]:
+    def run_in_turn(self, upload: Procedure[int], timeout: float) -> Procedure[int]:
         """Run an upload once fewer than MAX_UPLOADS are ahead of it, and return its result.
 
-        It also starts if the running uploads make no progress for about ``timeout`` seconds.
-        Otherwise an outage would make the last upload wait for the timeouts of all those ahead.
+        The upload also starts if the running uploads make no progress for about ``timeout``
+        seconds. Otherwise, in an outage, it would wait for the timeouts of all uploads ahead of it.
         """
-        line = self._lines.setdefault(process(), [])
-        since = monotonic()
+        queue = self._queues.setdefault(process(), [])
+        queued_at = monotonic()
         try:
-            line.append(upload)
-            while (ahead := line.index(upload) + 1 - MAX_UPLOADS) > 0:
-                if monotonic() > max(since, self._progress_at) + timeout + SLICE_S:
+            queue.append(upload)
+            while True:
+                must_finish_first = queue.index(upload) + 1 - MAX_UPLOADS
+                if must_finish_first <= 0:
                     break
-                yield Pause(min(ahead * PLACE_PAUSE_S, MAX_PLACE_PAUSE_S))
+
+                stop_waiting_at = max(queued_at, self._progress_at) + timeout + SLICE_S
+                if monotonic() > stop_waiting_at:
+                    break
+                yield Pause(min(must_finish_first * QUEUE_PAUSE_S, MAX_QUEUE_PAUSE_S))
+
             return (yield from upload)
         finally:
-            line.remove(upload)
+            queue.remove(upload)
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +231,10 @@ class PartOp(NodeOp):
 class PartTransfer:
     """The transfer of one part of a large value over its own TCP connection, and its outcome.
 
+    Other code calls this a *job*, because it usually runs in a thread of its own.
+
     Attributes:
+        work: Sends or receives the bytes, once the channel is open.
         reused: The idle channel for which the ticket was issued, if any.
         channel: The channel, once it is open. It stays open if the transfer has succeeded.
         error: After `run`, None if the transfer has succeeded.
@@ -234,7 +266,7 @@ class PartTransfer:
             return self.channel.moved_bytes
         return self.moved_bytes
 
-    def open_s(self, now: float) -> float:
+    def seconds_open(self, now: float) -> float:
         """Return for how long the job has had its channel."""
         if self.opened_at is None:
             return 0.0
@@ -242,6 +274,7 @@ class PartTransfer:
         return until - self.opened_at
 
     def run(self) -> None:
+        """Open the channel and move the bytes. An error is stored in ``error``, not raised."""
         try:
             channel = connect(self.address, self.ticket, self.timeouts, self.reused)
             with self._lock:
@@ -249,8 +282,10 @@ class PartTransfer:
                 self.opened_at = monotonic()
             if not self.is_abandoned:
                 self.work(channel)
-        except Exception as error:  # noqa: BLE001 - `Transfer.run` raises what it does not expect
-            self.error = error.with_traceback(None) if isinstance(error, OSError) else error
+        except OSError as error:
+            self.error = error.with_traceback(None)
+        except Exception as error:  # noqa: BLE001 - `Transfer.run_jobs` raises it in the caller
+            self.error = error
 
         with self._lock:
             self.moved_bytes = self.bytes_so_far
@@ -271,38 +306,60 @@ class PartTransfer:
                 self.channel.interrupt()
 
 
+class _SearchResult(NamedTuple):
+    """The outcome of asking the members for some parts.
+
+    Attributes:
+        not_found: The parts that no member has confirmed to have.
+        uncertain: The parts about which some member gave no definite answer.
+    """
+
+    not_found: list[Part]
+    uncertain: set[Part]
+
+
 class Transfer:
-    """The state of one upload or download: its timeout, its tier map and the members' failures.
+    """The state of one upload or download: its timeouts, its tier map and the members' failures.
+
+    The module's docstring explains how the timeouts and the flags differ.
 
     Args:
-        access: The client's settings and shared state.
+        context: The client's settings and shared state.
         latest: The call's latest operation, whose routing table and patience the transfer adopts.
-        may_be_entry: The value can be stored as an entry instead. The methods then raise
+        may_be_entry: The value can be stored inline, as an ordinary entry. The methods then raise
             `DiskTooSlow` where they would otherwise wait for a disk.
 
     Attributes:
-        is_patient: Members are asked to wait for their disks, since turning to another is no use.
+        is_last_resort: Turning to another member would not help, because there is only one, one has
+            already failed, or all have refused. Members are then asked to wait for their disks.
+        slow_after_s: How long a member may be slow before a download turns to a faster one.
+        placement: Where the parts belong, by the newest tier map that this transfer has seen.
     """
 
     def __init__(
-        self, access: TransferContext, latest: Operation, *, may_be_entry: bool = False
+        self, context: TransferContext, latest: Operation, *, may_be_entry: bool = False
     ) -> None:
         router = router_of(latest)
         assert router is not None
-        self._access = access
-        self._may_be_entry = may_be_entry
-        self._is_hurried = latest.patience is Patience.HURRIED
-        self._allowance = Allowance(access.timeout)
-        # How long a member may be slow before the transfer turns to another.
-        self.proof_s = min(access.timeout / PATIENCE_SHARE, PROOF_S)
+        self._context = context
         self.placement = _placement_of(router)
-        self._failures = Counter[str]()
-        self.is_patient = len(self.placement.up) == 1
+        self._newest_version = 0  # the newest map version that any member's answer has named
+
+        # How long the transfer is willing to wait.
+        self._can_store_inline = may_be_entry
+        self._prefers_miss = latest.patience is Patience.HURRIED
+        self.is_last_resort = len(self.placement.up) == 1
+        self._hurried_allowance = Allowance(context.timeout)
+        self.slow_after_s = min(context.timeout / FIRST_TRY_DIVISOR, PROOF_S)
+
+        # What the transfer has learned about the members.
+        self._failure_counts = Counter[str]()
         self._paths: dict[str, Path] = {}
-        self._reused: dict[bytes, Channel] = {}  # by the ticket that was issued for each
+        self._channels_by_ticket: dict[bytes, Channel] = {}  # idle, and about to be reused
         self._relayed_pieces = 1
-        self._newest_version = 0  # of the maps under which members have answered
-        self._error: TierclusterError = Unavailable(
+
+        # Raised if the transfer times out.
+        self._latest_error: TierclusterError = Unavailable(
             "a large value has made no progress: its nodes are busy, or are starting"
         )
         self.note_progress()
@@ -310,25 +367,28 @@ class Transfer:
     # --- time -------------------------------------------------------------------------------------
 
     def note_progress(self) -> None:
-        """Restart the timeout."""
+        """Restart the progress timeout and the backoff, because the transfer has advanced."""
         self._progress_at = monotonic()
-        self._pause_s = 0.0
+        self._backoff_s = 0.0
         self._busy_since: float | None = None
         self._unanswered_s = 0.0  # spent on requests since the latest answer of any member
-        self._left_s = self._access.timeout
+        self._timeout_left_s = self._context.timeout
 
-    def start_anew(self) -> None:
-        """Restart the timeout and the allowance, for a new call or a new choice of member."""
+    def restart_timeouts(self) -> None:
+        """Restart the progress timeout and the allowance, for a new call or another member."""
         self.note_progress()
-        self._allowance.renew()
+        self._hurried_allowance.renew()
 
-    def _note_queued(self) -> None:
-        """Extend the timeout for a member that is alive, but busy evicting or transferring."""
+    def _extend_timeout(self) -> None:
+        """Refill the progress timeout, because a member is alive but has not moved bytes yet.
+
+        After MAX_QUEUED_S without progress the refill shrinks, so that the wait ends eventually.
+        """
         overdue_s = max(monotonic() - self._progress_at - MAX_QUEUED_S, 0.0)
-        self._left_s = max(self._left_s, self._access.timeout - overdue_s)
+        self._timeout_left_s = max(self._timeout_left_s, self._context.timeout - overdue_s)
 
-    def _note_busy(self, node: str) -> None:
-        """Record that a member has deferred the upload of a value that also fits an entry."""
+    def _give_up_if_still_busy(self, node: str) -> None:
+        """Record a BUSY answer, and raise `DiskTooSlow` if such answers have lasted for PROOF_S."""
         now = monotonic()
         if self._busy_since is None:
             self._busy_since = now
@@ -336,95 +396,110 @@ class Transfer:
             raise DiskTooSlow(f"the disk of {node} is busy")
 
     @property
-    def _is_overdue(self) -> bool:
-        return self._is_hurried and self._allowance.is_spent
+    def _is_out_of_allowance(self) -> bool:
+        """Whether the caller prefers a miss to a long wait, and the bytes have moved too slowly."""
+        return self._prefers_miss and self._hurried_allowance.is_spent
 
     def _check_allowance(self) -> None:
-        """Raise if the transfer is hurried, and has used up its time."""
-        if not self._is_overdue:
+        """Raise if the bytes move too slowly for a caller that prefers a miss to a long wait."""
+        if not self._is_out_of_allowance:
             return
         text = (
             "a large value has stalled, or moved by less than 1 MiB per timeout "
             f"({self._access.timeout:g} s), because a disk or the network is busy or slow. To wait "
             'longer, increase the timeout, or do not use on_error="miss"'
         )
-        raise DiskTooSlow(text) if self._may_be_entry else Stalled(text)
+        if self._can_store_inline:
+            raise DiskTooSlow(text)
+        raise Stalled(text)
 
     def note_failure(self, node: str, error: TierclusterError) -> None:
-        if not self.has_failed(node) and len(self.placement.up) > 1:
-            self._allowance.renew()  # for the next member
-        self._failures[node] += 1
-        self.is_patient = True
-        self._error = error
+        """Record that a member has failed, so that it is tried last from now on."""
+        has_other_members = len(self.placement.up) > 1
+        if not self.has_failed(node) and has_other_members:
+            self._hurried_allowance.renew()  # the next member gets a fresh start
+
+        self._failure_counts[node] += 1
+        self.is_last_resort = True
+        self._latest_error = error
 
     def _note_disk_failure(self, node: str, error: TierclusterError) -> None:
         """Record that a member which answers requests has failed to move the bytes."""
         self.note_failure(node, error)
-        if self._may_be_entry:
+        if self._can_store_inline:
             raise DiskTooSlow(str(error))
 
-    def next_round(self) -> Procedure[None]:
-        """Back off before another attempt, unless the previous attempt has made progress.
+    def back_off(self) -> Procedure[None]:
+        """Pause before the next attempt, unless the previous attempt has made progress.
 
-        Raise the most recent error instead if the pause would outlast the transfer's timeout.
+        The pause doubles each time. If it would outlast the progress timeout, the most recent error
+        is raised instead.
         """
         self._check_allowance()
-        if self._pause_s:
-            self._left_s -= self._pause_s
-            self._allowance.spend(self._pause_s)
-            if self._left_s <= 0:
-                raise _as_stalled(self._error)
-            yield Pause(self._pause_s)
-        self._pause_s = min(max(2 * self._pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
-    def _patience_s(self, node: str) -> float:
-        """Return how long to wait for the member: briefly at first, if another could be tried.
+        if self._backoff_s > 0:
+            self._timeout_left_s -= self._backoff_s
+            self._hurried_allowance.spend(self._backoff_s)
+            if self._timeout_left_s <= 0:
+                raise _as_stalled(self._latest_error)
+            yield Pause(self._backoff_s)
 
-        If the previous member was silent too, the cause is more likely a busy host than a fault.
-        """
-        timeout = self._access.timeout
-        is_only_choice = len(self.placement.up) == 1
-        if is_only_choice or self.has_failed(node) or self._unanswered_s:
+        self._backoff_s = min(max(2 * self._backoff_s, MIN_BACKOFF_S), MAX_BACKOFF_S)
+
+    def _answer_timeout_s(self, node: str) -> float:
+        """Return how long to wait for a silent member: only briefly, if another could be tried."""
+        timeout = self._context.timeout
+        is_only_member = len(self.placement.up) == 1
+        # If a second member is silent too, the cause is more likely a busy host than a fault.
+        was_previous_request_unanswered = self._unanswered_s != 0
+
+        if is_only_member or self.has_failed(node) or was_previous_request_unanswered:
             return max(timeout - self._unanswered_s, 0.0)
-        return min(timeout / PATIENCE_SHARE, MAX_PATIENCE_S)
+        return min(timeout / FIRST_TRY_DIVISOR, MAX_FIRST_TRY_S)
 
     def has_failed(self, node: str) -> bool:
-        return node in self._failures
+        return node in self._failure_counts
 
-    def best_first(self, nodes: Iterable[str]) -> list[str]:
+    def sort_by_failures(self, nodes: Iterable[str]) -> list[str]:
         """Sort the members by their number of failures, keeping the given order among equals."""
-        return sorted(nodes, key=self._failures.__getitem__)
+        return sorted(nodes, key=lambda node: self._failure_counts[node])
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def _ask(self, ask: PartOp) -> Procedure[bool]:
-        """Send a request to one member, and return whether the member has answered.
+    def _send_request(self, request: PartOp) -> Procedure[bool]:
+        """Send a request to one member, and return whether the member has answered in time."""
+        node = request.node
+        assert node is not None
+        sent_at = monotonic()
+        answer_timeout_s = self._answer_timeout_s(node)
+        answer_deadline = sent_at + answer_timeout_s
+        request.until = answer_deadline
 
-        An answer gives the transfer back all the time that it has waited for one. Otherwise a few
-        slow answers would add up to an outage.
-        """
-        assert ask.node is not None
-        began = monotonic()
-        patience_s = self._patience_s(ask.node)
-        ask.until = until = began + patience_s
         try:
-            yield ask
+            yield request
         except (DeadlineExceeded, Unavailable) as error:
-            if ask.until < until and monotonic() >= ask.until:  # the deadline of the whole call
+            # `until` has been lowered if the whole call has an earlier deadline.
+            has_call_expired = request.until < answer_deadline and monotonic() >= request.until
+            if has_call_expired:
                 raise
-            # Any longer wait was for a slow link or a working disk.
-            waited_s = min(monotonic() - began, patience_s)
+
+            # Any wait beyond the answer timeout was for a slow link or a working disk, and is free.
+            waited_s = min(monotonic() - sent_at, answer_timeout_s)
             self._unanswered_s += waited_s
-            self._left_s -= waited_s
-            if self.has_failed(ask.node) and self._left_s <= 0:
-                raise _as_stalled(error) from None  # or each part would wait for it in turn
-            self.note_failure(ask.node, error)
+            self._timeout_left_s -= waited_s
+            if self.has_failed(node) and self._timeout_left_s <= 0:
+                # Give up now, or each remaining part would wait for this member in turn.
+                raise _as_stalled(error) from None
+            self.note_failure(node, error)
             return False
-        self._left_s += self._unanswered_s
+
+        # Refund the time spent on unanswered requests, or a few of them would add up to an outage.
+        self._timeout_left_s += self._unanswered_s
         self._unanswered_s = 0.0
-        self._paths[ask.node] = ask.path
-        self._newest_version = max(self._newest_version, ask.map_version)
-        self.use_router(ask.router)
+
+        self._paths[node] = request.path
+        self._newest_version = max(self._newest_version, request.map_version)
+        self.use_router(request.router)
         return True
 
     def use_router(self, router: Router | None) -> None:
@@ -447,22 +522,27 @@ class Transfer:
 
         In the second case, the new map may show that the node is down.
         """
-        is_stuck = self._pause_s > MIN_PAUSE_S and bool(self._failures)
-        if is_stuck or not self.knows_all_members:
-            newest = MapOp()
-            newest.until = until = monotonic() + self._access.timeout
+        keeps_failing = self._backoff_s > MIN_BACKOFF_S and bool(self._failure_counts)
+        if keeps_failing or not self.knows_all_members:
+            request = MapOp()
+            answer_deadline = monotonic() + self._context.timeout
+            request.until = answer_deadline
             try:
-                yield newest
+                yield request
             except DeadlineExceeded as error:
-                if newest.until < until:  # the deadline of the whole call
+                # `until` has been lowered if the whole call has an earlier deadline.
+                has_call_expired = request.until < answer_deadline
+                if has_call_expired:
                     raise
                 raise _as_stalled(error) from None
-            self.use_router(newest.router)
+            self.use_router(request.router)
+
         if self.placement.map.is_stopped:
-            self._error = Unavailable(self.placement.map.why_stopped)
+            self._latest_error = Unavailable(self.placement.map.why_stopped)
 
     def via(self, node: str) -> Via:
-        is_relayed = self._access.is_proxied or self._access.detours.is_needed(node, monotonic())
+        """Return whether bytes travel to and from this member on a channel, or are relayed."""
+        is_relayed = self._context.is_proxied or self._context.detours.is_needed(node, monotonic())
         return Via.RELAY if is_relayed else Via.CHANNEL
 
     def path_to(self, node: str) -> Path:
@@ -474,240 +554,333 @@ class Transfer:
         """How many bytes to upload per request when no dedicated TCP connection can be used."""
         return bytes_of(self._relayed_pieces)
 
-    def _note_relayed(self, path: Path, size_bytes: int, seconds: float) -> None:
+    def _adapt_relay_size(self, path: Path, size_bytes: int, seconds: float) -> None:
         """Adapt the number of bytes per upload request to the measured throughput.
 
-        This applies to uploads without a dedicated TCP connection. Nearby nodes get 1 MiB per
-        request, so that no request occupies their serving thread for long.
+        This applies to uploads without a dedicated TCP connection.
         """
-        fitting = int(size_bytes * RELAY_S / max(seconds, MIN_PAUSE_S)) // bytes_of(1)
-        self._relayed_pieces = min(max(fitting, 1), RELAYED_PIECES) if path.slack_s else 1
+        is_nearby = not path.slack_s
+        if is_nearby:
+            # Small requests, so that none occupies the node's serving thread for long.
+            self._relayed_pieces = 1
+            return
 
-    def move(
+        bytes_in_target_time = int(size_bytes * RELAY_TARGET_S / max(seconds, MIN_MEASURED_S))
+        piece_count = bytes_in_target_time // bytes_of(1)
+        self._relayed_pieces = min(max(piece_count, 1), RELAYED_PIECES)
+
+    def request_move(
         self, node: str, fields: MovePart, body: bytes = b""
     ) -> Procedure[tuple[PartMoved, bytes]]:
-        """Ask a node to read or write a range of a part; return its answer and body.
+        """Ask a node to read or write a range of a part, and return its answer and reply body.
 
         If the node does not answer, the returned state is FAILED.
         """
-        began = monotonic()
-        channels = self._access.channels
-        idle = channels.take((process(), node), began) if fields.via == Via.CHANNEL else None
-        fields = replace(
-            fields,
-            channel=idle.name if idle else b"",
-            is_patient=self.is_patient and not self._may_be_entry,
-        )
-        ask = PartOp(node, fields, body)
-        if not (yield from self._ask(ask)):
+        started_at = monotonic()
+        pool_key = process(), node
+        idle_channel = None
+        if fields.via == Via.CHANNEL:
+            idle_channel = self._context.channels.take(pool_key, started_at)
+
+        channel_name = idle_channel.name if idle_channel else b""
+        should_wait_for_disk = self.is_last_resort and not self._can_store_inline
+        fields = replace(fields, channel=channel_name, is_patient=should_wait_for_disk)
+        request = PartOp(node, fields, body)
+        has_answered = yield from self._send_request(request)
+        if not has_answered:
             return PartMoved(PartState.FAILED), b""
-        answer = ask.result
+
+        answer = request.result
         assert isinstance(answer, PartMoved)
-        if idle and answer.ticket:
-            self._reused[answer.ticket] = idle
-        elif idle:
-            channels.add((process(), node), idle, began)
+        if idle_channel and answer.ticket:
+            self._channels_by_ticket[answer.ticket] = idle_channel
+        elif idle_channel:  # no transfer was granted, so the channel goes back to the pool
+            self._context.channels.add(pool_key, idle_channel, started_at)
 
-        took_s = monotonic() - began
-        if body:
-            self._note_relayed(ask.path, len(body), took_s)
-        if relayed_bytes := len(body) + len(ask.body):
-            self._allowance.spend(max(took_s - ask.path.slack_s, 0.0), relayed_bytes)
+        self._note_relayed_bytes(request, sent_bytes=len(body), seconds=monotonic() - started_at)
+        self._note_member_state(node, answer.state)
+        return answer, request.body
 
-        if answer.state == PartState.QUEUED:
-            self._left_s = self._access.timeout
-        elif answer.state == PartState.BUSY:
-            self._note_queued()
-            if self._may_be_entry:
-                self._note_busy(node)
-        elif answer.state == PartState.FAILED:
+    def _note_relayed_bytes(self, answered: PartOp, *, sent_bytes: int, seconds: float) -> None:
+        """Account for any bytes of the value that a request or its reply has carried."""
+        if sent_bytes:
+            self._adapt_relay_size(answered.path, sent_bytes, seconds)
+
+        relayed_bytes = sent_bytes + len(answered.body)
+        if relayed_bytes:
+            waited_s = max(seconds - answered.path.slack_s, 0.0)
+            self._hurried_allowance.spend(waited_s, relayed_bytes)
+
+    def _note_member_state(self, node: str, state: int) -> None:
+        """Allow more time if a member has answered that it is busy, or record its failed disk."""
+        if state == PartState.QUEUED:
+            self._timeout_left_s = self._context.timeout
+        elif state == PartState.BUSY:
+            self._extend_timeout()
+            if self._can_store_inline:
+                self._give_up_if_still_busy(node)
+        elif state == PartState.FAILED:
             error = Unavailable(f"the disk of {node} is failing or overloaded")
             self._note_disk_failure(node, error)
-        return answer, ask.body
 
     # --- channels ---------------------------------------------------------------------------------
 
-    def job(self, node: str, ticket: bytes, work: Callable[[Channel], None]) -> PartTransfer | None:
+    def create_job(
+        self, node: str, ticket: bytes, work: Callable[[Channel], None]
+    ) -> PartTransfer | None:
         """Create the job that runs ``work`` on a dedicated TCP connection (channel) to a node.
 
         Returns:
             None if the member offers no channel. The next round then relays the bytes instead.
         """
         member = self.placement.map.member(node)
-        if ticket and member is not None:
-            path = self._paths[node]
-            idle_s = self._patience_s(node)
-            if self._may_be_entry:
-                idle_s = min(self._access.timeout, PROOF_S)
-            timeouts = Timeouts(idle_s, self._access.timeout, path.slack_s)
-            address = path.endpoint or member.address
-            reused = self._reused.pop(ticket, None)
-            return PartTransfer(node, address, read_ticket(ticket), timeouts, work, reused)
-        self._access.detours.note(node, monotonic(), was_opened=False)
-        return None
+        if not ticket or member is None:
+            self._context.detours.note(node, monotonic(), was_opened=False)
+            return None
 
-    def run(
+        if self._can_store_inline:
+            idle_s = min(self._context.timeout, PROOF_S)
+        else:
+            idle_s = self._answer_timeout_s(node)
+
+        path = self._paths[node]
+        idle_channel = self._channels_by_ticket.pop(ticket, None)
+        return PartTransfer(
+            node=node,
+            address=path.endpoint or member.address,
+            ticket=read_ticket(ticket),
+            timeouts=Timeouts(idle_s=idle_s, longest_s=self._context.timeout, slack_s=path.slack_s),
+            work=work,
+            reused=idle_channel,
+        )
+
+    def run_jobs(
         self,
         jobs: Sequence[PartTransfer],
-        keep: Callable[[], Procedure[None]],
+        while_waiting: Callable[[], Procedure[None]],
         *,
         is_brief: bool = False,
-        is_watched: bool = False,
+        watches_speed: bool = False,
     ) -> Procedure[None]:
-        """Run the jobs concurrently, and record their failures.
+        """Move several parts concurrently, wait for all of them, and record their failures.
 
-        On a slow link that takes minutes, so ``keep`` runs periodically to stop the nodes from
-        removing the value. If ``is_brief``, the calling thread may run one of the jobs instead.
-        If ``is_watched``, ``keep`` runs often enough to abandon the jobs of a slow member in time.
+        Args:
+            jobs: One job for each part to move.
+            while_waiting: Runs periodically. The jobs take minutes on a slow link, and the nodes
+                must be reminded not to remove the value.
+            is_brief: The jobs end so soon that the calling thread may run one of them itself.
+            watches_speed: Run ``while_waiting`` often enough to notice a slow member in time.
         """
         if not jobs:
             return
-        began = monotonic()
-        check_s = self.proof_s / CHECKS if is_watched or self._is_hurried else SLICE_S
-        own = 1 if is_brief and not self._is_hurried else 0
-        meter = _Meter(jobs)
 
-        running = yield ChannelWork(partial(_run_together, jobs, own=own, seconds=check_s))
-        while running:
-            if not self._is_overdue:
-                meter.charge(self._allowance, monotonic())
-            if self._is_overdue:
+        started_at = monotonic()
+        if watches_speed or self._prefers_miss:
+            interval_s = self.slow_after_s / SPEED_CHECKS
+        else:
+            interval_s = SLICE_S
+        # A thread that runs a job could not enforce the allowance meanwhile.
+        inline_count = 1 if is_brief and not self._prefers_miss else 0
+        yield from self._supervise(jobs, while_waiting, inline_count, interval_s)
+
+        if all(job.error for job in jobs):  # no job succeeded, so the time counts as lost
+            self._timeout_left_s -= monotonic() - max(started_at, self._progress_at)
+
+        # Successful jobs come first, because recording a failure may raise.
+        for job in sorted(jobs, key=lambda job: job.error is not None):
+            self._note_outcome(job, monotonic())
+
+    def _supervise(
+        self,
+        jobs: Sequence[PartTransfer],
+        while_waiting: Callable[[], Procedure[None]],
+        inline_count: int,
+        interval_s: float,
+    ) -> Procedure[None]:
+        """Start the jobs, and check on them every ``interval_s`` until all have ended.
+
+        The first ``inline_count`` jobs run without a thread of their own. All jobs are abandoned if
+        the transfer's allowance of time runs out.
+        """
+        meter = _AllowanceMeter(jobs)
+        start_jobs = partial(_run_together, jobs, inline_count=inline_count, seconds=interval_s)
+        running_threads = yield ChannelWork(start_jobs)
+
+        while running_threads:
+            if not self._is_out_of_allowance:
+                meter.charge(self._hurried_allowance, monotonic())
+
+            if self._is_out_of_allowance:
                 for job in jobs:
                     job.abandon()
             else:
-                yield from keep()
-            running = yield ChannelWork(partial(_wait_for, running, seconds=check_s))
-        if not self._is_overdue:  # the last bytes of abandoned jobs must not earn another round
-            meter.charge(self._allowance, monotonic())
+                yield from while_waiting()
+            wait_for_jobs = partial(_wait_for, running_threads, seconds=interval_s)
+            running_threads = yield ChannelWork(wait_for_jobs)
 
-        if all(job.error for job in jobs):  # no job succeeded, so the time counts as lost
-            self._left_s -= monotonic() - max(began, self._progress_at)
-        for job in sorted(jobs, key=lambda job: job.error is not None):  # a failure may raise
-            self._note_outcome(job, monotonic())
+        # The last bytes of abandoned jobs must not earn the time for another round.
+        if not self._is_out_of_allowance:
+            meter.charge(self._hurried_allowance, monotonic())
 
     def _note_outcome(self, job: PartTransfer, now: float) -> None:
-        if not isinstance(job.error, OSError | None):
-            raise job.error
+        """Record how a job has ended, and keep its channel for reuse if it has succeeded."""
+        if job.error is not None and not isinstance(job.error, OSError):
+            raise job.error  # a bug, not a network failure
         if job.is_abandoned:
             return
-        if job.error and job.reused is None and isinstance(job.error.__cause__, TimeoutError):
-            # If the port answers our requests, a first timeout points to a busy member rather
-            # than to a firewall. A detour would add to that member's work.
-            is_busy = self.path_to(job.node).is_near and not self.has_failed(job.node)
-            job.error = job.error.__cause__ if is_busy else job.error
-        was_opened = not isinstance(job.error, NotOpened)
+
         if job.reused is None:
-            later_s = DETOUR_SLACKS * job.timeouts.slack_s
-            self._access.detours.note(job.node, now + later_s, was_opened=was_opened)
-        if not was_opened:
-            self._access.channels.discard((process(), job.node), now)  # most likely dead, too
-            self._note_queued()  # a new channel or the detour needs time of its own
+            self._note_connection_attempt(job, now)
+
+        pool_key = process(), job.node
+        if isinstance(job.error, NotOpened):
+            # Our other idle channels to this member are most likely dead, too.
+            self._context.channels.discard(pool_key, now)
+            self._extend_timeout()  # reconnecting or relaying needs time of its own
         elif job.error is not None:
-            # One late transfer is no outage: there is time to ask the member what has happened.
-            is_late = isinstance(job.error, TimeoutError)
-            if not self.has_failed(job.node) or (job.channel and job.channel.has_had_notice):
-                self._left_s = self._access.timeout
-            elif is_late:
-                self._note_queued()
-            kind = DeadlineExceeded if is_late else Unavailable
-            error = kind(f"a transfer with {job.node} failed: {job.error}")
-            self._note_disk_failure(job.node, error)
+            self._note_broken_job(job)
         elif job.channel is not None:
-            self._access.channels.add((process(), job.node), job.channel, now)
+            self._context.channels.add(pool_key, job.channel, now)
+
+    def _note_connection_attempt(self, job: PartTransfer, now: float) -> None:
+        """Record whether a job could open a new channel. If not, later bytes are relayed."""
+        if job.error and isinstance(job.error.__cause__, TimeoutError):
+            # If the port answers our requests, a first timeout points to a busy member rather than
+            # to a firewall. Relaying would add to that member's work, so report a plain timeout.
+            is_member_busy = self.path_to(job.node).is_near and not self.has_failed(job.node)
+            if is_member_busy:
+                job.error = job.error.__cause__
+
+        was_opened = not isinstance(job.error, NotOpened)
+        extra_detour_s = DETOUR_SLACK_FACTOR * job.timeouts.slack_s
+        self._context.detours.note(job.node, now + extra_detour_s, was_opened=was_opened)
+
+    def _note_broken_job(self, job: PartTransfer) -> None:
+        """Record a job that has timed out or lost its connection, as a failure of its member."""
+        has_timed_out = isinstance(job.error, TimeoutError)
+        had_sign_of_life = job.channel is not None and job.channel.has_had_notice
+
+        # One broken job is not an outage, so leave time to ask the member what has happened.
+        if not self.has_failed(job.node) or had_sign_of_life:
+            self._timeout_left_s = self._context.timeout
+        elif has_timed_out:
+            self._extend_timeout()
+
+        error_class = DeadlineExceeded if has_timed_out else Unavailable
+        error = error_class(f"a transfer with {job.node} failed: {job.error}")
+        self._note_disk_failure(job.node, error)
 
     # --- searching --------------------------------------------------------------------------------
 
-    def is_whole(self, encoded_key: bytes, manifest: Manifest, use: Use) -> Procedure[bool]:
-        """Return whether every part of a large value is on some node, reading no disk.
+    def has_all_parts(self, encoded_key: bytes, manifest: Manifest, use: Use) -> Procedure[bool]:
+        """Return whether every part of a large value is on some node, without reading any disk.
 
         ``use`` says whether the nodes should also keep the files for a moment, and count a read.
         """
-        for first in manifest.numbers[::MAX_FOUND_PARTS]:
-            numbers = manifest.numbers[first : first + MAX_FOUND_PARTS]
+        for batch_start in manifest.numbers[::MAX_FOUND_PARTS]:
+            numbers = manifest.numbers[batch_start : batch_start + MAX_FOUND_PARTS]
+            parts = [manifest.part(encoded_key, number) for number in numbers]
+
             self.note_progress()
-            if not (yield from self.find([manifest.part(encoded_key, n) for n in numbers], use)):
+            lost_parts = yield from self.find_lost_parts(parts, use)
+            if lost_parts:
                 return False
-            use = min(use, Use.KEEP)
+            use = min(use, Use.KEEP)  # only the first batch counts as a read
         return True
 
-    def find(self, parts: list[Part], use: Use) -> Procedure[bool]:
-        """Return whether each of these parts can be served by some member.
-
-        The result is False only if all members have denied having a part under the same map. While
-        a member is silent, this times out like any request.
-        """
-        return not (yield from self.missing(parts, use))
-
-    def missing(self, parts: list[Part], use: Use) -> Procedure[set[Part]]:
+    def find_lost_parts(self, parts: list[Part], use: Use) -> Procedure[set[Part]]:
         """Search the cluster for these parts, and return those that are certainly lost.
 
-        The search ends as soon as any is known to be lost. An empty set means that all were found.
+        A part is lost only if all members have denied having it under the same map. While a member
+        is silent, the search times out like any request. It ends as soon as any part is known to be
+        lost. An empty set means that all parts were found.
         """
-        hits = set[str]()  # the members that have counted this read
+        answered_nodes = set[str]()
         while True:
-            yield from self.next_round()
+            yield from self.back_off()
             yield from self.update_map()
-            placement = self.placement
-            parts, unsure = yield from self._search(parts, use, hits)
+
+            placement_before = self.placement
+            parts, uncertain_parts = yield from self._search(parts, use, answered_nodes)
             if not parts:
                 return set()
-            is_final = placement is self.placement and self.knows_all_members
-            if is_final and not unsure.issuperset(parts):
-                return set(parts) - unsure
+
+            has_asked_everyone = placement_before is self.placement and self.knows_all_members
+            lost_parts = set(parts) - uncertain_parts
+            if has_asked_everyone and lost_parts:
+                return lost_parts
 
     def _search(
-        self, parts: list[Part], use: Use, hits: set[str]
-    ) -> Procedure[tuple[list[Part], set[Part]]]:
-        """Ask the members for each part, the likeliest first, until it is found.
+        self, parts: list[Part], use: Use, answered_nodes: set[str]
+    ) -> Procedure[_SearchResult]:
+        """Ask the members for each part, the likeliest member first, until the part is found.
 
         Args:
-            parts: The files to look for.
+            parts: The parts to look for.
             use: Whether the members should keep the files for a moment, and count a read.
-            hits: The members that have already answered, and must not count the read again. This
-                call adds to the set.
-
-        Returns:
-            The parts that were not found, and the parts about which some member gave no definite
-            answer.
+            answered_nodes: The members that have already answered, and must not count the read
+                again. This call adds to the set.
         """
-        orders = {part: self._search_order(part) for part in parts}
-        unsure = set[Part]()
-        silent = set[str]()
-        while any(orders.values()):
-            asked = defaultdict[str, list[Part]](list)
-            for part, order in orders.items():
-                asked[order.pop(0)].append(part)
-            for node, batch in asked.items():
-                node_use = min(use, Use.KEEP) if node in hits else use
-                states = None if node in silent else (yield from self.states(node, batch, node_use))
-                (silent if states is None else hits).add(node)
-                for part, state in zip(batch, states or [PartState.BUSY] * len(batch), strict=True):
+        nodes_to_ask = {part: self._search_order(part) for part in parts}
+        uncertain_parts = set[Part]()
+        silent_nodes = set[str]()
+
+        while any(nodes_to_ask.values()):
+            for node, batch in _pop_next_batches(nodes_to_ask).items():
+                states = None
+                if node not in silent_nodes:
+                    node_use = min(use, Use.KEEP) if node in answered_nodes else use
+                    states = yield from self.fetch_states(node, batch, node_use)
+
+                if states is None:
+                    silent_nodes.add(node)
+                    uncertain_parts.update(batch)
+                    continue
+
+                answered_nodes.add(node)
+                for part, state in zip(batch, states, strict=True):
                     if state == PartState.STORED:
-                        del orders[part]
+                        del nodes_to_ask[part]
                     elif state in _NOT_YET_KNOWN:
-                        unsure.add(part)
-        return list(orders), unsure
+                        uncertain_parts.add(part)
+
+        return _SearchResult(not_found=list(nodes_to_ask), uncertain=uncertain_parts)
 
     def _search_order(self, part: Part) -> list[str]:
-        order = self.placement.search_order(part)
-        return self.best_first(self.placement.members(part)) + order if self._failures else order
+        """Return the members to ask for a part. After a failure, healthy members come first."""
+        usual_order = self.placement.search_order(part)
+        if not self._failure_counts:
+            return usual_order
+        return self.sort_by_failures(self.placement.members(part)) + usual_order
 
-    def states(self, node: str, parts: list[Part], use: Use) -> Procedure[bytes | None]:
+    def fetch_states(self, node: str, parts: list[Part], use: Use) -> Procedure[bytes | None]:
         """Ask a node whether it has these parts, at most MAX_FOUND_PARTS of them.
 
-        Return one `PartState` byte for each file, or None if the node does not answer.
+        Return one `PartState` byte for each part, or None if the node does not answer.
         """
-        ask = PartOp(node, FindParts(tuple(map(Part.pack, parts)), use))
-        if not (yield from self._ask(ask)):
+        packed_parts = tuple(part.pack() for part in parts)
+        request = PartOp(node, FindParts(packed_parts, use))
+        has_answered = yield from self._send_request(request)
+        if not has_answered:
             return None
-        assert isinstance(ask.result, PartStates)
-        check(len(ask.result.states) == len(parts), "states of parts")
-        if use != Use.NONE and PartState.BUSY in ask.result.states:
-            self._note_queued()
-        return ask.result.states
+
+        assert isinstance(request.result, PartStates)
+        states = request.result.states
+        check(len(states) == len(parts), "states of parts")
+        if use != Use.NONE and PartState.BUSY in states:
+            self._extend_timeout()
+        return states
 
 
-class _Meter:
+def _pop_next_batches(nodes_to_ask: dict[Part, list[str]]) -> dict[str, list[Part]]:
+    """Remove the first node from each part's list, and return the parts grouped by that node."""
+    batches = defaultdict[str, list[Part]](list)
+    for part, nodes in nodes_to_ask.items():
+        batches[nodes.pop(0)].append(part)
+    return batches
+
+
+class _AllowanceMeter:
     """Charges the time and the bytes of concurrent jobs to an `Allowance`.
 
     Opening a channel is free: it has a timeout of its own, after which the bytes take a detour. So
@@ -720,37 +893,40 @@ class _Meter:
         self._credited_bytes = 0
 
     def charge(self, allowance: Allowance, now: float) -> None:
-        """Record what has happened since the previous call."""
-        waited_s = max(0.0, *[job.open_s(now) - job.timeouts.slack_s for job in self._jobs])
+        """Charge the time that has passed since the previous call, and credit the bytes moved."""
+        waited_s = max(0.0, *[job.seconds_open(now) - job.timeouts.slack_s for job in self._jobs])
         moved_bytes = sum([job.bytes_so_far for job in self._jobs])
         allowance.spend(waited_s - self._charged_s, moved_bytes - self._credited_bytes)
         self._charged_s = waited_s
         self._credited_bytes = moved_bytes
 
 
-def _run_together(jobs: Sequence[PartTransfer], own: int, seconds: float) -> list[threading.Thread]:
-    """Run ``own`` jobs here and the others in threads; return those that run after ``seconds``.
+def _run_together(
+    jobs: Sequence[PartTransfer], inline_count: int, seconds: float
+) -> list[threading.Thread]:
+    """Run the first ``inline_count`` jobs in this thread, and each other job in a new thread.
 
-    If the call fails or is interrupted, the threads finish their parts and their results are
-    ignored.
+    Return the threads that are still running after a wait of ``seconds``. If the call fails or is
+    interrupted, the threads finish their parts and their results are ignored.
     """
-    ours = [*jobs[:own]]
+    inline_jobs = list(jobs[:inline_count])
     threads = []
-    for job in jobs[own:]:
+    for job in jobs[inline_count:]:
         thread = threading.Thread(target=job.run, name="tiercluster-transfer", daemon=True)
         try:
             thread.start()
             threads.append(thread)
         except RuntimeError:  # the process is out of threads, or is exiting
-            ours.append(job)
-    for job in ours:
+            inline_jobs.append(job)
+
+    for job in inline_jobs:
         job.run()
     return _wait_for(threads, seconds)
 
 
 def _wait_for(threads: list[threading.Thread], seconds: float) -> list[threading.Thread]:
     """Wait up to ``seconds`` for the threads, and return those that are still running."""
-    until = monotonic() + seconds
+    deadline = monotonic() + seconds
     for thread in threads:
-        thread.join(until - monotonic())
+        thread.join(deadline - monotonic())
     return [thread for thread in threads if thread.is_alive()]

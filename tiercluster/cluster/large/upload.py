@@ -1,4 +1,4 @@
-"""Writing a large value: its parts go to their holders, and then one small write makes it visible.
+"""Uploads a large value as parts (files), and then stores a manifest that makes it visible.
 
     for each part and holder: reserve room, send --> are they all still there? --> the manifest
 
@@ -15,13 +15,14 @@ upload keeps its lease in an entry, where one renewal reaches all copies of all 
 
 from __future__ import annotations
 
+import math
 import os
 from bisect import bisect_right
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import accumulate, chain, islice
+from itertools import accumulate
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -75,6 +76,7 @@ from .transfer import (
 )
 
 LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
+LEASE_TIMEOUTS = 3  # a lease lasts longer by this many of the client's timeouts
 RENEW_S = 4.0  # less than the time for which nodes spare a new part from eviction
 CHEAP_S = 1.0  # a cached function that takes less does not wait for a saturated disk
 MAX_SHORT_PARTS = 3  # with more, a lease entry takes fewer requests than telling their holders
@@ -93,31 +95,37 @@ GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or 
 
 
 def store(
-    access: TransferContext, encoded_key: bytes, value: Large, commit: Commit
+    context: TransferContext, encoded_key: bytes, value: Large, commit: Commit
 ) -> Procedure[int]:
     """Upload a large value as files, and return the version that ``commit`` returns.
 
     ``commit`` stores the description of those files under the key. See `Upload` for the errors.
     """
-    storing = _store(access, encoded_key, value, commit)
-    return access.uploads.in_turn(storing, access.timeout)
+    storing = _store(context, encoded_key, value, commit)
+    return context.uploads.run_in_turn(storing, context.timeout)
 
 
 def _store(
-    access: TransferContext, encoded_key: bytes, value: Large, commit: Commit
+    context: TransferContext, encoded_key: bytes, value: Large, commit: Commit
 ) -> Procedure[int]:
-    upload = Upload(access, encoded_key, value.metadata, may_be_entry=value.may_be_entry)
+    """Upload a value as files and commit it, and return the new version.
+
+    Some values go to files only for speed. If the disks do not take such a value, it is stored as
+    an ordinary entry instead.
+    """
+    upload = Upload(context, encoded_key, value.metadata, may_be_entry=value.may_be_entry)
     try:
-        if value.may_be_entry and access.uploads.has_stalled:
+        if value.may_be_entry and context.uploads.has_stalled:
             raise NotKept(NO_DISK)
-        yield from upload.send(value.buffers, is_all=True)
+        yield from upload.send(value.buffers, is_whole_value=True)
         return (yield from upload.finish(value.flags, commit))
     except (NotKept, ValueTooLarge) as error:
         if isinstance(error, DiskTooSlow):
-            access.uploads.note_stall()
-        # Some values go to files only for speed, and fit an ordinary entry as well.
-        if (entry := in_one_entry(value)) is None:
+            context.uploads.note_stall()
+        entry = in_one_entry(value)
+        if entry is None:
             raise
+
     return (yield from commit(entry))
 
 
@@ -126,38 +134,40 @@ class _Content:
 
     def __init__(self, buffers: Sequence[Piece], offset: int) -> None:
         self._buffers = buffers
-        self._starts = list(accumulate(map(len, buffers), initial=offset))
+        self._starts = list(accumulate((len(buffer) for buffer in buffers), initial=offset))
         self.end = self._starts[-1]
 
     def views(self, start: int, end: int) -> Iterator[memoryview]:
         """Yield the bytes between these offsets in the value, without copying them."""
         index = bisect_right(self._starts, start) - 1
-        while (first := self._starts[index]) < end:
-            yield view_of(self._buffers[index])[max(start - first, 0) : end - first]
+        while self._starts[index] < end:
+            buffer_start = self._starts[index]
+            view = view_of(self._buffers[index])
+            yield view[max(start - buffer_start, 0) : end - buffer_start]
             index += 1
 
 
 @dataclass(slots=True)
-class _Outgoing:
+class _OutgoingPart:
     """The progress of uploading one part of a large value to its nodes.
 
     Attributes:
         written: The bytes confirmed by each member that has reserved room for the part.
-        farthest: The most bytes that any attempt has sent to each member. A retry counts as
+        most_sent: The most bytes that any attempt has sent to each member. A retry counts as
             progress only once it gets further.
-        refused: For each member that had no disk or no room, the map version at that time.
-        why_refused: The error message to use if all members refuse the part.
-        may_wait: A member may have refused only so that we go around its silent disk. If all
-            refuse, they are asked again, and then wait for their disks.
+        refused_in_version: For each member that had no disk or no room, the map version then.
+        refusal_message: The error message to use if all members refuse the part.
+        may_ask_again: A member may have refused only because its disk is slow. If all members
+            refuse, they are asked again, and told to wait for their disks this time.
     """
 
     part: Part
     content: _Content
     written: dict[str, int] = field(default_factory=dict)
-    farthest: Counter[str] = field(default_factory=Counter)
-    refused: dict[str, int] = field(default_factory=dict)
-    why_refused: str = NO_DISK
-    may_wait: bool = False
+    most_sent: Counter[str] = field(default_factory=Counter)
+    refused_in_version: dict[str, int] = field(default_factory=dict)
+    refusal_message: str = NO_DISK
+    may_ask_again: bool = False
 
     @property
     def copies(self) -> list[str]:
@@ -186,133 +196,180 @@ class Upload:
 
     def __init__(
         self,
-        access: TransferContext,
+        context: TransferContext,
         encoded_key: bytes,
         metadata: Metadata,
         pause_s: float = 0.0,
         *,
         may_be_entry: bool = False,
     ) -> None:
-        self._access = access
-        self._may_be_entry = may_be_entry
+        self._context = context
+        self._can_store_inline = may_be_entry
         self._key = encoded_key
         self._metadata = metadata
         self._id = value_id(encoded_key, os.urandom(ID_BYTES))
-        self._lease = lease_key(self._id, encoded_key)
-        self._lease_s = LEASE_S + 3 * access.timeout
+        self._lease_key = lease_key(self._id, encoded_key)
+        self._lease_s = LEASE_S + LEASE_TIMEOUTS * context.timeout
         self._pause_s = pause_s
         self._renewed_at = 0.0
         self._has_lease_entry = False
-        self._leased: list[_Outgoing] = []  # the parts that were sent with a lease of their own
-        self._disks: _Disks | None = None  # None until the upload has begun
-        self.size_bytes = self._part_bytes = 0
+        self._parts_with_own_lease: list[_OutgoingPart] = []
+        self._disks: _DiskCapacity | None = None  # None until the upload has begun
+        self.size_bytes = 0
+        self._part_bytes: int | None = None  # chosen when the first bytes are sent
         self._is_far = False
 
     def expect(self, size_bytes: int) -> Procedure[None]:
         """Begin the upload if necessary, and check that the disks could hold this many bytes."""
-        return self._or_abandon(self._expect(size_bytes))
+        return self._abandon_on_error(self._begin_and_check_size(size_bytes))
 
-    def send(self, buffers: Sequence[Piece], *, is_all: bool = False) -> Procedure[None]:
+    def send(self, buffers: Sequence[Piece], *, is_whole_value: bool = False) -> Procedure[None]:
         """Upload the next bytes of the value, without copying them.
 
         Args:
             buffers: The bytes. All calls but the last must bring the same number of MiB, which must
                 be a power of two. A call without bytes is only a keep-alive.
-            is_all: Whether the buffers are the whole value, so that this is the only call.
+            is_whole_value: The buffers are the whole value, so this is the only call.
         """
-        if not any(map(len, buffers)):
+        if all(len(buffer) == 0 for buffer in buffers):
             return self._renew_if_due()
-        return self._or_abandon(self._send(_Content(buffers, self.size_bytes), is_all))
+        return self._abandon_on_error(
+            self._send(_Content(buffers, self.size_bytes), is_whole_value)
+        )
 
     def _renew_if_due(self) -> Procedure[None]:
+        """Renew the lease if the upload has begun, and the last renewal was RENEW_S ago."""
         if self._disks is not None and monotonic() >= self._renewed_at + RENEW_S:
-            yield from self._renew(self._lease_s + self._pause_s)
+            yield from self._renew_lease(self._lease_s + self._pause_s)
 
     def finish(self, flags: int, commit: Commit) -> Procedure[int]:
-        manifest = Manifest(flags, self.size_bytes, self._part_bytes, self._id)
-        yield from self._or_abandon(self._confirm(manifest))
+        """Make the uploaded value visible by committing its manifest, and return its version."""
+        part_bytes = 0 if self._part_bytes is None else self._part_bytes
+        manifest = Manifest(flags, self.size_bytes, part_bytes, self._id)
+        yield from self._abandon_on_error(self._verify_parts(manifest))
+
         # If this fails the lease is left to expire, because the manifest may still arrive.
-        storing = commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
-        version = yield from with_deadline(self._renewed_at + self._lease_s - RENEW_S, storing)
-        holders = self._transfer.placement.holders(manifest.part(self._key, 0))
-        yield from self._release(informed=holders if version else ())
+        store_manifest = commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
+        version = yield from with_deadline(self._lease_safe_until, store_manifest)
+
+        # The key's holders end the lease themselves if they have stored the manifest.
+        key_holders = self._transfer.placement.holders(manifest.part(self._key, 0))
+        already_released = key_holders if version else ()
+        yield from self._release_lease(already_released)
         return version
 
     def abandon(self) -> Procedure[None]:
         """End the lease. The nodes then keep the files only if the value was committed."""
-        return self._release(informed=())
+        return self._release_lease(already_released=())
 
     # --- the lease --------------------------------------------------------------------------------
 
-    def _release(self, informed: Sequence[str]) -> Procedure[None]:
-        """End the lease, of which the ``informed`` members know from the manifest."""
-        parts = {
-            node: outgoing.part
-            for outgoing in self._leased
-            for node in (*outgoing.written, *outgoing.farthest)
-        }
+    @property
+    def _lease_safe_until(self) -> float:
+        """The time until which the lease certainly protects the parts, with a margin."""
+        return self._renewed_at + self._lease_s - RENEW_S
+
+    def _release_lease(self, already_released: Sequence[str]) -> Procedure[None]:
+        """End the lease that protects the uploaded parts from removal, ignoring errors.
+
+        The members in ``already_released`` need no request, because they have seen the manifest.
+        """
+        # The lease covers the whole value, so it is enough to name one part to each member.
+        part_by_node = {}
+        for outgoing in self._parts_with_own_lease:
+            for node in (*outgoing.written, *outgoing.most_sent):
+                part_by_node[node] = outgoing.part
+
         with suppress(TierclusterError):  # the lease will expire anyway
             if self._has_lease_entry:
-                yield DeleteOp((self._lease,))
-            for node, part in parts.items():
-                if node not in informed and not self._transfer.has_failed(node):
+                yield DeleteOp((self._lease_key,))
+            for node, part in part_by_node.items():
+                if node not in already_released and not self._transfer.has_failed(node):
                     yield PartOp(node, FindParts((part.pack(),), ends_lease=True))
 
-    def _or_abandon(self, procedure: Procedure[None]) -> Procedure[None]:
+    def _abandon_on_error(self, procedure: Procedure[None]) -> Procedure[None]:
+        """Run a step of the upload, and release the lease if it is refused or interrupted.
+
+        After any other error the lease is left to expire. The cluster is failing then, and
+        releasing the lease would take another timeout.
+        """
         try:
             yield from procedure
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
-            if isinstance(error, NotKept | ValueTooLarge) or not isinstance(error, Exception):
-                # Not after other errors: the cluster is failing then, and releasing the lease would
-                # take another timeout.
+            is_refusal = isinstance(error, NotKept | ValueTooLarge)
+            is_interruption = not isinstance(error, Exception)
+            if is_refusal or is_interruption:
                 yield from self.abandon()
             raise
 
-    def _expect(self, size_bytes: int) -> Procedure[None]:
+    def _begin_and_check_size(self, size_bytes: int) -> Procedure[None]:
+        """Get the cluster map on the first call, and check that the disks can hold the value."""
         if self._disks is None:
             self._renewed_at = monotonic()
-            known = MapOp(unless_owner_of=self._key)
-            known.is_transfer = True
-            yield known
-            self._disks = _Disks(known, self._access.disk_sizes)
-            self._transfer = Transfer(self._access, known, may_be_entry=self._may_be_entry)
-            # A far writer would have chosen the entry, so slow answers then come from a busy node.
-            self._is_far = known.path.slack_s > 0 and not self._may_be_entry
+            map_request = MapOp(unless_owner_of=self._key)
+            map_request.is_transfer = True
+            yield map_request
+
+            self._disks = _DiskCapacity(map_request, self._context.disk_sizes)
+            self._transfer = Transfer(
+                self._context, map_request, may_be_entry=self._can_store_inline
+            )
+            # A distant writer would have stored the value inline if it could. So for such a value,
+            # slow answers come from a busy node and not from distance.
+            self._is_far = map_request.path.slack_s > 0 and not self._can_store_inline
+
         yield from self._disks.require(size_bytes)
 
-    def _confirm(self, manifest: Manifest) -> Procedure[None]:
-        is_short = not self._has_lease_entry and monotonic() < self._renewed_at + RENEW_S
-        if is_short:  # the holders have only just confirmed the parts
+    def _verify_parts(self, manifest: Manifest) -> Procedure[None]:
+        """Raise `NotKept` unless all parts still exist, and renew their lease for the commit."""
+        was_quick = not self._has_lease_entry and monotonic() < self._renewed_at + RENEW_S
+        if was_quick:  # the holders have only just confirmed the parts
             return
-        self._transfer.start_anew()
-        if not (yield from self._transfer.is_whole(self._key, manifest, Use.NONE)):
+
+        self._transfer.restart_timeouts()
+        is_complete = yield from self._transfer.has_all_parts(self._key, manifest, Use.NONE)
+        if not is_complete:
             raise NotKept(LOST)
-        # The lease must have lasted until now, and must outlast the call that stores the manifest:
+
+        # Renewing also checks that the lease has not expired.
+        # It must have lasted until now, and must outlast the commit. Otherwise:
         # 1. This process is paused, and its lease expires. A node finds no manifest either.
         # 2. We go on, and find all parts there.
         # 3. That node removes its parts, and we acknowledge a value that nobody can read.
-        yield from self._renew(self._lease_s)
+        yield from self._renew_lease(self._lease_s)
 
-    def _renew(self, lease_s: float) -> Procedure[None]:
-        return self._touch_entry(lease_s) if self._has_lease_entry else self._store_entry(lease_s)
+    def _renew_lease(self, lease_s: float) -> Procedure[None]:
+        """Protect the parts from removal for another ``lease_s``, with a lease entry."""
+        if self._has_lease_entry:
+            return self._extend_lease_entry(lease_s)
+        return self._create_lease_entry(lease_s)
 
-    def _store_entry(self, lease_s: float) -> Procedure[None]:
-        """Continue the lease in an entry, before it can have expired for any part."""
-        expires = self._renewed_at + self._lease_s - RENEW_S
+    def _create_lease_entry(self, lease_s: float) -> Procedure[None]:
+        """Store the entry whose existence tells all nodes to keep the uploaded parts.
+
+        Parts that were sent earlier carry a lease of their own. If that may have expired before the
+        entry was stored, this raises `NotKept`.
+        """
+        own_leases_safe_until = self._lease_safe_until
         self._renewed_at = monotonic()
         self._has_lease_entry = True
-        yield (take := StoreOp(Mode.SET, (self._lease,), (b"",), RAW_FLAGS, lease_s))
-        self._transfer.use_router(router_of(take))
-        if not take.versions[0]:
+
+        request = StoreOp(Mode.SET, (self._lease_key,), (b"",), RAW_FLAGS, lease_s)
+        yield request
+        self._transfer.use_router(router_of(request))
+
+        was_stored = bool(request.versions[0])
+        if not was_stored:
             raise NotKept(NO_DISK)
-        if self._leased and monotonic() >= expires:
+        if self._parts_with_own_lease and monotonic() >= own_leases_safe_until:
             raise NotKept(GIVEN_UP)
 
-    def _touch_entry(self, lease_s: float) -> Procedure[None]:
+    def _extend_lease_entry(self, lease_s: float) -> Procedure[None]:
+        """Give the lease entry a new TTL, or raise `NotKept` if the entry is already gone."""
         self._renewed_at = monotonic()
-        touch = TouchOp((self._lease,), lease_s)
+        touch = TouchOp((self._lease_key,), lease_s)
         yield touch
         self._transfer.use_router(router_of(touch))
         if not touch.found[0]:
@@ -320,121 +377,192 @@ class Upload:
 
     # --- the parts --------------------------------------------------------------------------------
 
-    def _send(self, content: _Content, is_all: bool) -> Procedure[None]:
-        yield from self._expect(content.end)
-        self._part_bytes = self._part_bytes or self._choose_part_bytes(content.end, is_all)
-        manifest = Manifest(0, content.end, self._part_bytes, self._id)
-        numbers = manifest.numbers[self.size_bytes // self._part_bytes :]
-        parts = [_Outgoing(manifest.part(self._key, number), content) for number in numbers]
+    def _send(self, content: _Content, is_whole_value: bool) -> Procedure[None]:
+        """Split the next bytes of the value into parts, and upload all copies of those parts."""
+        yield from self._begin_and_check_size(content.end)
+        if self._part_bytes is None:
+            self._part_bytes = self._choose_part_bytes(content.end, is_whole_value)
+
+        layout = Manifest(0, content.end, self._part_bytes, self._id)
+        parts_already_sent = self.size_bytes // self._part_bytes
+        new_numbers = layout.numbers[parts_already_sent:]
+        parts = [_OutgoingPart(layout.part(self._key, number), content) for number in new_numbers]
         self.size_bytes = content.end
-        if is_all and len(parts) <= MAX_SHORT_PARTS:
-            self._leased = parts
+
+        # Until the manifest exists, only a lease stops the nodes from removing the parts.
+        if is_whole_value and len(parts) <= MAX_SHORT_PARTS:
+            self._parts_with_own_lease = parts
         elif not self._has_lease_entry:
-            yield from self._store_entry(self._lease_s + self._pause_s)
-        began = monotonic()
+            yield from self._create_lease_entry(self._lease_s + self._pause_s)
+
         if self._is_far:
-            yield from self._spread(parts, 1)
-            yield from self._await_copies(parts, monotonic() - began)
-        yield from self._spread(parts, MAX_CHANNELS)
+            # Cross the slow link only once, and let the nodes make the other copies.
+            started_at = monotonic()
+            yield from self._upload_parts(parts, max_copies=1)
+            yield from self._await_copies(parts, max_wait_s=monotonic() - started_at)
+        yield from self._upload_parts(parts, max_copies=MAX_CHANNELS)
 
-    def _spread(self, parts: list[_Outgoing], max_copies: int) -> Procedure[None]:
+    def _upload_parts(self, parts: list[_OutgoingPart], max_copies: int) -> Procedure[None]:
         """Upload each part to the nodes that still need it; with ``max_copies`` 1, to just one."""
+        queued_parts = deque(parts)
+        active_parts = list[_OutgoingPart]()
+        self._transfer.restart_timeouts()
 
-        def is_due(outgoing: _Outgoing) -> bool:
-            if not self._transfer.knows_all_members:  # a newer map may ask for more copies
-                return True
-            is_enough = max_copies == 1 and bool(outgoing.copies)
-            return not is_enough and bool(self._lacking(outgoing) or not outgoing.copies)
+        while True:
+            # Drop the finished parts, and fill their channels from the queue.
+            active_parts = [part for part in active_parts if self._needs_upload(part, max_copies)]
+            while queued_parts and len(active_parts) < MAX_CHANNELS:
+                next_part = queued_parts.popleft()
+                if self._needs_upload(next_part, max_copies):
+                    active_parts.append(next_part)
+            if not active_parts:
+                return
 
-        waiting = filter(is_due, parts)
-        going = list[_Outgoing]()
-        self._transfer.start_anew()
-        while going := list(islice(chain(filter(is_due, going), waiting), MAX_CHANNELS)):
-            yield from self._transfer.next_round()
+            yield from self._transfer.back_off()
             yield from self._transfer.update_map()
             yield from self._renew_if_due()
-            yield from self._round(going, max_copies)
+            yield from self._run_round(active_parts, max_copies)
 
-    def _await_copies(self, parts: list[_Outgoing], sent_s: float) -> Procedure[None]:
+    def _needs_upload(self, outgoing: _OutgoingPart, max_copies: int) -> bool:
+        """Return whether a part may still have to be sent to some member."""
+        if not self._transfer.knows_all_members:  # a newer map may ask for more copies
+            return True
+        if max_copies == 1 and outgoing.copies:
+            return False
+        return bool(self._nodes_to_send_to(outgoing)) or not outgoing.copies
+
+    def _await_copies(self, parts: list[_OutgoingPart], max_wait_s: float) -> Procedure[None]:
         """Wait while the nodes replicate the uploaded parts, and record the new copies.
 
-        The wait lasts at most ``sent_s``, the time that sending the copies ourselves would take.
+        The wait ends after ``max_wait_s``, the time that sending the copies ourselves would take.
+        It ends sooner if the nodes do not seem to be copying.
         """
-        began = copied_at = monotonic()
-        while parts := [outgoing for outgoing in parts if self._lacking(outgoing)]:
-            by_node = defaultdict[str, list[_Outgoing]](list)
+        started_at = monotonic()
+        last_activity_at = started_at
+        while True:
+            parts = [outgoing for outgoing in parts if self._nodes_to_send_to(outgoing)]
+            if not parts:
+                return
+
+            expected_by_node = defaultdict[str, list[_OutgoingPart]](list)
             for outgoing in parts[-MAX_FOUND_PARTS:]:
-                for node in self._lacking(outgoing):
-                    by_node[node].append(outgoing)
+                for node in self._nodes_to_send_to(outgoing):
+                    expected_by_node[node].append(outgoing)
+
             yield Pause(COPIED_POLL_S)
-            for node, batch in by_node.items():
-                states = yield from self._transfer.states(node, [o.part for o in batch], Use.NONE)
-                for outgoing, state in zip(batch, states or b"", strict=False):
-                    if state in (PartState.ARRIVING, PartState.STORED):
-                        copied_at = monotonic()
-                    if state == PartState.STORED:
-                        outgoing.written[node] = outgoing.part.size_bytes
-            if monotonic() >= min(began + sent_s, copied_at + MAX_UNCOPIED_S):
+            for node, expected_parts in expected_by_node.items():
+                is_copying = yield from self._poll_copies(node, expected_parts)
+                if is_copying:
+                    last_activity_at = monotonic()
+
+            give_up_at = min(started_at + max_wait_s, last_activity_at + MAX_UNCOPIED_S)
+            if monotonic() >= give_up_at:
                 return
             yield from self._renew_if_due()
 
-    def _choose_part_bytes(self, size_bytes: int, is_all: bool) -> int:
-        """Return a part size in bytes that splits the value into files of about equal size."""
-        assert self._disks is not None
-        count = len(pieces(0, size_bytes))
-        most = self._disks.part_pieces
-        if not is_all:
-            return bytes_of(min(count, most))
-        part_count = -(-count // most)
-        return bytes_of(-(-count // part_count))
+    def _poll_copies(self, node: str, expected_parts: list[_OutgoingPart]) -> Procedure[bool]:
+        """Record which of these parts a node has, and return whether any is there or arriving."""
+        parts = [outgoing.part for outgoing in expected_parts]
+        states = yield from self._transfer.fetch_states(node, parts, Use.NONE)
+        if states is None:
+            return False
 
-    def _lacking(self, outgoing: _Outgoing) -> list[str]:
+        for outgoing, state in zip(expected_parts, states, strict=True):
+            if state == PartState.STORED:
+                outgoing.written[node] = outgoing.part.size_bytes
+        return PartState.ARRIVING in states or PartState.STORED in states
+
+    def _choose_part_bytes(self, size_bytes: int, is_whole_value: bool) -> int:
+        """Return a part size in bytes that splits the value into files of about equal size.
+
+        If more bytes will follow the first ``size_bytes``, those must fill whole parts.
+        """
+        assert self._disks is not None
+        piece_count = len(pieces(0, size_bytes))
+        max_pieces_per_part = self._disks.part_pieces
+        if not is_whole_value:
+            return bytes_of(min(piece_count, max_pieces_per_part))
+
+        part_count = math.ceil(piece_count / max_pieces_per_part)
+        return bytes_of(math.ceil(piece_count / part_count))
+
+    def _nodes_to_send_to(self, outgoing: _OutgoingPart) -> list[str]:
         """Return the members to which the part must still be sent.
 
         The part needs as many copies as the map says, unless fewer members accept it.
         """
-        part = outgoing.part
-        have = outgoing.copies
         placement = self._transfer.placement
-        refused = [n for n, version in outgoing.refused.items() if version == placement.map.version]
-        takers = [n for n in placement.takers(part) if n not in refused and n not in have]
-        if not have and not takers and self._transfer.knows_all_members:
-            if not outgoing.may_wait:
-                raise NotKept(outgoing.why_refused)
-            outgoing.may_wait = False
-            outgoing.refused.clear()
-            self._transfer.is_patient = True
-            return self._lacking(outgoing)
-        holders = {*have, *takers}.intersection(placement.holders(part))
-        count = max(placement.map.copies, len(holders)) - len(have)
-        # Holders beyond the usual number are not worth waiting for: the others will copy it there.
-        needed = max(placement.map.copies - len(have), 0)
-        chosen = self._transfer.best_first(takers)[: max(count, 0)]
-        return chosen[:needed] + [n for n in chosen[needed:] if not self._transfer.has_failed(n)]
+        stored_on = outgoing.copies
+        candidates = self._find_candidates(outgoing, stored_on)
 
-    def _round(self, going: list[_Outgoing], max_copies: int) -> Procedure[None]:
-        jobs: list[tuple[PartTransfer, _Outgoing]] = []
-        for outgoing in going:
-            nodes = self._lacking(outgoing)[: min(MAX_CHANNELS - len(jobs), max_copies)]
+        usable_holders = {*stored_on, *candidates}.intersection(placement.holders(outgoing.part))
+        required_count = max(placement.map.copies - len(stored_on), 0)
+        wanted_count = max(len(usable_holders) - len(stored_on), required_count)
+
+        ranked = self._transfer.sort_by_failures(candidates)
+        required_nodes = ranked[:required_count]
+        # Holders beyond the usual number are not worth waiting for, so they are skipped after a
+        # failure. The other holders will copy the part to them.
+        extra_nodes = ranked[required_count:wanted_count]
+        return required_nodes + [
+            node for node in extra_nodes if not self._transfer.has_failed(node)
+        ]
+
+    def _find_candidates(self, outgoing: _OutgoingPart, stored_on: list[str]) -> list[str]:
+        """Return the members that could take another copy of the part, the preferred first.
+
+        Raises:
+            NotKept: Every member has refused the part, and asking again would not help.
+        """
+        placement = self._transfer.placement
+        candidates = []
+        for node in placement.takers(outgoing.part):
+            # A refusal counts only under the map in which it was given.
+            has_refused = outgoing.refused_in_version.get(node) == placement.map.version
+            if not has_refused and node not in stored_on:
+                candidates.append(node)
+        if candidates or stored_on or not self._transfer.knows_all_members:
+            return candidates
+
+        if not outgoing.may_ask_again:
+            raise NotKept(outgoing.refusal_message)
+
+        # Some refusals may have been due to a slow disk. Ask again, and wait for the disks now.
+        outgoing.may_ask_again = False
+        outgoing.refused_in_version.clear()
+        self._transfer.is_last_resort = True
+        return self._find_candidates(outgoing, stored_on)
+
+    def _run_round(self, parts: list[_OutgoingPart], max_copies: int) -> Procedure[None]:
+        """Make one attempt to send each part to up to ``max_copies`` nodes that still need it."""
+        uploads: list[tuple[PartTransfer, _OutgoingPart]] = []
+        for outgoing in parts:
+            free_channels = MAX_CHANNELS - len(uploads)
+            nodes = self._nodes_to_send_to(outgoing)[: min(free_channels, max_copies)]
             for node in nodes:
-                if job := (yield from self._step(node, outgoing)):
-                    jobs.append((job, outgoing))
+                job = yield from self._send_next_request(node, outgoing)
+                if job is not None:
+                    uploads.append((job, outgoing))
             if any(self._transfer.via(node) is Via.RELAY for node in nodes):
                 break  # relay one part at a time, or the reservations of waiting parts would expire
-        is_brief = self._may_be_entry and self.size_bytes <= bytes_of(BRIEF_PIECES)
-        yield from self._transfer.run(
-            [job for job, _ in jobs], self._while_sending, is_brief=is_brief
-        )
-        for job, outgoing in jobs:
+
+        jobs = [job for job, _ in uploads]
+        is_brief = self._can_store_inline and self.size_bytes <= bytes_of(BRIEF_PIECES)
+        yield from self._transfer.run_jobs(jobs, self._while_sending, is_brief=is_brief)
+
+        for job, outgoing in uploads:
             self._note_moved(job.node, outgoing, job.moved_bytes)
             if job.error is None:
                 outgoing.written[job.node] = outgoing.part.size_bytes
 
     def _while_sending(self) -> Procedure[None]:
-        self._access.uploads.note_progress()  # an idle channel times out
+        """Keep the lease alive, and tell queued uploads that this upload is still moving."""
+        self._context.uploads.note_progress()  # a channel that stood still would have timed out
         return self._renew_if_due()
 
-    def _step(self, node: str, outgoing: _Outgoing) -> Procedure[PartTransfer | None]:
+    def _send_next_request(
+        self, node: str, outgoing: _OutgoingPart
+    ) -> Procedure[PartTransfer | None]:
         """Send one node the next request in the upload of a part.
 
         The request asks for a dedicated TCP connection (channel) if one can be used. Otherwise the
@@ -443,118 +571,153 @@ class Upload:
         Returns:
             The job that sends the part over a channel, if the member has granted one.
         """
-        part = outgoing.part
         via = self._transfer.via(node)
         body = b""
-        start = end = outgoing.written.get(node, 0)
         if via is Via.CHANNEL:
             start = 0
-            end = part.size_bytes
+            end = outgoing.part.size_bytes
         elif node in outgoing.written:
-            end = min(start + self._transfer.relayed_bytes, part.size_bytes)
+            start = outgoing.written[node]
+            end = min(start + self._transfer.relayed_bytes, outgoing.part.size_bytes)
             body = b"".join(outgoing.views(start, end))
+        else:  # an empty range only reserves room
+            start = end = 0
+
+        fields = self._build_write_request(outgoing.part, start, end, via)
+        could_wait_next_time = not self._transfer.is_last_resort and not self._can_store_inline
+        answer, _ = yield from self._transfer.request_move(node, fields, body)
+        if answer.state == PartState.NO_DISK and could_wait_next_time:
+            outgoing.may_ask_again = True
+
+        if answer.state == PartState.READY and via is Via.CHANNEL:
+            # Remember the node now, because the job goes on even if the call is cancelled.
+            outgoing.most_sent.setdefault(node, 0)
+            return self._transfer.create_job(node, answer.ticket, outgoing.send)
+
+        self._note_answer(node, outgoing, answer.state, answer.written)
+        return None
+
+    def _build_write_request(self, part: Part, start: int, end: int, via: Via) -> MovePart:
+        """Build the request to write a range of a part, with what the node needs to make room."""
         metadata = self._metadata
         evicts = Evicts.IF_WORTH_IT if metadata.is_optional else Evicts.ALWAYS
-        cost = metadata.cost_s / self.size_bytes
+        own_lease_s = 0.0 if self._has_lease_entry else self._lease_s
         is_dispensable = metadata.is_optional and not metadata.persist
-        fields = MovePart(
+        is_quick_to_compute = 0 < metadata.cost_s < CHEAP_S
+
+        return MovePart(
             part.pack(),
             start,
             end,
             via,
             is_write=True,
             evicts=evicts,
-            cost=cost,
+            cost=metadata.cost_s / self.size_bytes,
             value_bytes=self.size_bytes,
-            lease_s=0.0 if self._has_lease_entry else self._lease_s,
-            is_cheap=is_dispensable and 0 < metadata.cost_s < CHEAP_S,
+            lease_s=own_lease_s,
+            is_cheap=is_dispensable and is_quick_to_compute,
         )
-        is_impatient = not (self._transfer.is_patient or self._may_be_entry)
-        answer, _ = yield from self._transfer.move(node, fields, body)
-        outgoing.may_wait |= is_impatient and answer.state == PartState.NO_DISK
-        if answer.state == PartState.READY and via is Via.CHANNEL:
-            outgoing.farthest.setdefault(node, 0)  # the job goes on if the call is cancelled
-            return self._transfer.job(node, answer.ticket, outgoing.send)
-        self._note_answer(node, outgoing, answer.state, answer.written)
-        return None
 
-    def _note_answer(self, node: str, outgoing: _Outgoing, state: int, written: int) -> None:
+    def _note_answer(
+        self, node: str, outgoing: _OutgoingPart, state: int, written_bytes: int
+    ) -> None:
+        """Record a node's answer to a write, or raise `NotKept` if it ends the whole upload."""
         if state in (PartState.READY, PartState.STORED):
-            check(outgoing.part.has_range(0, written), "bytes written")
-            is_first = node not in outgoing.written and not self._transfer.has_failed(node)
-            if is_first or written > outgoing.written.get(node, 0):
+            check(outgoing.part.has_range(0, written_bytes), "bytes written")
+            is_first_answer = node not in outgoing.written and not self._transfer.has_failed(node)
+            has_advanced = written_bytes > outgoing.written.get(node, 0)
+            if is_first_answer or has_advanced:
                 self._note_progress()
-            outgoing.written[node] = written
+            outgoing.written[node] = written_bytes
         elif state == PartState.ABSENT:  # the member's reservation has expired
             outgoing.written.pop(node, None)
         elif state in (PartState.NO_DISK, PartState.NO_ROOM, PartState.OVER_QUOTA):
             if state == PartState.OVER_QUOTA:
-                outgoing.why_refused = OVER_QUOTA
-            outgoing.refused[node] = self._transfer.placement.map.version
+                outgoing.refusal_message = OVER_QUOTA
+            outgoing.refused_in_version[node] = self._transfer.placement.map.version
             self._transfer.note_progress()
-        elif state in (PartState.ENDED, PartState.NOT_WORTH_IT):
-            raise NotKept(LOST if state == PartState.ENDED else NOT_WORTH)
+        elif state == PartState.ENDED:
+            raise NotKept(LOST)
+        elif state == PartState.NOT_WORTH_IT:
+            raise NotKept(NOT_WORTH)
 
-    def _note_moved(self, node: str, outgoing: _Outgoing, moved_bytes: int) -> None:
-        if moved_bytes > outgoing.farthest[node]:
-            outgoing.farthest[node] = moved_bytes
+    def _note_moved(self, node: str, outgoing: _OutgoingPart, moved_bytes: int) -> None:
+        """Count an attempt as progress if it has sent more of the part than any earlier attempt."""
+        if moved_bytes > outgoing.most_sent[node]:
+            outgoing.most_sent[node] = moved_bytes
             self._note_progress()
 
     def _note_progress(self) -> None:
         self._transfer.note_progress()
-        self._access.uploads.note_progress()
+        self._context.uploads.note_progress()
 
 
-class _Disks:
+class _DiskCapacity:
     """An estimate of the largest value that the cluster's disks could hold.
 
     Members are asked for their disk sizes only until the value is known to fit. Usually the member
-    that has just answered the operation ``first`` is enough.
+    that has just answered ``map_request`` is enough.
     """
 
-    def __init__(self, first: Operation, known: DiskSizes) -> None:
-        router = router_of(first)
+    def __init__(self, map_request: Operation, cache: DiskSizes) -> None:
+        router = router_of(map_request)
         assert router is not None
-        members = sorted(router.members, key=lambda member: member.id != first.answered_by)
-        self._known = known.under(router.tier_map)
-        sizes = self._known.copy()
-        up = [member.id for member in members if member.state is NodeState.UP]
-        self._unasked = [node for node in reversed(up) if node not in sizes]
         self._copies = router.tier_map.copies
-        self._count = len(members)
-        self._sizes = list(sizes.values())
+        self._member_count = len(router.members)
+
+        self._cached_sizes = cache.for_map(router.tier_map)
+        known_sizes = self._cached_sizes.copy()  # other threads may add to the cache
+        self._sizes = list(
+            known_sizes.values()
+        )  # in bytes; 0 for a disk that is too small to count
+
+        # A stack, with the member that has just answered on top.
+        members = sorted(router.members, key=lambda member: member.id != map_request.answered_by)
+        running_nodes = [member.id for member in members if member.state is NodeState.UP]
+        self._unasked = [node for node in reversed(running_nodes) if node not in known_sizes]
 
     @property
     def part_pieces(self) -> int:
         """The size limit of one part in MiB: a power of two, lower if a disk is small."""
-        smallest = min(filter(None, self._sizes), default=0) // bytes_of(MIN_DISK_PARTS)
-        return min(1 << smallest.bit_length() - 1, PART_PIECES) if smallest else PART_PIECES
+        smallest_disk_bytes = min((size for size in self._sizes if size > 0), default=0)
+        fitting_pieces = smallest_disk_bytes // bytes_of(MIN_DISK_PARTS)
+        if fitting_pieces == 0:  # no disk size is known
+            return PART_PIECES
+
+        power_of_two_below = 1 << (fitting_pieces.bit_length() - 1)
+        return min(power_of_two_below, PART_PIECES)
 
     def require(self, size_bytes: int) -> Procedure[None]:
         """Raise ValueTooLarge if the cluster's disks cannot hold a value of this size."""
-        while size_bytes > self._room(0) and self._unasked:
-            ask = NodeOp(Kind.STATUS, node := self._unasked.pop(), StatusQuery())
-            with suppress(Unavailable, DeadlineExceeded):
-                yield ask
-                disk = decode_status(ask.result).tier("cold")
-                if disk.note is not TierNote.SHRUNK:  # its limit would be only temporarily low
-                    size = disk.capacity_bytes
-                    self._sizes.append(size if size >= bytes_of(MIN_DISK_PIECES) else 0)
-                    self._known[node] = self._sizes[-1]
-        room = self._room(self._count - len(self._sizes))
-        if self._sizes and size_bytes > room:
+        while size_bytes > self._max_value_bytes(unknown_disks=0) and self._unasked:
+            yield from self._fetch_disk_size(self._unasked.pop())
+
+        max_bytes = self._max_value_bytes(unknown_disks=self._member_count - len(self._sizes))
+        if self._sizes and size_bytes > max_bytes:
             raise ValueTooLarge(
                 f"the value is {size_bytes / 2**20:.0f} MiB or more, but this cluster's disks "
-                f"can store at most {room / 2**20:.0f} MiB per value: give its nodes a larger "
+                f"can store at most {max_bytes / 2**20:.0f} MiB per value: give its nodes a larger "
                 "--cold"
             )
 
-    def _room(self, silent: int) -> float:
-        """Return the size in bytes of the largest value that fits the disks.
+    def _fetch_disk_size(self, node: str) -> Procedure[None]:
+        """Ask a member for the size of its disk, and record the size if the member answers."""
+        request = NodeOp(Kind.STATUS, node, StatusQuery())
+        with suppress(Unavailable, DeadlineExceeded):
+            yield request
+            disk = decode_status(request.result).tier("cold")
+            if disk.note is TierNote.SHRUNK:  # its limit is only temporarily low
+                return
 
-        Args:
-            silent: The number of members with an unknown disk size. Each is assumed to match the
-                largest known disk.
+            is_large_enough = disk.capacity_bytes >= bytes_of(MIN_DISK_PIECES)
+            usable_bytes = disk.capacity_bytes if is_large_enough else 0
+            self._sizes.append(usable_bytes)
+            self._cached_sizes[node] = usable_bytes
+
+    def _max_value_bytes(self, unknown_disks: int) -> float:
+        """Return the size of the largest value that fits the disks, with all its copies.
+
+        Each of the ``unknown_disks`` is assumed to be as large as the largest known disk.
         """
-        total = sum(self._sizes) + silent * max(self._sizes, default=0)
-        return total * DISK_SHARE / self._copies
+        total_bytes = sum(self._sizes) + unknown_disks * max(self._sizes, default=0)
+        return total_bytes * DISK_SHARE / self._copies
