@@ -214,10 +214,17 @@ class _LocalCopy:
         self._is_writable = is_writable
         self._report = report
         self._directory = _directory_of(options.directory, system.geteuid())
+
+        # The copy has the format of a single part that spans the whole value.
         manifest = download.manifest
-        self._part = part = Part(manifest.id, 0, 0, manifest.size_bytes, download.encoded_key)
-        self._key_hash = xxh3_128_hexdigest(part.key)
-        self._name = f"{self._key}-{part.id.hex()}-{file_bytes(part)}"
+        self._part = Part(
+            manifest.id, number=0, offset=0, size_bytes=manifest.size_bytes, key=download.encoded_key
+        )
+        self._key_hash = xxh3_128_hexdigest(download.encoded_key)
+        self._name = f"{self._key_hash}-{manifest.id.hex()}-{file_bytes(self._part)}"
+        self._partial_name = f"{self._name}{PARTIAL}"
+
+        # The file that this process is downloading, if any.
         self._partial: _PartialFile | None = None
         self._work_lock = threading.Lock()
         self._is_closed = False

@@ -1,4 +1,4 @@
-"""CURVE key pairs, stored as ZeroMQ certificates (``zmq.auth``).
+"""Creates and reads the CURVE encryption keys, which are stored as ZeroMQ certificate files.
 
 A directory made by ``tiercluster keygen`` holds
 
@@ -76,12 +76,15 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
     """
     folder = Path(directory)
     folder.mkdir(parents=True, exist_ok=True)
-    secret = folder / f"{name}.key_secret"
-    if secret.exists():
-        raise FileExistsError(f"{secret} exists; remove it first to create a new key")
-    files = secret, folder / f"{name}.key"
+    secret_file = folder / f"{name}.key_secret"
+    public_file = folder / f"{name}.key"
+    if secret_file.exists():
+        raise FileExistsError(f"{secret_file} exists; remove it first to create a new key")
+
+    files = secret_file, public_file
     for file in files:  # set the mode without changing the umask, which all threads share
         file.touch(0o600)
+ 
     try:
         zmq.auth.create_certificates(str(folder), name)
         for file in files:
@@ -91,7 +94,7 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
         for file in files:
             file.unlink()
         raise
-    return files[1]
+    return public_file
 
 
 def check_directory(directory: str | os.PathLike[str]) -> None:
@@ -115,31 +118,44 @@ def load_client_keys(credentials: str | os.PathLike[str]) -> CurveKeys:
     Raises:
         ValueError: The string is invalid, or a file is missing or invalid.
     """
-    if is_line(text := os.fspath(credentials)):
-        return _keys_of(parse_line(text))
+    text = os.fspath(credentials)
+    if is_line(text):
+        return _keys_from_line(parse_line(text))
+
     check_directory(text)
     directory = os.path.expanduser(text)
-    if not is_present(own := Path(directory) / f"{CLIENT}.key_secret"):
+    secret_file = Path(directory) / f"{CLIENT}.key_secret"
+    if not is_present(secret_file):
         raise ValueError(
-            f"cannot read {own}: no such file; ask the cluster's operator for the token that "
-            f"{HOW_TO_GET} prints, or for that client's directory"
+            f"cannot read {secret_file}: no such file; ask the cluster's operator for the token "
+            f"that {HOW_TO_GET} prints, or for that client's directory"
         )
-    public, secret = read_pair(own)
-    server, *others = server_keys(Path(directory))
-    absolute = os.path.abspath(directory)
-    reload = partial(load_client_keys, absolute)
-    return CurveKeys(public, secret, server, tuple(others), absolute, reload)
+
+    public, secret = read_pair(secret_file)
+    current_server_key, *other_server_keys = server_keys(Path(directory))
+    absolute_directory = os.path.abspath(directory)
+    return CurveKeys(
+        public=public,
+        secret=secret,
+        server=current_server_key,
+        others=tuple(other_server_keys),
+        directory=absolute_directory,
+        reload=partial(load_client_keys, absolute_directory),
+    )
 
 
-def _keys_of(line: Line) -> CurveKeys:
-    secret, server, *others = map(z85.encode, (line.secret, *line.servers))
+def _keys_from_line(line: Line) -> CurveKeys:
+    """Convert the raw keys of a one-line credential string to ZeroMQ's Z85 encoding."""
+    secret = z85.encode(line.secret)
+    server, *others = [z85.encode(key) for key in line.servers]
     return CurveKeys(zmq.curve_public(secret), secret, server, tuple(others))
 
 
 def line_of(keys: CurveKeys, hmac_key: bytes = b"") -> str:
     """Encode the keys as a one-line credential string, which must be kept secret."""
-    secret, *servers = map(z85.decode, (keys.secret, keys.server, *keys.others))
-    return format_line(Line(secret, tuple(servers), hmac_key))
+    secret = z85.decode(keys.secret)
+    servers = tuple(z85.decode(key) for key in (keys.server, *keys.others))
+    return format_line(Line(secret, servers, hmac_key))
 
 
 def renewed(keys: CurveKeys) -> CurveKeys:
@@ -152,10 +168,10 @@ def renewed(keys: CurveKeys) -> CurveKeys:
     if keys.reload is None:
         return keys
     try:
-        found = keys.reload()
+        reloaded = keys.reload()
     except ValueError:
         return keys
-    return keys if found == keys else found
+    return keys if reloaded == keys else reloaded
 
 
 def server_keys(directory: Path) -> tuple[bytes, ...]:
@@ -165,8 +181,12 @@ def server_keys(directory: Path) -> tuple[bytes, ...]:
 
 def read_generations(file: Path) -> tuple[bytes, ...]:
     """Read the public key in this file, and then its next and previous keys in a rotation."""
-    others = (file.parent / generation / file.name for generation in (NEXT, OLD))
-    return tuple(map(read_public, (file, *filter(is_in_rotation, others))))
+    files = [file]
+    for generation in (NEXT, OLD):
+        rotation_file = file.parent / generation / file.name
+        if is_in_rotation(rotation_file):
+            files.append(rotation_file)
+    return tuple(read_public(path) for path in files)
 
 
 def is_in_rotation(file: Path) -> bool:
@@ -177,13 +197,14 @@ def is_in_rotation(file: Path) -> bool:
     Raises:
         ValueError: This file or the current key's file is unreadable.
     """
-    current = file.parents[1] / file.name
-    if not (is_present(file) and is_present(current)):
+    current_file = file.parent.parent / file.name
+    if not is_present(file) or not is_present(current_file):
         return False
-    text = _rotation_text(read_public(file), read_public(current))
-    with _unless_absent(file):
-        return file.read_bytes().split() == text.split()
-    return False
+
+    expected_text = _rotation_text(read_public(file), read_public(current_file))
+    with _ignore_missing_file(file):
+        return file.read_bytes().split() == expected_text.split()  # whitespace may differ
+    return False  # the file has just been removed
 
 
 def write_for_rotation(file: Path, public: bytes, current: bytes) -> None:
@@ -204,7 +225,7 @@ def is_present(path: Path) -> bool:
     Raises:
         ValueError: Its directory is unreadable, for example because another user owns it.
     """
-    with _unless_absent(path):
+    with _ignore_missing_file(path):
         path.stat()
         return True
     return False
@@ -216,22 +237,24 @@ def files_in(folder: Path) -> list[Path]:
     Raises:
         ValueError: The folder is unreadable, which `glob` would mistake for empty.
     """
-    with _unless_absent(folder):
+    with _ignore_missing_file(folder):
         return sorted(folder.iterdir())
     return []
 
 
 @contextmanager
-def _unless_absent(path: Path) -> Iterator[None]:
+def _ignore_missing_file(path: Path) -> Iterator[None]:
+    """Leave the block silently if the path is missing, and turn other OSErrors into ValueError."""
     try:
         yield
     except (FileNotFoundError, NotADirectoryError):
         pass
     except OSError as error:
-        raise _unreadable(path, error) from None
+        raise _describe_unreadable(path, error) from None
 
 
-def _unreadable(path: Path, error: OSError) -> ValueError:
+def _describe_unreadable(path: Path, error: OSError) -> ValueError:
+    """Return the error to raise for a key file that cannot be read."""
     if isinstance(error, PermissionError):
         return ValueError(f"cannot read {path}: permission denied; check its owner")
     why = error.strerror or "no such file"  # zmq calls a missing file invalid
@@ -240,7 +263,7 @@ def _unreadable(path: Path, error: OSError) -> ValueError:
 
 def read_pair(path: Path) -> tuple[bytes, bytes]:
     """Read the public and the secret key; ValueError if one is missing or they do not match."""
-    public, secret = _read(path)
+    public, secret = _read_certificate(path)
     if secret is None:
         raise ValueError(f"{path} holds no secret key")
     if zmq.curve_public(secret) != public:
@@ -250,21 +273,26 @@ def read_pair(path: Path) -> tuple[bytes, bytes]:
 
 def read_public(path: Path) -> bytes:
     """Read the public key in a file; ValueError if the file is unreadable or invalid."""
-    return _read(path)[0]
+    public, _ = _read_certificate(path)
+    return public
 
 
-def _read(path: Path) -> tuple[bytes, bytes | None]:
+def _read_certificate(path: Path) -> tuple[bytes, bytes | None]:
     """Read a certificate, and return its public key and its secret key, if it has one.
 
     Error messages of other libraries are not passed on, because they may quote the file.
     """
     try:
-        is_small = path.stat().st_size <= MAX_FILE_BYTES and path.is_file()  # devices never end
-        public, secret = zmq.auth.load_certificate(path) if is_small else (b"", None)
+        # Read only small, regular files, because a device would never end.
+        if path.stat().st_size <= MAX_FILE_BYTES and path.is_file():
+            public, secret = zmq.auth.load_certificate(path)
+        else:
+            public, secret = b"", None  # refused below
     except OSError as error:
-        raise _unreadable(path, error) from None
+        raise _describe_unreadable(path, error) from None
     except (ValueError, IndexError):
         raise ValueError(f"{path} is not a key file; run tiercluster keygen") from None
+
     if not all(_is_key(key) for key in (public, secret) if key is not None):
         raise ValueError(f"{path} is not a key file: a key has {KEY_CHARACTERS} characters of Z85")
     return public, secret

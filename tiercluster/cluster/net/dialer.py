@@ -38,7 +38,7 @@ REPLACED_S = 1.0  # a replaced socket stays open this long, because messages may
 REDIAL_S = 1.0  # minimum time between reconnects while the wrong node answers
 
 
-def _nothing(socket: Socket) -> None:
+def _do_nothing(socket: Socket) -> None:
     pass
 
 
@@ -59,27 +59,33 @@ class Dialer:
         open_: Open,
         address: str,
         keys: Sequence[bytes | None],
-        opened: Callable[[Socket], None] = _nothing,
-        closing: Callable[[Socket], None] = _nothing,
+        opened: Callable[[Socket], None] = _do_nothing,
+        closing: Callable[[Socket], None] = _do_nothing,
     ) -> None:
-        self._open = open_
+        self._open_socket = open_
         self._keys = tuple(keys)
         self._addresses = deque([address])
-        self._opened = opened
-        self._closing = closing
-        self._way: Way | None = None
-        self._socket: Socket | None = None  # in use
+        self._on_opened = opened
+        self._on_closing = closing
+
+        # The connection in use.
+        self._current_way: Way | None = None
+        self._socket: Socket | None = None
         self._peer_key: bytes | None = None  # the key that the peer has presented on `_socket`
+
+        # The sockets that are trying to connect, and the previous one, which will close soon.
         self._candidates: dict[Way, Socket] = {}
         self._replaced: Socket | None = None
-        self._replaced_closes_at = self._reconnect_at = 0.0
-        self._search()
+        self._replaced_closes_at = 0.0
+        self._reconnect_at = 0.0  # the earliest time for the next `reconnect`
+        self._refresh_candidates()
 
     @property
     def sockets(self) -> tuple[Socket, ...]:
         """The sockets that `send` may use."""
-        candidates = self._candidates.values()
-        return (*candidates,) if self._socket is None else (*candidates, self._socket)
+        if self._socket is None:
+            return tuple(self._candidates.values())
+        return (*self._candidates.values(), self._socket)
 
     def renew(self, open_: Open, keys: Sequence[bytes | None]) -> None:
         """Connect with these keys from now on.
@@ -87,13 +93,13 @@ class Dialer:
         The socket in use stays until a new one has connected, unless its peer's key is no longer
         among ``keys``.
         """
-        self._open = open_
+        self._open_socket = open_
         self._keys = tuple(keys)
-        self._way = None
+        self._current_way = None
         self._close_candidates()
         if self._peer_key not in self._keys:
             self.close()
-        self._search()
+        self._refresh_candidates()
 
     def use_addresses(self, addresses: Sequence[str]) -> None:
         """Set the addresses to try whenever there is no connection."""
@@ -114,19 +120,24 @@ class Dialer:
         if preferred is not None and preferred in self._addresses:
             self._addresses.remove(preferred)
             self._addresses.appendleft(preferred)
-        self.renew(self._open, self._keys)
+        self.renew(self._open_socket, self._keys)
 
     def send(self, frames: Sequence[bytes]) -> bool:
         """Send a message. False if no connection accepts it now; it is then dropped."""
         if self._replaced is not None and monotonic() >= self._replaced_closes_at:
             self._close_replaced()
+
+        # A candidate socket accepts a message only once it has connected, and then takes over.
         for way, socket in self._candidates.items():
             if try_send(socket, frames):
-                self._use(way)
+                self._switch_to(way)
                 return True
+
         if self._socket is not None and try_send(self._socket, frames):
             return True
-        self._search()
+
+        # Nothing is connected, perhaps because the peer has moved.
+        self._refresh_candidates()
         return False
 
     def close(self) -> None:
@@ -136,32 +147,42 @@ class Dialer:
             self._close(self._socket)
             self._socket = None
 
-    def _search(self) -> None:
+    def _refresh_candidates(self) -> None:
         """Open a socket for each untried combination of the peer's IP addresses and keys.
 
         Candidate sockets for combinations that no longer exist are closed.
         """
-        endpoints = [found for address in self._addresses for found in NAMES.endpoints(address)]
-        ways = [Way(key, endpoint) for endpoint in endpoints for key in self._keys]
-        for way in [way for way in self._candidates if way not in ways]:
-            self._close(self._candidates.pop(way))
-        for way in ways:
-            if way != self._way and way not in self._candidates:
-                self._candidates[way] = socket = self._open(way)
-                self._opened(socket)
+        ways = [
+            Way(key, endpoint)
+            for address in self._addresses
+            for endpoint in NAMES.endpoints(address)
+            for key in self._keys
+        ]
 
-    def _use(self, way: Way) -> None:
+        obsolete_ways = [way for way in self._candidates if way not in ways]
+        for way in obsolete_ways:
+            self._close(self._candidates.pop(way))
+
+        for way in ways:
+            if way != self._current_way and way not in self._candidates:
+                socket = self._open_socket(way)
+                self._candidates[way] = socket
+                self._on_opened(socket)
+
+    def _switch_to(self, way: Way) -> None:
+        """Use the candidate socket that has connected. The previous socket closes a little later."""
         self._close_replaced()
         self._replaced = self._socket
         self._replaced_closes_at = monotonic() + REPLACED_S
-        self._way = way
+        self._current_way = way
         self._socket = self._candidates.pop(way)
         self._peer_key = way.server
         self._close_candidates()
 
     def _close_candidates(self) -> None:
         while self._candidates:
-            self._close(self._candidates.popitem()[1])
+            _, socket = self._candidates.popitem()
+            self._close(socket)
 
     def _close_replaced(self) -> None:
         replaced, self._replaced = self._replaced, None
@@ -169,5 +190,5 @@ class Dialer:
             self._close(replaced)
 
     def _close(self, socket: Socket) -> None:
-        self._closing(socket)
+        self._on_closing(socket)
         socket.close(0)

@@ -1,4 +1,4 @@
-"""The direct connection: TCP to a member, alongside the ZeroMQ connection, for the same messages.
+"""A plain TCP connection to a member, which carries the same messages as ZeroMQ but is faster.
 
     greeting --the expected process answers--> ready --error, EOF or silence--> broken
 
@@ -41,6 +41,8 @@ MAX_UNSENT_BYTES = 128 * 2**20  # the limit on large requests waiting for room i
 DOUBT_S = 0.1
 SILENT_S = 3.0  # after this long without an answer, the connection counts as broken
 
+_BLOCKING = 0  # the flags of a `recv` that waits
+
 ConnectDirect = Callable[[str, int], _socket.socket]
 
 
@@ -65,8 +67,13 @@ def offer_in(welcome: Welcome, body: bytes, *, has_keys: bool) -> DirectEndpoint
     process = process_of(welcome.incarnation)
     if has_keys:
         ticket = Ticket.decode(body)
-        return DirectEndpoint(process, ticket.port, ticket) if ticket else None
-    return DirectEndpoint(process, welcome.direct_port) if welcome.direct_port else None
+        if ticket is None:
+            return None
+        return DirectEndpoint(process, ticket.port, ticket)
+
+    if not welcome.direct_port:
+        return None
+    return DirectEndpoint(process, welcome.direct_port)
 
 
 class Direct:
@@ -85,25 +92,35 @@ class Direct:
         self.socket = connecting
         weakref.finalize(self, connecting.close).atexit = False
         self.offer = offer
-        self.is_ready = self.is_broken = self.is_used = self.is_watched = False
-        self._stream = _stream_of(connecting, offer.ticket)
-        self._reader = FrameReader()
-        self._arrived: deque[list[bytes]] = deque()
+        self._stream = _create_stream(connecting, offer.ticket)
+        self.is_ready = False
+        self.is_broken = False
+        self.is_used = False
+        self.is_watched = False
+
+        # Sending.
         self._unsent: deque[bytes | memoryview] = deque()
         self._unsent_bytes = 0
-        self._is_expecting = False  # a request was sent, and nothing has arrived since
-        self._is_in_doubt = False  # silent for DOUBT_S, so requests take ZeroMQ for now
-        self._silent_since = 0.0
-        self._begun_at = 0.0  # when the incomplete reply was first seen
-        self._begun_bytes = 0  # how much of that reply had arrived at the last check
-        self._stepped_at = now  # when the greeting last made progress
-        request = Request.plain(Kind.HELLO, 0, client, Hello())
-        hello = joined(encode_request(request))
-        self._hello = hello
-        self._greeting = offer.ticket.token + hello if offer.ticket else hello
+
+        # Receiving.
+        self._reader = FrameReader()
+        self._arrived: deque[list[bytes]] = deque()
+        self._partial_reply_since = now  # when an incomplete reply was first seen
+        self._partial_reply_bytes = 0  # how much of that reply had arrived at the last check
+
+        # Detecting a dead connection.
+        self._is_awaiting_reply = False  # a request was sent, and nothing has arrived since
+        self._is_suspect = False  # silent for DOUBT_S, so requests take ZeroMQ for now
+        self._silent_since: float | None = None
+
+        # The handshake: the token from the ticket, if there is one, and then a HELLO.
+        self._hello = joined(encode_request(Request.plain(Kind.HELLO, 0, client, Hello())))
+        token = offer.ticket.token if offer.ticket else b""
+        self._unsent_greeting = token + self._hello
+        self._handshake_progress_at = now
         self.greet(now)
 
-    def _break(self) -> None:
+    def _mark_broken(self) -> None:
         self.is_ready = False
         self.is_broken = True
         self._unsent.clear()
@@ -115,26 +132,40 @@ class Direct:
 
         The timeout counts from the last step, because a client takes steps only during its calls.
         """
-        before = self._greeting, self.is_writing
+        state_before = self._unsent_greeting, self.is_writing
         try:
-            self._step()
+            self._advance_handshake()
         except OSError:
-            self._break()
-        if before != (self._greeting, self.is_writing):
-            self._stepped_at = now
-        elif not self.is_ready and now > self._stepped_at + GREETING_S + slack_s:
-            self._break()
+            self._mark_broken()
 
-    def _step(self) -> None:
-        if self._greeting:
-            if self._stream.open():  # send the token only once the peer is authenticated
-                greeting, self._greeting = self._greeting, b""
+        has_advanced = state_before != (self._unsent_greeting, self.is_writing)
+        has_timed_out = now > self._handshake_progress_at + GREETING_S + slack_s
+        if has_advanced:
+            self._handshake_progress_at = now
+        elif has_timed_out and not self.is_ready:
+            self._mark_broken()
+
+    def _advance_handshake(self) -> None:
+        """Take the next step of the handshake: start TLS, send the greeting, or read its answer."""
+        if self._unsent_greeting:
+            # The greeting contains our token, so send it only once the peer is authenticated.
+            is_stream_open = self._stream.open()
+            if is_stream_open:
+                greeting = self._unsent_greeting
+                self._unsent_greeting = b""
                 self._enqueue(greeting)
-        elif self._unsent:
+            return
+
+        if self._unsent:
             self._flush()
-        elif frames := self.frames(waits=False):
-            self.is_ready = self.is_used = self._is_expected_process(frames)
-            self.is_broken = not self.is_ready
+            return
+
+        answer = self.frames(waits=False)
+        if answer:
+            is_right_peer = self._is_expected_process(answer)
+            self.is_ready = is_right_peer
+            self.is_used = is_right_peer
+            self.is_broken = not is_right_peer
 
     def _is_expected_process(self, frames: list[bytes]) -> bool:
         """Whether the reply comes from the process that offered this port, not some other one."""
@@ -161,23 +192,27 @@ class Direct:
             behind others.
         """
         is_large = len(frames[-1]) >= LARGE_BYTES
-        if self._is_in_doubt or self._unsent_bytes > (MAX_UNSENT_BYTES if is_large else 0):
+        max_queued_bytes = MAX_UNSENT_BYTES if is_large else 0
+        if self._is_suspect or self._unsent_bytes > max_queued_bytes:
             return False
-        self._is_expecting = True
+ 
+        self._is_awaiting_reply = True
         if is_large:
             self._enqueue(*pieces(frames))
             return not self.is_broken
+
         data = joined(frames)
         try:
-            if (sent := self._stream.send(data)) < len(data):
-                self._enqueue(data[sent:])
+            sent_bytes = self._stream.send(data)
+            if sent_bytes < len(data):
+                self._enqueue(data[sent_bytes:])
         except OSError:
-            self._break()
+            self._mark_broken()
         return not self.is_broken
 
     def begin_wait(self, now: float) -> None:
         """Start timing the member's silence, if an answer is expected and no timer is running."""
-        if not self._silent_since and (self._is_expecting or self._unsent):
+        if self._silent_since is None and (self._is_awaiting_reply or self._unsent):
             self._silent_since = now
 
     def proceed(self, now: float, slack_s: float = 0.0) -> None:
@@ -186,48 +221,55 @@ class Direct:
         ``slack_s`` lengthens the tolerated silence for a distant node.
         """
         if self._unsent and self._flush():
-            self._is_expecting = True
-            self._is_in_doubt = False
+            # The socket has accepted bytes, so the connection is alive.
+            self._is_awaiting_reply = True
+            self._is_suspect = False
             self._silent_since = now
-        elif self._silent_since and now >= self._silent_since + SILENT_S + slack_s:
-            self._break()
-        elif (
-            self._silent_since
-            and now >= self._silent_since + DOUBT_S + slack_s
-            and not self._is_in_doubt
-        ):
-            self._is_in_doubt = True
+            return
+
+        if self._silent_since is None:
+            return
+        if now >= self._silent_since + SILENT_S + slack_s:
+            self._mark_broken()
+        elif now >= self._silent_since + DOUBT_S + slack_s and not self._is_suspect:
+            # Probe the connection with a HELLO. Requests go over ZeroMQ until anything arrives.
+            self._is_suspect = True
             self._enqueue(self._hello)
 
-    def _enqueue(self, *more: bytes) -> None:
-        self._unsent += more
-        self._unsent_bytes += sum(map(len, more))
+    def _enqueue(self, *chunks: bytes) -> None:
+        self._unsent += chunks
+        self._unsent_bytes += sum(map(len, chunks))
         self._flush()
 
     def _flush(self) -> bool:
         """Write queued bytes to the socket, and return whether it has accepted any."""
         unsent = self._unsent
-        before = self._unsent_bytes
+        unsent_bytes_before = self._unsent_bytes
         try:
             while unsent:
-                sent = self._stream.send(unsent[0])
-                self._unsent_bytes -= sent
-                if sent < len(unsent[0]):
-                    unsent[0] = memoryview(unsent[0])[sent:]
+                sent_bytes = self._stream.send(unsent[0])
+                self._unsent_bytes -= sent_bytes
+                if sent_bytes < len(unsent[0]):
+                    unsent[0] = memoryview(unsent[0])[sent_bytes:]
                     break
                 unsent.popleft()
         except OSError:
-            self._break()
-        return self._unsent_bytes < before
+            self._mark_broken()
+        return self._unsent_bytes < unsent_bytes_before
 
     # --- replies ----------------------------------------------------------------------------------
 
     def has_progressed(self, now: float) -> bool:
         """Whether more of a long reply has arrived since the last call."""
-        before, self._begun_bytes = self._begun_bytes, self._reader.begun_bytes
-        if not before:
-            self._begun_at = now
-        return self._begun_bytes not in (0, before) and now >= self._begun_at + RECEIVING_S
+        previous_bytes = self._partial_reply_bytes
+        current_bytes = self._reader.begun_bytes
+        self._partial_reply_bytes = current_bytes
+        if previous_bytes == 0:
+            self._partial_reply_since = now
+
+        if current_bytes in (0, previous_bytes):  # no reply is under way, or it has not grown
+            return False
+        return now >= self._partial_reply_since + RECEIVING_S
 
     def frames(self, waits: bool = True) -> list[bytes] | None:
         """Receive the next message, or return None if none is complete.
@@ -236,31 +278,40 @@ class Direct:
         """
         arrived = self._arrived
         reader = self._reader
-        until = 0.0
-        flags = 0 if waits and not self._unsent else AT_ONCE
+        stop_blocking_at = None
+        recv_flags = _BLOCKING if waits and not self._unsent else AT_ONCE
+
         while not arrived:
             try:
-                messages = reader.feed(self._stream.receive(reader.body, flags))
+                messages = reader.feed(self._stream.receive(reader.body, recv_flags))
                 if self._stream.is_over:
                     raise ConnectionResetError
             except BlockingIOError:
                 return None
             except (OSError, WireError):
-                self._break()
+                self._mark_broken()
                 return None
-            self._is_expecting = False
-            self._is_in_doubt = False
-            self._silent_since = 0.0
-            if len(messages) == 1:
+
+            # Any bytes prove that the connection is alive.
+            self._is_awaiting_reply = False
+            self._is_suspect = False
+            self._silent_since = None
+            if len(messages) == 1:  # the usual case needs no queue
                 return messages[0]
             arrived.extend(messages)
-            if not flags:  # a long message on a slow network must not outlast the call's deadline
-                until = until or monotonic() + QUICK_WAIT_MS / 1000
-                flags = AT_ONCE if monotonic() >= until else 0
+
+            # A long message on a slow network must not outlast the call's deadline.
+            if recv_flags == _BLOCKING:
+                if stop_blocking_at is None:
+                    stop_blocking_at = monotonic() + QUICK_WAIT_MS / 1000
+                if monotonic() >= stop_blocking_at:
+                    recv_flags = AT_ONCE
+
         return arrived.popleft()
 
 
-def _stream_of(connection: _socket.socket, ticket: Ticket | None) -> TcpStream:
+def _create_stream(connection: _socket.socket, ticket: Ticket | None) -> TcpStream:
+    """Wrap the socket in a TLS stream if there is a ticket, and otherwise in a plain stream."""
     if ticket is None:
         return TcpStream(connection)
     # Imported late: `ssl` is slow to import, and gevent must be able to patch it first.
@@ -273,7 +324,7 @@ def connect_direct(endpoint: str, port: int) -> _socket.socket:
     """Start connecting to another port of ``endpoint``'s host. OSError if out of descriptors."""
     host = endpoint.rpartition(":")[0].strip("[]")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    made = tcp_socket(family)
-    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    start_connecting(made, (host, port), QUICK_WAIT_MS)
-    return made
+    connection = tcp_socket(family)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    start_connecting(connection, (host, port), QUICK_WAIT_MS)
+    return connection

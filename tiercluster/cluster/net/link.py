@@ -1,4 +1,4 @@
-"""The link from a client to one member.
+"""A client's ZeroMQ connection to one member of the cluster, which reconnects by itself.
 
 A link has a DEALER socket, its monitor, an estimate of the member's clock, and a direct connection
 (`direct`) if the member offers one.
@@ -60,6 +60,7 @@ DIRECT_AGAIN_S = 10.0  # between two attempts to open a direct connection
 EVENTS_LOST_S = 0.5  # the longest single wait on links, in case a wake-up event was lost
 QUICK_S = 0.25  # a write that arrives within this time needs no special care
 _DAY_S = 86_400.0
+_MILLISECOND_S = 0.001
 _EPOCHS = count(1)  # shared by all links, because a member may move from one link to another
 
 # The ZeroMQ socket.
@@ -73,10 +74,10 @@ MAX_RECONNECT_MS = 600_000  # if nobody reads the monitor; otherwise we retry ev
 
 # The events of its monitor.
 # These two are caused by a wrong server key, but also by a member that dies during the handshake.
-OTHER_KEY = {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL}
-DOUBTFUL = {zmq.EVENT_HANDSHAKE_FAILED_AUTH, *OTHER_KEY}
-SLOW = 0  # a handshake that took longer than HANDSHAKE_MS; not an event of ZeroMQ
-WATCHED = (
+WRONG_SERVER_KEY_EVENTS = {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL}
+KEY_MISMATCH_EVENTS = {zmq.EVENT_HANDSHAKE_FAILED_AUTH, *WRONG_SERVER_KEY_EVENTS}
+EVENT_HANDSHAKE_TIMED_OUT = 0  # a handshake that took longer than HANDSHAKE_MS; not an event of ZeroMQ
+WATCHED_EVENTS = (
     zmq.EVENT_CONNECT_DELAYED
     | zmq.EVENT_CONNECTED
     | zmq.EVENT_HANDSHAKE_SUCCEEDED
@@ -87,7 +88,7 @@ WATCHED = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
-_CLOSED = {errno.EPIPE, ZMQ_CONNECTION_RESET}  # by the other side
+_CLOSED_BY_PEER = {errno.EPIPE, ZMQ_CONNECTION_RESET} 
 
 
 class Link:
@@ -95,12 +96,19 @@ class Link:
 
     Attributes:
         forwarder: Tunnels the connection through the SOCKS5 proxy at ``proxy``, if one is given.
-        node: The member's id; empty while unknown.
+        endpoint: The IP address and port that is dialled; None until the host name has resolved.
+        node: The member's id; empty while unknown, as in a request that any node may answer.
         cluster: The identity of the cluster that has answered on this connection; None before that.
         epoch: Changes with each new connection; 0 before the first.
         is_up: ZeroMQ's handshake has succeeded. The link `is_ready` once the member has answered.
-        failed_at: When the last attempt to connect failed; 0 after a success.
+        is_key_refused: The latest events of the connection show that the keys do not match.
+        failed_at: When the last attempt to connect failed; None after a success or a fresh start.
         refusal: Why the member cannot be used, judging by its answers.
+        greeted_at: When we last sent a HELLO on this connection, or None.
+        silent_since: When the oldest unanswered request was sent, or None.
+        offset_ms: The member's clock minus ours; None until the member has answered.
+        offer: Where the member accepts a direct connection. A disconnect makes it invalid.
+        has_sent: Something was sent over ZeroMQ since `is_readable` was last checked.
         quick_bytes: A write smaller than this is expected to arrive within QUICK_S, and needs no
             reservation if it is the only one.
         unreserved_bytes: The large writes that may be under way without a reservation.
@@ -108,15 +116,15 @@ class Link:
 
     __slots__ = (
         "__weakref__",
-        "_direct_at",
-        "_has_reason",
+        "_next_direct_attempt_at",
+        "_was_failure_explained",
         "_keys",
-        "_keys_in_doubt",
+        "_is_key_mismatch_suspected",
         "_monitor_read_at",
         "_retry_at",
-        "_server_key",
-        "_switch_at",
-        "_wrong_keys",
+        "_server_key_index",
+        "_next_address_switch_at",
+        "_wrong_key_count",
         "address",
         "cluster",
         "direct",
@@ -147,70 +155,86 @@ class Link:
     def __init__(
         self, context: Context, address: str, keys: CurveKeys | None, proxy: str = ""
     ) -> None:
+        # Where the member is.
         self.address = address
-        self.forwarder = _forwarder(self, proxy) if proxy else None
+        self.forwarder = _start_forwarder(self, proxy) if proxy else None
+        self.endpoint: str | None = None
+        self._next_address_switch_at = -math.inf
+
+        # Estimates of the network's speed.
         self.round_trip = RoundTrip()
         self.pulse = Pulse(self.round_trip, path_to(proxy or address))
         self.window = Window()
         self.path = NEAR
         self.quick_bytes: float = LARGE_BYTES
         self.unreserved_bytes: float = math.inf
+
+        # Authentication. During a key rotation, the member may present one of several keys.
         self._keys = keys
-        self._server_key = 0  # index of the server key that we expect
-        self._keys_in_doubt = False
-        self._wrong_keys = 0  # wrong server keys since the last success
-        self.endpoint = ""  # the IP address and port that is dialled; empty while unresolved
-        self._switch_at = 0.0  # when another IP address may be tried
-        self._has_reason = False  # the monitor gave a reason for the last failure
-        self._monitor_read_at = math.inf  # when the monitor was read last
-        self._retry_at = 0.0  # when we reconnect ourselves; 0: nothing has failed
-        self.node = ""
-        self.cluster: tuple[str, str] | None = None
+        self._server_key_index = 0
+        self._wrong_key_count = 0  # since the last successful handshake
+        self._is_key_mismatch_suspected = False
+        self.is_key_refused = False
+
+        # The state of the connection.
         self.epoch = 0
         self.is_up = False
         self.is_closed = False
-        self.is_key_refused = False  # the latest events show a key mismatch
-        self.failed_at = 0.0
+        self.has_sent = False
+        self.failed_at: float | None = None
+        self._retry_at: float | None = None
+        self._was_failure_explained = False  # the monitor gave a reason for the last failure
+        self._monitor_read_at = math.inf
+
+        # What the member has told us.
+        self.node = ""
+        self.cluster: tuple[str, str] | None = None
         self.refusal: TierclusterError | None = None
-        self.greeted_at = 0.0  # when we last sent a HELLO; 0 if none on this connection
-        self.offset_ms: float | None = None  # the member's clock minus ours, None: unknown
-        self.silent_since = 0.0  # time of the first unanswered request, 0: none
-        self.offer: DirectEndpoint | None = None  # of a direct connection; void after a disconnect
+        self.greeted_at: float | None = None
+        self.silent_since: float | None = None
+        self.offset_ms: float | None = None
+
+        # The direct connection.
+        self.offer: DirectEndpoint | None = None
         self.direct: Direct | None = None
-        self._direct_at = 0.0  # the earliest time for the next direct connection
-        self.has_sent = False  # over ZeroMQ, since `is_readable` was last checked
+        self._next_direct_attempt_at = -math.inf
+
         self.socket: Socket = context.socket(zmq.DEALER)
         self.monitor: Socket = context.socket(zmq.PAIR)
         try:
-            _tune(self.socket)
-            attach_monitor(self.socket, self.monitor, WATCHED)
+            _set_options(self.socket)
+            attach_monitor(self.socket, self.monitor, WATCHED_EVENTS)
             self._connect()
         except BaseException:
             self.close()
             raise
 
     def _connect(self) -> None:
-        """Connect, to the previous endpoint if the name still resolves to it."""
-        known = self._endpoints()
-        if known and self.endpoint not in known:
-            self.endpoint = known[0]
-        if not self.endpoint:
+        """Start connecting, to the previous IP address if the host name still resolves to it."""
+        endpoints = self._resolve_endpoints()
+        if endpoints and self.endpoint not in endpoints:
+            self.endpoint = endpoints[0]
+        if self.endpoint is None:  # the name has not resolved yet
             return
+
         self._set_keys()
-        self.socket.setsockopt(zmq.IPV6, self.endpoint.startswith("["))
-        self.socket.setsockopt(
-            zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS + int(1000 * self.path.slack_s)
-        )
+        is_ipv6 = self.endpoint.startswith("[")
+        timeout_ms = CONNECT_TIMEOUT_MS + int(1000 * self.path.slack_s)
+        self.socket.setsockopt(zmq.IPV6, is_ipv6)
+        self.socket.setsockopt(zmq.CONNECT_TIMEOUT, timeout_ms)
         self.socket.connect(f"tcp://{self.endpoint}")
 
-    def _endpoints(self) -> tuple[str, ...]:
+    def _resolve_endpoints(self) -> tuple[str, ...]:
         """Return the IP endpoints to dial: only the local forwarder's if there is a proxy."""
-        return (self.forwarder.endpoint,) if self.forwarder else NAMES.endpoints(self.address)
+        if self.forwarder:
+            return (self.forwarder.endpoint,)
+        return NAMES.endpoints(self.address)
 
     def _disconnect(self) -> None:
-        self._lost()
-        with contextlib.suppress(zmq.ZMQError):  # there is no connection to close
-            self.socket.disconnect(f"tcp://{self.endpoint}")
+        self._forget_connection()
+        if self.endpoint is not None:
+            with contextlib.suppress(zmq.ZMQError):  # there is no connection to close
+                self.socket.disconnect(f"tcp://{self.endpoint}")
 
     def expect(self, node: str) -> None:
         """Assume that this member has the link's address, unless a node there has given its id.
@@ -223,17 +247,21 @@ class Link:
     @property
     def is_searching(self) -> bool:
         """Whether the node's host name is being looked up, and has never resolved before."""
-        return not self.endpoint and NAMES.is_resolving(self.address)
+        return self.endpoint is None and NAMES.is_resolving(self.address)
 
     @property
     def is_ready(self) -> bool:
         return self.offset_ms is not None
 
     @property
-    def objection(self) -> str:
-        """Why a reachable peer rejects us; empty if no peer is known to be listening."""
-        if self.is_up or not self._keys_in_doubt or (self.forwarder and self.forwarder.error):
-            return ""
+    def objection(self) -> str | None:
+        """Why a reachable node rejects our credentials; None if no node seems to do so."""
+        if self.is_up or not self._is_key_mismatch_suspected:
+            return None
+        # If the proxy cannot reach the node, the failed handshake says nothing about the keys.
+        if self.forwarder is not None and self.forwarder.error:
+            return None
+
         if self._keys is None:
             return (
                 f"requires credentials, and this client was given none (see {HOW_TO_GET}; in "
@@ -253,10 +281,10 @@ class Link:
     def use_keys(self, keys: CurveKeys) -> None:
         """Reconnect with these keys. Pending requests are lost with the old connection."""
         self._keys = keys
-        self._server_key = 0
-        self._wrong_keys = 0
+        self._server_key_index = 0
+        self._wrong_key_count = 0
         self.refusal = None
-        self.failed_at = 0.0
+        self.failed_at = None
         self._reconnect()
 
     def _try_other_key(self) -> bool:
@@ -268,10 +296,10 @@ class Link:
         """
         if self._keys is None or not self._keys.others:
             return False
-        self._server_key += 1
-        self._wrong_keys += 1
+        self._server_key_index += 1
+        self._wrong_key_count += 1
         self._reconnect()
-        return self._wrong_keys <= 2 * len(self._keys.others)
+        return self._wrong_key_count <= 2 * len(self._keys.others)
 
     def _try_other_address(self, now: float) -> bool:
         """Switch to another IP address, if the host name has several or has moved.
@@ -279,13 +307,16 @@ class Link:
         Returns:
             False if there is no other address, or the last switch was less than SWITCH_S ago.
         """
-        known = self._endpoints()
-        if self.endpoint in known:
-            if len(known) < 2 or now < self._switch_at:
+        endpoints = self._resolve_endpoints()
+        # If the name no longer resolves to our endpoint, `_connect` picks the new one by itself.
+        if self.endpoint in endpoints:
+            if len(endpoints) == 1 or now < self._next_address_switch_at:
                 return False
             self._disconnect()
-            self.endpoint = known[(known.index(self.endpoint) + 1) % len(known)]
-        self._switch_at = now + SWITCH_S
+            next_index = (endpoints.index(self.endpoint) + 1) % len(endpoints)
+            self.endpoint = endpoints[next_index]
+
+        self._next_address_switch_at = now + SWITCH_S
         self._reconnect()
         return True
 
@@ -298,7 +329,8 @@ class Link:
     def redial(self) -> None:
         """Reconnect at once to a member that is known to be back, without waiting for RETRY_S."""
         if not self.is_up and self.refusal is None:
-            self.failed_at = self._retry_at = 0.0
+            self.failed_at = None
+            self._retry_at = None
             self._reconnect()
 
     def _reconnect(self) -> None:
@@ -306,51 +338,69 @@ class Link:
         self._connect()
 
     def _set_keys(self) -> None:
+        """Give the socket our key pair and the server key to expect, if encryption is used."""
         keys = self._keys
         if keys is None:
             return
-        servers = (keys.server, *keys.others)
+
+        server_keys = (keys.server, *keys.others)
+        expected_key = server_keys[self._server_key_index % len(server_keys)]
         self.socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
         self.socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
-        self.socket.setsockopt(zmq.CURVE_SERVERKEY, servers[self._server_key % len(servers)])
+        self.socket.setsockopt(zmq.CURVE_SERVERKEY, expected_key)
 
     # --- what happens to the connection ---------------------------------------------------------
 
     def read_monitor(self, now: float) -> bool:
-        """Process the events of the connection; True if there were any."""
-        events = list(_events(self.monitor)) if is_readable(self.monitor) else []
-        for event, value in events:
-            if event == zmq.EVENT_CONNECT_DELAYED:
-                self.pulse.dialled(now)
-            elif event == zmq.EVENT_CONNECTED:
-                self.pulse.connected(value, now)
-            else:
-                self._note(event, now)
-        seen = [event for event, _ in events]
-        keys_in_doubt = not self.is_up and not DOUBTFUL.isdisjoint(seen)
-        self.is_key_refused = keys_in_doubt and self._keys is not None
-        # Switch keys only once per batch of events: all its failures belong to the same key.
-        if not self.is_up and not OTHER_KEY.isdisjoint(seen) and self._try_other_key():
-            self.failed_at = 0.0
-        if not self.endpoint:
-            self._connect_if_resolved(now)
-        elif self.failed_at == now and self.refusal is None and self._try_other_address(now):
-            self.failed_at = 0.0
-        self._retry(now)
-        return self._feel_pulse(now) or bool(seen)
+        """Process ZeroMQ's events about the connection, and reconnect if that is necessary.
 
-    def _feel_pulse(self, now: float) -> bool:
+        Returns:
+            Whether anything has happened: an event, or the discovery that the connection is dead.
+        """
+        events = list(_read_events(self.monitor)) if is_readable(self.monitor) else []
+        for event, value in events:
+            self._handle_event(event, value, now)
+        self._check_keys([event for event, _ in events])
+
+        if self.endpoint is None:
+            self._connect_if_resolved(now)
+        elif self.failed_at == now and self.refusal is None:  # an attempt has just failed
+            has_switched = self._try_other_address(now)
+            if has_switched:
+                self.failed_at = None
+
+        self._retry_if_due(now)
+        was_dead = self._reconnect_if_dead(now)
+        return was_dead or bool(events)
+
+    def _check_keys(self, events: list[int]) -> None:
+        """Record whether these events show a key mismatch, and try another server key if so."""
+        has_mismatch = not self.is_up and not KEY_MISMATCH_EVENTS.isdisjoint(events)
+        self.is_key_refused = has_mismatch and self._keys is not None
+
+        # Switch keys only once per batch of events: all its failures belong to the same key.
+        if has_mismatch and not WRONG_SERVER_KEY_EVENTS.isdisjoint(events):
+            may_still_succeed = self._try_other_key()
+            if may_still_succeed:
+                self.failed_at = None
+
+    def _reconnect_if_dead(self, now: float) -> bool:
         """Reconnect if a lack of traffic shows the connection to be dead; return True if so."""
         pulse = self.pulse
-        is_due = pulse.phase is not Phase.IDLE and pulse.is_look_due(now)
-        is_dead = is_due and pulse.look(now, has_message=is_readable(self.socket))
+        is_dead = False
+        if pulse.phase is not Phase.IDLE and pulse.is_check_due(now):
+            is_dead = pulse.check(now, has_message=is_readable(self.socket))
+
         self._update_path()
         if is_dead:
             self._reconnect()
         return is_dead
 
     def _update_path(self) -> None:
-        endpoint = "" if self.forwarder else self.endpoint
+        """Refresh ``path``, which tells operations where the member is and how far away."""
+        endpoint = self.endpoint
+        if endpoint is None or self.forwarder:
+            endpoint = ""  # `Path` then stands for the member's address in the map
         # The near end of a tunnel has a short round trip too, but usually no direct port.
         is_near = self.pulse.is_near and self.direct is not None and self.direct.is_ready
         if self.path != (endpoint, self.round_trip.slack_s, is_near):
@@ -367,7 +417,8 @@ class Link:
         The arguments are the size and the duration of a large write that was just answered.
         """
         if seconds < QUICK_S:
-            quick_bytes = max(self.quick_bytes, size_bytes * QUICK_S / max(seconds, 0.001))
+            extrapolated_bytes = size_bytes * QUICK_S / max(seconds, _MILLISECOND_S)
+            quick_bytes = max(self.quick_bytes, extrapolated_bytes)
             self.quick_bytes = min(quick_bytes, self.unreserved_bytes)
         else:
             self.quick_bytes = LARGE_BYTES
@@ -380,72 +431,93 @@ class Link:
     def _connect_if_resolved(self, now: float) -> None:
         """Connect once the name resolves; record a failure if it does not."""
         self._connect()
-        if not self.endpoint and not self.is_searching:
+        if self.endpoint is None and not self.is_searching:
             self.failed_at = now
 
-    def _retry(self, now: float) -> None:
+    def _retry_if_due(self, now: float) -> None:
         """Reconnect every RETRY_S while the connection is down.
 
         ZeroMQ's own retries are set to back off, because its monitor queues the events of every
-        attempt until they are read, perhaps days later. Failures that old are ignored.
+        attempt until they are read, perhaps days later.
         """
-        is_old = now - self._monitor_read_at > RETRY_S
+        are_events_stale = now - self._monitor_read_at > RETRY_S
         self._monitor_read_at = now
-        if self.is_up or not self.failed_at:
+        if self.is_up or self.failed_at is None:
             return
-        if is_old:
-            self.failed_at = 0.0
-        if self.pulse.phase is Phase.SHAKING:
-            return
-        pause_s = RETRY_S + self.round_trip.smoothed_s
-        if is_old or 0 < self._retry_at <= now:
-            self._reconnect()
-            self._retry_at = now + pause_s
-        self._retry_at = self._retry_at or now + pause_s
 
-    def _note(self, event: int, now: float) -> None:
-        if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            self.is_up = True
-            self.failed_at = 0.0
-            self.greeted_at = 0.0
-            self.refusal = None
-            self._wrong_keys = 0
-            self._retry_at = 0.0
-            self._direct_at = 0.0
-            self.epoch = next(_EPOCHS)
-            self.pulse.opened(now)
+        if are_events_stale:  # the failure may be long past, so it does not count
+            self.failed_at = None
+        if self.pulse.phase is Phase.HANDSHAKING:  # let the current attempt finish
+            return
+
+        next_retry_at = now + (RETRY_S + self.round_trip.smoothed_s)
+        is_retry_due = self._retry_at is not None and self._retry_at <= now
+        if are_events_stale or is_retry_due:
+            self._reconnect()
+            self._retry_at = next_retry_at
+        elif self._retry_at is None:
+            self._retry_at = next_retry_at
+
+    def _handle_event(self, event: int, value: int, now: float) -> None:
+        """Update the link's state for one event from ZeroMQ's socket monitor."""
+        if event == zmq.EVENT_CONNECT_DELAYED:
+            self.pulse.note_dialling(now)
+        elif event == zmq.EVENT_CONNECTED:
+            self.pulse.note_connected(descriptor=value, now=now)
+        elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            self._note_handshake_succeeded(now)
         elif event == zmq.EVENT_CONNECT_RETRIED:
-            self.pulse.closed()
-            # Follows every failure. If no reason preceded it, nothing is listening there.
-            if not self._has_reason:
+            self.pulse.note_closed()
+            # This event follows every failure. If no reason came first, nothing is listening.
+            if not self._was_failure_explained:
                 self.failed_at = now
-                self._keys_in_doubt = False
-            self._has_reason = False
-            return
+                self._is_key_mismatch_suspected = False
+            self._was_failure_explained = False
         elif event == zmq.EVENT_CLOSED:  # we may have given up this attempt ourselves
-            self._has_reason = False
-            return
+            self._was_failure_explained = False
         elif event == zmq.EVENT_DISCONNECTED:
-            self._lost()
-            self._endpoints()  # refresh the name now, in case the member has moved
-        elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+            self._forget_connection()
+            self._resolve_endpoints()  # refresh the name now, in case the member has moved
+            self._was_failure_explained = True
+        else:
+            self._note_handshake_failed(event, now)
+
+    def _note_handshake_succeeded(self, now: float) -> None:
+        """Mark the link as up on a new connection, and forget all earlier failures."""
+        self.is_up = True
+        self.epoch = next(_EPOCHS)
+        self.greeted_at = None
+        self._next_direct_attempt_at = -math.inf
+        self.pulse.note_opened(now)
+
+        self.failed_at = None
+        self.refusal = None
+        self._retry_at = None
+        self._wrong_key_count = 0
+        self._is_key_mismatch_suspected = False
+        self._was_failure_explained = False
+
+    def _note_handshake_failed(self, event: int, now: float) -> None:
+        """Record a handshake that has failed, or has only timed out, which blames no key."""
+        if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             self.refusal = Unauthorized(f"{self.address} does not accept this client's credentials")
             self.failed_at = now
-        elif event in OTHER_KEY:
+        elif event in WRONG_SERVER_KEY_EVENTS:
             self.failed_at = now
-            self._lost()
-        if event != zmq.EVENT_DISCONNECTED:  # always preceded by the event with its cause
-            self._keys_in_doubt = event in DOUBTFUL
-        self._has_reason = event != zmq.EVENT_HANDSHAKE_SUCCEEDED
+            self._forget_connection()
 
-    def _lost(self) -> None:
+        self._is_key_mismatch_suspected = event in KEY_MISMATCH_EVENTS
+        self._was_failure_explained = True
+
+    def _forget_connection(self) -> None:
+        """Mark the link as down, and drop everything that was learned on its connection."""
         self.is_up = False
         self.offset_ms = None
-        self.greeted_at = 0.0
+        self.greeted_at = None
         self.cluster = None
         self.offer = None
-        self.silent_since = 0.0
-        self.pulse.closed()
+        self.silent_since = None
+        self.pulse.note_closed()
 
     # --- the direct connection --------------------------------------------------------------------
 
@@ -456,21 +528,28 @@ class Link:
 
         None is opened behind a proxy, whose latency dwarfs the time that would be saved.
         """
-        if self.offer is None or self.forwarder or now < self._direct_at:
+        if self.offer is None or self.forwarder or now < self._next_direct_attempt_at:
             return False
-        self._direct_at = now + DIRECT_AGAIN_S
+        self._next_direct_attempt_at = now + DIRECT_AGAIN_S
+
+        assert self.endpoint is not None  # the offer has arrived from there
         try:
-            self.direct = Direct(connect(self.endpoint, self.offer.port), self.offer, client, now)
+            connection = connect(self.endpoint, self.offer.port)
+            self.direct = Direct(connection, self.offer, client, now)
         except (OSError, ImportError):  # out of file descriptors, or a Python without `ssl`
             return False
         return True
 
     def close_direct(self) -> None:
         """Close the direct connection. If it was in use, pending requests will be resent."""
-        direct, self.direct = self.direct, None
-        if direct is not None:
-            self.epoch = next(_EPOCHS) if direct.is_used else self.epoch
-            direct.socket.close()
+        direct = self.direct
+        if direct is None:
+            return
+
+        self.direct = None
+        if direct.is_used:
+            self.epoch = next(_EPOCHS)
+        direct.socket.close()
 
     # --- messages ---------------------------------------------------------------------------------
 
@@ -498,28 +577,38 @@ class Link:
             frames = receive_frames(self.socket, 0 if waits else NOBLOCK)
         except zmq.Again:
             return None
+
+        # Hot path: `map` costs less than a generator expression.
         self.pulse.read_bytes += sum(map(len, frames)) + FRAME_BYTES * len(frames)
         return frames
 
     def receive(self, now: float, *, only_directly: bool = False) -> Reply | None:
-        """Return the next reply without blocking, or None; WireError if the reply is invalid."""
+        """Return the next reply without blocking, or None; WireError if the reply is invalid.
+
+        With ``only_directly``, only the direct connection is read, and not ZeroMQ's.
+        """
         if self.is_closed:
             return None
+
+        frames = None
         direct = self.direct
-        frames = direct.frames(waits=False) if direct is not None and direct.is_ready else None
+        if direct is not None and direct.is_ready:
+            frames = direct.frames(waits=False)
         if frames is None and not only_directly:
             frames = self.frames(waits=False)
         if frames is None:
             return None
-        before_ms = self.offset_ms
+
+        previous_offset_ms = self.offset_ms
         reply = self.decode(frames, now)
-        if reply.kind is Kind.RECEIVING:
-            self.pulse.progressed(now)
+        if reply.kind is Kind.RECEIVING:  # the member is still receiving a long request of ours
+            self.pulse.note_progress(now)
             self.quick_bytes = LARGE_BYTES
-        elif before_ms is not None and now < self.pulse.progress_at + QUICK_S:
+        elif previous_offset_ms is not None and now < self.pulse.progress_at + QUICK_S:
             # A long message has delayed this reply, so its timestamp understates the member's
-            # clock.
-            self.offset_ms = max(before_ms, self.offset_ms or before_ms)
+            # clock. Do not let it lower our estimate.
+            if not self.offset_ms or self.offset_ms < previous_offset_ms:
+                self.offset_ms = previous_offset_ms
         return reply
 
     def decode(self, frames: list[bytes], now: float) -> Reply:
@@ -529,7 +618,7 @@ class Link:
             WireError: The message is invalid.
         """
         reply = decode_reply(frames)
-        self.silent_since = 0.0
+        self.silent_since = None
         self.refusal = None
         if self.is_up:
             self.offset_ms = reply.clock_ms - now * 1000
@@ -547,13 +636,17 @@ class Link:
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors to poll for reading. ZeroMQ's are edge-triggered."""
-        direct = [self.direct.socket.fileno()] if self.direct is not None else []
-        return [int(self.socket.get(zmq.FD)), int(self.monitor.get(zmq.FD)), *direct]
+        descriptors = [int(self.socket.get(zmq.FD)), int(self.monitor.get(zmq.FD))]
+        if self.direct is not None:
+            descriptors.append(self.direct.socket.fileno())
+        return descriptors
 
     def writers(self) -> list[int]:
         """Return the file descriptors that must also be polled for writing."""
         direct = self.direct
-        return [direct.socket.fileno()] if direct is not None and direct.is_watched else []
+        if direct is not None and direct.is_watched:
+            return [direct.socket.fileno()]
+        return []
 
     @property
     def is_readable(self) -> bool:
@@ -562,18 +655,20 @@ class Link:
         return is_readable(self.socket) or is_readable(self.monitor)
 
     def close(self) -> None:
+        """Close the link's sockets for good, and stop its proxy thread, if it has one."""
         self.is_closed = True
         if self.forwarder is not None:
             self.forwarder.stop_soon()
         if self.direct is not None:
             self.direct.socket.close()
-        self._lost()
+        self._forget_connection()
         self.socket.disable_monitor()
         self.monitor.close(0)
         self.socket.close(0)
 
 
-def _forwarder(link: Link, proxy: str) -> Forwarder:
+def _start_forwarder(link: Link, proxy: str) -> Forwarder:
+    """Start the thread that carries a link through a SOCKS5 proxy. It ends with the link."""
     from .socks import Forwarder  # noqa: PLC0415 - few clients need it
 
     try:
@@ -584,7 +679,8 @@ def _forwarder(link: Link, proxy: str) -> Forwarder:
     return forwarder
 
 
-def _tune(dealer: Socket) -> None:
+def _set_options(dealer: Socket) -> None:
+    """Configure the queues, heartbeats and reconnection of a link's ZeroMQ socket."""
     for option, value in (
         (zmq.LINGER, 0),
         (zmq.IMMEDIATE, 1),
@@ -605,15 +701,17 @@ def _tune(dealer: Socket) -> None:
         dealer.setsockopt(option, value)
 
 
-def _events(monitor: Socket) -> Iterator[tuple[int, int]]:
+def _read_events(monitor: Socket) -> Iterator[tuple[int, int]]:
     """Yield the monitor's pending events with their values.
 
-    A handshake timeout is reported as SLOW instead of a rejected key, because the host may only be
-    busy.
+    ZeroMQ reports a handshake timeout like a rejected key, although the host may only be busy. So
+    the timeout gets an event of its own here.
     """
     for event, value in monitor_events(monitor):
-        is_slow = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value not in _CLOSED
-        yield SLOW if is_slow else event, value
+        if event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value not in _CLOSED_BY_PEER:
+            yield EVENT_HANDSHAKE_TIMED_OUT, value
+        else:
+            yield event, value
 
 
 # --- waiting for links ----------------------------------------------------------------------------
@@ -621,18 +719,19 @@ def _events(monitor: Socket) -> Iterator[tuple[int, int]]:
 # wait, and ZeroMQ's own poll would block them all.
 
 
-def wait_for(links: Iterable[Link], seconds: float, *others: int) -> None:
-    """Wait up to ``seconds`` until a link can read or write, or one of ``others`` is readable.
+def wait_for(links: Iterable[Link], seconds: float, *other_descriptors: int) -> None:
+    """Wait until a link can read or write, or one of the other file descriptors is readable.
 
-    ``others`` are file descriptors. The wait may end early.
+    The wait lasts up to ``seconds``, and may end early.
     """
-    watched = list(links)
-    pid = os.getpid()
-    descriptors = [fd for link in watched for fd in link.descriptors()]
-    if not any(link.is_readable for link in watched):
-        writers = [fd for link in watched for fd in link.writers()]
-        wait_for_descriptors([*descriptors, *others], writers, max(seconds, 0.0) + 0.001)
+    all_links = list(links)
+    original_pid = os.getpid()
+    descriptors = [fd for link in all_links for fd in link.descriptors()]
+    if not any(link.is_readable for link in all_links):
+        writers = [fd for link in all_links for fd in link.writers()]
+        wait_for_descriptors([*descriptors, *other_descriptors], writers, max(seconds, 0.0) + _MILLISECOND_S)
+ 
     # Unlike a thread, a greenlet lives on in the child of a fork. It must not return to its
     # parent's sockets: it would take their answers, and ZeroMQ would spin in it for ever.
-    while os.getpid() != pid:
+    while os.getpid() != original_pid:
         time.sleep(_DAY_S)

@@ -1,4 +1,4 @@
-"""The server's side of a ZeroMQ socket: its port and key, and a limit on its connections.
+"""Binds a node's ZeroMQ socket to its port, changes its key, and limits its connections.
 
 ZeroMQ accepts connections until the process has no descriptors left, and cannot close a single one.
 So they are counted through the socket's monitor, and closed by the system.
@@ -20,7 +20,7 @@ from tiercluster.common.clock import monotonic
 
 from .sockets import Socket, attach_monitor, monitor_events
 
-AGAIN_S = 0.002
+REBIND_PAUSE_S = 0.002
 REBIND_S = 0.1  # ZeroMQ releases the port a little later, in its own thread
 _WATCHED = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
 
@@ -35,19 +35,21 @@ class Listener:
     def __init__(self, socket: Socket, address: str) -> None:
         self._socket = socket
         self._address = address
-        self._resolved = ""  # the resolved address, once known
+        self._resolved_address: str | None = None
         self._endpoint: str | None = None  # while it is bound
         self._must_rebind = False
 
     def bind(self) -> None:
         """Bind the port; zmq.ZMQError if it is not available."""
-        self._resolved = self._resolved or _resolved(self._address)
-        self._socket.ipv6 = self._resolved.startswith("[")
-        self._socket.bind(f"tcp://{self._resolved}")
+        if self._resolved_address is None:
+            self._resolved_address = _resolve_for_binding(self._address)
+
+        self._socket.ipv6 = self._resolved_address.startswith("[")
+        self._socket.bind(f"tcp://{self._resolved_address}")
         self._endpoint = self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
         self._must_rebind = False
 
-    def show(self, public: bytes, secret: bytes) -> None:
+    def rotate_key(self, public: bytes, secret: bytes) -> None:
         """Use this key pair from now on. Clients must reconnect with the new public key."""
         self._socket.curve_publickey = public
         self._socket.curve_secretkey = secret
@@ -55,28 +57,33 @@ class Listener:
             self._socket.unbind(self._endpoint)
             self._endpoint = None
             self._must_rebind = True
-        until = monotonic() + REBIND_S
-        self.mend()
-        while self._must_rebind and monotonic() < until:
-            time.sleep(AGAIN_S)
-            self.mend()
 
-    def mend(self) -> None:
-        """Bind the port again if that failed after a key change (`show`). Call it periodically."""
+        # The new key takes effect when the port is bound again. ZeroMQ releases the port in its
+        # own thread, so the first attempts may fail.
+        deadline = monotonic() + REBIND_S
+        self.rebind_if_needed()
+        while self._must_rebind and monotonic() < deadline:
+            time.sleep(REBIND_PAUSE_S)
+            self.rebind_if_needed()
+
+    def rebind_if_needed(self) -> None:
+        """Bind the port again if that has failed in `rotate_key`. Call this periodically."""
         if self._must_rebind:
             with contextlib.suppress(zmq.ZMQError):
                 self.bind()
 
 
-def _resolved(address: str) -> str:
+def _resolve_for_binding(address: str) -> str:
     """Resolve the address to bind, because ZeroMQ would always pick a name's IPv4 address."""
-    if len(versions(address)) == 1:
+    if len(versions(address)) == 1:  # there is no choice between IPv4 and IPv6
         return address
+
     try:
-        _, where = resolve(address)
+        _, socket_address = resolve(address)
     except OSError as error:
         raise zmq.ZMQError(errno.ENODEV, str(error)) from error
-    return join(where[0], where[1])
+    host, port = socket_address[:2]
+    return join(host, port)
 
 
 class ConnectionTable:
@@ -101,18 +108,20 @@ class ConnectionTable:
     def __iter__(self) -> Iterator[int]:
         return iter(self._open)
 
-    def accepted(self, fd: int) -> tuple[int, ...]:
-        """Add a connection. Returns the connections to close: the oldest ones over the limit."""
-        self.gone(fd)
+    def add(self, fd: int) -> tuple[int, ...]:
+        """Add a connection, and return the connections to close: the oldest ones over the limit."""
+        self.discard(fd)  # the descriptor may have belonged to an earlier connection
         self._open[fd] = None
-        return self._beyond()[: max(0, len(self._open) - self._limit - self._surplus)]
 
-    def gone(self, fd: int) -> None:
+        excess_count = max(0, len(self._open) - self._limit - self._surplus)
+        return self._over_limit()[:excess_count]
+
+    def discard(self, fd: int) -> None:
         self._open.pop(fd, None)
         self.keys.pop(fd, None)
 
     def hand_over(self, old: int, new: int) -> None:
-        """Give the connection ``new`` the place of ``old`` in arrival order, and forget ``old``.
+        """Give the connection ``new`` the rank of ``old`` in arrival order, and forget ``old``.
 
         Both are file descriptors. Only the first ``limit`` connections in that order are served.
         """
@@ -126,9 +135,9 @@ class ConnectionTable:
 
     def without_room(self) -> frozenset[int]:
         """Return the connections that are over the limit, and not served until others close."""
-        return frozenset(self._beyond())
+        return frozenset(self._over_limit())
 
-    def _beyond(self) -> tuple[int, ...]:
+    def _over_limit(self) -> tuple[int, ...]:
         return tuple(islice(self._open, self._limit, None))
 
 
@@ -162,16 +171,17 @@ class Connections:
         """Record opened and closed connections, and close the excess ones."""
         for event, fd in monitor_events(self.monitor):
             if event == zmq.EVENT_CLOSED:
-                # The port was released (`Listener.show`). That ends all its connections, and the
-                # monitor reports none of them.
+                # The port was released (`Listener.rotate_key`). That ends all its connections, and
+                # the monitor reports none of them.
                 self._table.clear()
             elif event == zmq.EVENT_DISCONNECTED:
-                self._table.gone(fd)
+                self._table.discard(fd)
             else:
-                for surplus in self._table.accepted(fd):
-                    self._table.gone(surplus)
+                for excess_fd in self._table.add(fd):
+                    self._table.discard(excess_fd)
                     self.hung_up += 1
-                    self.shut(surplus)
+                    self.shut(excess_fd)
+ 
         self.without_room = self._table.without_room()
 
     def keep_only(self, keys: Container[bytes]) -> None:
@@ -201,13 +211,15 @@ class Connections:
         The descriptor may have been reused by now. Anything but a connection to this port is left
         alone; the peer of a newer connection to this port connects again.
         """
-        port = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2]
+        _, _, our_port = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")
         with contextlib.suppress(OSError, ValueError):  # it may be closed already, or unknown (-1)
             connection = os_socket.socket(fileno=fd)
             try:
                 is_tcp = isinstance(connection.getpeername(), tuple)
-                if is_tcp and str(connection.getsockname()[1]) == port:
-                    connection.shutdown(os_socket.SHUT_RDWR)
+                if is_tcp:
+                    _, local_port = connection.getsockname()[:2]
+                    if str(local_port) == our_port:
+                        connection.shutdown(os_socket.SHUT_RDWR)
             finally:
                 connection.detach()  # ZeroMQ closes the descriptor
 

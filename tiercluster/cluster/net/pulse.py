@@ -1,10 +1,11 @@
-"""Judges a ZeroMQ connection by the bytes that arrive: is it making progress, or is it dead?
+"""Watches the bytes that arrive on a ZeroMQ connection, to tell whether it is slow or dead.
 
-    IDLE --ZeroMQ dials--> DIALLING --TCP is connected--> SHAKING --the handshake is over--> OPEN
-      ^-----------------------+-----------------------------+--------------closed-------------+
+    IDLE --ZeroMQ dials--> DIALLING --TCP is connected--> HANDSHAKING --handshake is over--> OPEN
+      ^-----------------------+-------------------------------+-------------closed-------------+
 
 ZeroMQ's own timeouts cannot do this. They are fixed before the round trip is known, and they count
-whole messages, so that a long one looks like silence. Times are monotonic seconds.
+whole messages, so that a long one looks like silence. Times are monotonic seconds, and minus
+infinity means "never".
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from weakref import WeakValueDictionary
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S, RoundTrip
 from tiercluster.platforms.traffic import Traffic, traffic_of
 
-LOOK_S = RECEIVING_S  # how often `Pulse.look` checks the connection while a call waits
+LOOK_S = RECEIVING_S  # how often `Pulse.check` runs while a call waits
 UNWATCHED_S = 0.25  # after a longer gap between two checks, the times of events are unreliable
 # The kernel repeats a lost SYN only after a second, which is the whole default timeout.
 REDIAL_S = 0.5
@@ -26,7 +27,7 @@ NEAR_S = 0.005  # the round trip that is assumed if all steps were quicker
 MAX_HANDSHAKES = 3  # further handshakes without an answer in between do not count as progress
 SILENT_S = 0.3  # a connection is dead after this long without a byte, not even a heartbeat
 LOADED_SILENT_S = 3.0  # the same during a long message, behind which the heartbeats queue up
-QUEUED_SILENT_S = 5.0  # the same during long messages on other connections of its route
+QUEUED_SILENT_S = 5.0  # the same during long messages on other connections of its path
 HEARTBEAT_BYTES_PER_S = 1024  # an upper bound on the traffic that heartbeats cause
 MIN_UNREAD_BYTES = 1024  # this many received but unread bytes indicate a long message
 
@@ -36,7 +37,7 @@ class Phase(Enum):
 
     IDLE = auto()
     DIALLING = auto()
-    SHAKING = auto()
+    HANDSHAKING = auto()
     OPEN = auto()
 
 
@@ -44,7 +45,7 @@ class NetworkPath:
     """The network path to a distant member or a proxy, which several connections share.
 
     These connections wait in the same network queues, so progress on one explains a delay on the
-    others. Threads share a route without a lock.
+    others. Threads share this object without a lock.
     """
 
     progress_at = -math.inf
@@ -67,7 +68,7 @@ class Pulse:
         progress_at: When more of a long message last arrived, here or at the member.
         loaded_at: When a long message last made progress or was sent.
         served: The number of the call that was last answered over a slow link, and when.
-        read_bytes: The size of the messages read since the last `look`. The link adds to it.
+        read_bytes: The size of the messages read since the last `check`. The link adds to it.
         is_near: TCP's own round trip is that of a LAN, so the network explains no slow answer.
     """
 
@@ -79,51 +80,70 @@ class Pulse:
     ) -> None:
         self._round_trip = round_trip
         self._path = path
-        self._traffic = traffic
+        self._read_traffic = traffic  # returns the kernel's counters for a file descriptor
+        self._checked_at = -math.inf
+
+        # The connection and its handshake.
         self.phase = Phase.IDLE
-        self.shaken_at = self.progress_at = self.loaded_at = -math.inf
+        self.is_near = False
+        self.shaken_at = -math.inf
+        self._descriptor = -1
+        self._last_step_at = -math.inf
+        self._unanswered_handshakes = 0
+        self._may_redial = True
+
+        # The traffic on the connection.
+        self.heard_at = -math.inf
+        self.progress_at = -math.inf
+        self.loaded_at = -math.inf
         self.served = 0, -math.inf
         self.read_bytes = 0
-        self.is_near = False
-        self._descriptor = -1
-        self._handshakes = 0
-        self._may_redial = True
-        self._stepped_at = self._looked_at = self.heard_at = -math.inf
         self._received_bytes = 0
         self._unread_bytes = 0.0
 
     # --- events -----------------------------------------------------------------------------------
 
-    def dialled(self, now: float) -> None:
+    def note_dialling(self, now: float) -> None:
         self.phase = Phase.DIALLING
-        self._stepped_at = now
+        self._last_step_at = now
 
-    def connected(self, descriptor: int, now: float) -> None:
-        self.phase = Phase.SHAKING
+    def note_connected(self, descriptor: int, now: float) -> None:
+        """Record that TCP has connected on this file descriptor, and ZeroMQ's handshake begins."""
+        self.phase = Phase.HANDSHAKING
         self._descriptor = descriptor
         self._received_bytes = 0
-        self._handshakes += 1
-        self._step(now, now)
+        self._unanswered_handshakes += 1
+        self._note_handshake_step(now, now)
 
-    def opened(self, now: float) -> None:
-        if self.phase is Phase.SHAKING:
-            self.phase = Phase.OPEN
-            self.is_near = self._traffic(self._descriptor).round_trip_s < NEAR_S
-            self._step(now, now)
-            if not self._round_trip.smoothed_s and now < self._looked_at + UNWATCHED_S:
-                self._round_trip.measure(NEAR_S)  # so that a slow first answer counts as a pause
-            self.heard_at = now
-            self._unread_bytes = self.read_bytes = 0
+    def note_opened(self, now: float) -> None:
+        """Record that ZeroMQ's handshake has succeeded, and judge how far away the member is."""
+        if self.phase is not Phase.HANDSHAKING:
+            return
+
+        self.phase = Phase.OPEN
+        self.is_near = self._read_traffic(self._descriptor).round_trip_s < NEAR_S
+        self._note_handshake_step(now, now)
+
+        # If no step was slow enough to measure, assume a LAN. A slow first answer then counts as a
+        # pause of the member, and not as distance.
+        has_round_trip_estimate = self._round_trip.smoothed_s > 0
+        if not has_round_trip_estimate and self._was_checked_recently(now):
+            self._round_trip.measure(NEAR_S)
+
+        self.heard_at = now
+        self.read_bytes = 0
+        self._unread_bytes = 0.0
 
     def answered(self) -> None:
         """Reset the limits on handshakes and redials, because the member has answered."""
-        self._handshakes = 0
+        self._unanswered_handshakes = 0
         self._may_redial = True
 
-    def closed(self) -> None:
+    def note_closed(self) -> None:
         self.phase = Phase.IDLE
 
-    def progressed(self, now: float) -> None:
+    def note_progress(self, now: float) -> None:
+        """Record that more of a long message has arrived, here or at the member."""
         self.progress_at = self.loaded_at = now
         if self._round_trip.slack_s:
             self._path.progress_at = now
@@ -137,16 +157,21 @@ class Pulse:
         if self.heard_at > self.loaded_at:
             self.loaded_at = now
 
-    def _step(self, at: float, now: float) -> None:
+    def _note_handshake_step(self, step_at: float, now: float) -> None:
         """Record a handshake step, and use its duration as a first guess of the round trip."""
-        took_s = at - self._stepped_at
-        self._stepped_at = max(self._stepped_at, at)
-        is_timed = MIN_STEP_S <= took_s < math.inf and now < self._looked_at + UNWATCHED_S
-        if is_timed and self._handshakes <= MAX_HANDSHAKES:
-            self.shaken_at = at
-            self._round_trip.guess(took_s)
+        duration_s = step_at - self._last_step_at  # infinite if no earlier step was seen
+        self._last_step_at = max(self._last_step_at, step_at)
 
-    # --- looking ----------------------------------------------------------------------------------
+        is_measurable = MIN_STEP_S <= duration_s < math.inf and self._was_checked_recently(now)
+        if is_measurable and self._unanswered_handshakes <= MAX_HANDSHAKES:
+            self.shaken_at = step_at
+            self._round_trip.guess(duration_s)
+
+    def _was_checked_recently(self, now: float) -> bool:
+        """Return whether events are being noticed promptly, so that their times are reliable."""
+        return now < self._checked_at + UNWATCHED_S
+
+    # --- periodic checks --------------------------------------------------------------------------
 
     @property
     def quiet_at(self) -> float:
@@ -154,12 +179,13 @@ class Pulse:
         return self.loaded_at + LOADED_SILENT_S + self._round_trip.slack_s
 
     def is_loaded(self, now: float) -> bool:
+        """Return whether a long message may be in transit, behind which heartbeats queue up."""
         return now < self.quiet_at
 
-    def is_look_due(self, now: float) -> bool:
-        return now >= self._looked_at + LOOK_S / 2
+    def is_check_due(self, now: float) -> bool:
+        return now >= self._checked_at + LOOK_S / 2
 
-    def look(self, now: float, *, has_message: bool) -> bool:
+    def check(self, now: float, *, has_message: bool) -> bool:
         """Check the kernel's traffic counters, and return whether the link should reconnect.
 
         Args:
@@ -167,54 +193,70 @@ class Pulse:
             has_message: A complete message is waiting, so unread bytes do not indicate a long
                 message.
         """
-        elapsed_s = now - self._looked_at
+        elapsed_s = now - self._checked_at
+        is_dead = False
         match self.phase:
             case Phase.IDLE:
-                is_dead = False
+                pass
             case Phase.DIALLING:
-                is_dead = self._is_dial_lost(now)
-            case Phase.SHAKING:
-                is_dead = False
-                if self._fresh_bytes(now):
-                    self._step(self.heard_at, now)
-                if self._handshakes <= MAX_HANDSHAKES:
-                    self.shaken_at = max(self.shaken_at, self._path.progress_at)
+                is_dead = self._should_redial(now)
+            case Phase.HANDSHAKING:
+                self._check_handshake(now)
             case Phase.OPEN:
                 self._count_unread(now, elapsed_s, has_message)
-                self._follow_route(now)
+                self._adopt_path_progress(now)
                 is_dead = self._is_silent(now)
-        self._looked_at = now
+
+        self._checked_at = now
         return is_dead
 
-    def _is_dial_lost(self, now: float) -> bool:
-        if not self._may_redial or now < self._stepped_at + REDIAL_S + self._round_trip.smoothed_s:
+    def _check_handshake(self, now: float) -> None:
+        """Record any progress of ZeroMQ's handshake since the last check."""
+        if self._count_new_bytes(now) > 0:
+            self._note_handshake_step(self.heard_at, now)
+
+        # The handshake may be queued behind a long message of another connection on the same path.
+        if self._unanswered_handshakes <= MAX_HANDSHAKES:
+            self.shaken_at = max(self.shaken_at, self._path.progress_at)
+
+    def _should_redial(self, now: float) -> bool:
+        """Return True if our SYN seems to be lost, but only once until the member answers."""
+        redial_at = self._last_step_at + REDIAL_S + self._round_trip.smoothed_s
+        if not self._may_redial or now < redial_at:
             return False
+
         self._may_redial = False
         return True
 
-    def _fresh_bytes(self, now: float) -> int:
-        traffic = self._traffic(self._descriptor)
-        fresh_bytes = max(traffic.received_bytes - self._received_bytes, 0)
-        self._received_bytes += fresh_bytes
-        if fresh_bytes:
+    def _count_new_bytes(self, now: float) -> int:
+        """Return how many bytes the kernel has received since the last call, and note when."""
+        traffic = self._read_traffic(self._descriptor)
+        new_bytes = max(traffic.received_bytes - self._received_bytes, 0)
+        self._received_bytes += new_bytes
+        if new_bytes:
             self.heard_at = now - traffic.silent_s
-        return fresh_bytes
+        return new_bytes
 
     def _count_unread(self, now: float, elapsed_s: float, has_message: bool) -> None:
         """Update the count of received but unread bytes, to detect a long incoming message.
 
         A message counts as progress once its bytes have arrived in two intervals between checks.
         """
-        news_bytes = self._fresh_bytes(now) - HEARTBEAT_BYTES_PER_S * elapsed_s
-        had_begun = self._unread_bytes >= MIN_UNREAD_BYTES
-        self._unread_bytes = max(self._unread_bytes + news_bytes - self.read_bytes, 0.0)
-        self.read_bytes = 0
-        if news_bytes > 0 and self._unread_bytes >= MIN_UNREAD_BYTES and not has_message:
-            self.loaded_at = now
-            if had_begun:
-                self.progressed(now)
+        heartbeat_bytes = HEARTBEAT_BYTES_PER_S * elapsed_s
+        message_bytes = self._count_new_bytes(now) - heartbeat_bytes
 
-    def _follow_route(self, now: float) -> None:
+        was_already_arriving = self._unread_bytes >= MIN_UNREAD_BYTES
+        self._unread_bytes = max(self._unread_bytes + message_bytes - self.read_bytes, 0.0)
+        self.read_bytes = 0
+
+        has_partial_message = self._unread_bytes >= MIN_UNREAD_BYTES and not has_message
+        if has_partial_message and message_bytes > 0:
+            self.loaded_at = now
+            if was_already_arriving:
+                self.note_progress(now)
+
+    def _adopt_path_progress(self, now: float) -> None:
+        """Let progress on other connections of the path excuse up to QUEUED_SILENT_S of silence."""
         if now < self.heard_at + QUEUED_SILENT_S:
             self.progress_at = max(self.progress_at, self._path.progress_at)
             self.loaded_at = max(self.loaded_at, self.progress_at)
@@ -225,7 +267,8 @@ class Pulse:
         This is never true where the kernel has no traffic counters. The tier map still reports dead
         members there.
         """
-        limit_s = SILENT_S + self._round_trip.slack_s
-        return (
-            bool(self._received_bytes) and now > self.heard_at + limit_s and not self.is_loaded(now)
-        )
+        if self._received_bytes == 0:
+            return False
+
+        max_silence_s = SILENT_S + self._round_trip.slack_s
+        return now > self.heard_at + max_silence_s and not self.is_loaded(now)

@@ -1,4 +1,4 @@
-"""What all ZeroMQ sockets need: their contexts, the frames of messages, and monitors."""
+"""Helpers for all ZeroMQ sockets: creating contexts, sending frames, and monitoring connections."""
 
 from __future__ import annotations
 
@@ -45,9 +45,10 @@ def new_context(*, has_many: bool = False) -> Context:
         context: Context = zmq.Context()
     except (OSError, zmq.ZMQError) as error:
         raise Unavailable(f"cannot open a connection: {error}") from error
-    # pyzmq holds sockets by weak references. If context and sockets are collected together, those
-    # are dead before the context is finalized: it finds no socket to close, and waits for them
-    # forever.
+
+    # pyzmq tracks sockets by weak references. If the context and its sockets are collected
+    # together, those references die first. The context then finds no socket to close, and waits
+    # for the sockets forever. So make it hold strong references.
     context._sockets = set()  # type: ignore[assignment]
     if has_many:
         context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
@@ -86,10 +87,10 @@ def end_with(owner: object, context: Context) -> None:
 
     This happens whether or not the owner was closed, but not in the child of a fork.
     """
-    weakref.finalize(owner, _end, os.getpid(), context).atexit = False
+    weakref.finalize(owner, _destroy_unless_forked, os.getpid(), context).atexit = False
 
 
-def _end(pid: int, context: Context) -> None:
+def _destroy_unless_forked(pid: int, context: Context) -> None:
     if os.getpid() == pid and not context.closed:
         context.destroy(0)
 

@@ -35,7 +35,7 @@ class Forwarder:
 
     Attributes:
         endpoint: The loopback address and port to connect to.
-        error: Why the last attempt to connect failed; empty after a success.
+        error: Why the last attempt to connect failed; None after a success.
     """
 
     def __init__(self, proxy: str, address: str) -> None:
@@ -43,9 +43,9 @@ class Forwarder:
         self._address = address
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.endpoint = join(*self._listener.getsockname())
-        self.error = ""
+        self.error: str | None = None
         self._is_stopped = False
-        self._peers: dict[socket.socket, socket.socket] = {}  # maps each end to the opposite end
+        self._opposite_end: dict[socket.socket, socket.socket] = {} 
         self._unsent: dict[socket.socket, bytes] = {}  # pending bytes, by destination
         threading.Thread(target=self._run, name="tiercluster-proxy", daemon=True).start()
 
@@ -54,54 +54,68 @@ class Forwarder:
         self._is_stopped = True
 
     def _run(self) -> None:
+        """Forward bytes until told to stop. This is the body of the forwarder's thread."""
         with self._listener:
             while not self._is_stopped:
                 try:
-                    self._turn()
+                    self._forward_once()
                 except OSError:  # ZeroMQ notices the end, and dials again
                     self._hang_up()
         self._hang_up()
 
-    def _turn(self) -> None:
-        for end, events in self._wait():
-            if end is self._listener:
+    def _forward_once(self) -> None:
+        """Wait for ready sockets, and then accept a new connection or move bytes between ends."""
+        for ready_socket, events in self._wait_for_sockets():
+            if ready_socket is self._listener:  # a new connection replaces the previous one
                 self._hang_up()
-                self._open(self._listener.accept()[0])
+                local_end, _ = self._listener.accept()
+                self._connect_through_proxy(local_end)
                 return
-            if events & selectors.EVENT_WRITE:
-                self._unsent[end] = self._unsent[end][end.send(self._unsent[end]) :]
-            if events & selectors.EVENT_READ:
-                if not (data := end.recv(READ_BYTES)):
-                    raise ConnectionResetError
-                self._unsent[self._peers[end]] = data
 
-    def _wait(self) -> list[tuple[socket.socket, int]]:
+            if events & selectors.EVENT_WRITE:
+                unsent = self._unsent[ready_socket]
+                sent_bytes = ready_socket.send(unsent)
+                self._unsent[ready_socket] = unsent[sent_bytes:]
+
+            if events & selectors.EVENT_READ:
+                data = ready_socket.recv(READ_BYTES)
+                if not data:
+                    raise ConnectionResetError
+                self._unsent[self._opposite_end[ready_socket]] = data
+
+    def _wait_for_sockets(self) -> list[tuple[socket.socket, int]]:
         """Wait for ready sockets. An end is read only once its earlier bytes are forwarded."""
         with light_selector() as selector:
             selector.register(self._listener, selectors.EVENT_READ, self._listener)
-            for end, peer in self._peers.items():
-                reads = 0 if self._unsent[peer] else selectors.EVENT_READ
-                writes = selectors.EVENT_WRITE if self._unsent[end] else 0
-                if reads or writes:
-                    selector.register(end, reads | writes, end)
+            for end, opposite_end in self._opposite_end.items():
+                wanted_events = 0
+                if not self._unsent[opposite_end]:
+                    wanted_events |= selectors.EVENT_READ
+                if self._unsent[end]:
+                    wanted_events |= selectors.EVENT_WRITE
+                if wanted_events:
+                    selector.register(end, wanted_events, end)
+ 
             return [(key.data, events) for key, events in selector.select(STOP_S)]
 
-    def _open(self, near: socket.socket) -> None:
+    def _connect_through_proxy(self, local_end: socket.socket) -> None:
+        """Connect to the member for a newly accepted socket, or close it and set ``error``."""
         try:
-            far = self._proxy.connect(*split(self._address), timeout=CONNECT_S)
+            remote_end = self._proxy.connect(*split(self._address), timeout=CONNECT_S)
         except (OSError, ProxyError, ValueError) as error:  # ValueError: a malformed host name
             self.error = getattr(error, "strerror", None) or str(error)
-            near.close()
+            local_end.close()
             return
-        self.error = ""
-        self._peers = {near: far, far: near}
-        self._unsent = {near: b"", far: b""}
-        for end in near, far:
+
+        self.error = None
+        self._opposite_end = {local_end: remote_end, remote_end: local_end}
+        self._unsent = {local_end: b"", remote_end: b""}
+        for end in local_end, remote_end:
             end.setblocking(False)  # noqa: FBT003 - positional only
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def _hang_up(self) -> None:
-        for end in self._peers:
+        for end in self._opposite_end:
             end.close()
-        self._peers = {}
+        self._opposite_end = {}
         self._unsent = {}

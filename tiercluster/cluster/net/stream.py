@@ -1,4 +1,4 @@
-"""The bytes of one TCP connection, for both of its ends. `tls` has the same with encryption."""
+"""Reads and writes the bytes of an unencrypted TCP connection. `tls` adds encryption to this."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ if TYPE_CHECKING:  # the disk process needs TLS, but not the protocol, which is 
     from tiercluster.cluster.protocol.framing import Body
 
 READ_BYTES = 127 * 1024  # glibc maps and unmaps a buffer of 128 KiB, which takes 25 us
-_SEND = AT_ONCE | NO_SIGNAL
-_LATER = {errno.EAGAIN, errno.EWOULDBLOCK, errno.ENOTCONN}
+_SEND_FLAGS = AT_ONCE | NO_SIGNAL
+_RETRY_LATER_ERRNOS = {errno.EAGAIN, errno.EWOULDBLOCK, errno.ENOTCONN}
 
 
 class TcpStream:
@@ -53,9 +53,10 @@ class TcpStream:
             data = self.socket.recv(most, flags)
             self.is_over = not data
             return data
-        count = self.socket.recv_into(body.free(), 0, flags)
-        body.missing -= count
-        self.is_over = not count
+
+        received_bytes = self.socket.recv_into(body.free(), 0, flags)
+        body.missing -= received_bytes
+        self.is_over = not received_bytes
         return b""
 
     def send(self, data: bytes | memoryview) -> int:
@@ -64,8 +65,8 @@ class TcpStream:
         The next call must begin with the remaining bytes.
         """
         try:
-            return self.socket.send(data, _SEND)
+            return self.socket.send(data, _SEND_FLAGS)
         except OSError as error:
-            if error.errno in _LATER:
+            if error.errno in _RETRY_LATER_ERRNOS:
                 return 0
             raise

@@ -1,4 +1,4 @@
-"""TLS on a TCP connection, for both ends of the direct connection.
+"""Encrypts the direct TCP connection between a client and a node with TLS, at both ends.
 
 OpenSSL works on buffers here, not on the socket as in `ssl.SSLSocket`. That one takes three system
 calls for every 16 KiB, and a single read goes on for as long as the peer sends records without
@@ -50,7 +50,7 @@ class TlsStream(TcpStream):
     No call leaves readable data inside OpenSSL, so it is enough to poll the socket.
     """
 
-    __slots__ = ("_encrypted", "_incoming", "_outgoing", "_tls", "_unsent")
+    __slots__ = ("_encrypted_bytes", "_incoming", "_outgoing", "_tls", "_unsent")
     _feed_bytes = FEED_BYTES
 
     def __init__(self, connection: _socket.socket, context: ssl.SSLContext) -> None:
@@ -60,49 +60,58 @@ class TlsStream(TcpStream):
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server)
         self._unsent: bytes | memoryview = b""  # ciphertext that the socket has not accepted yet
-        self._encrypted = 0  # how many plaintext bytes are encrypted, but not yet reported as sent
+        self._encrypted_bytes = 0  # of plaintext that is encrypted, but not yet reported as sent
 
     @property
     def has_unsent(self) -> bool:
         return bool(self._unsent)
 
     def receive(self, body: Body | None, flags: int = AT_ONCE, most: int = READ_BYTES) -> bytes:
-        data = self.socket.recv(most, flags)
-        self.is_over = self.is_over or not data
-        rest: list[bytes] = []
-        try:
-            if len(data) <= self._feed_bytes:
-                self._decrypt(data, body, rest)
-            else:
-                view = memoryview(data)
-                for at in range(0, len(data), self._feed_bytes):
-                    self._decrypt(view[at : at + self._feed_bytes], body, rest)
-        finally:
-            if self._outgoing.pending:
-                # Still deliver what the peer has sent.
-                with suppress(BrokenPipeError, ConnectionResetError):
-                    self._send_own()
-        return b"".join(rest)
+        """Read from the socket once, and return the plaintext that did not go into ``body``."""
+        ciphertext = self.socket.recv(most, flags)
+        if not ciphertext:
+            self.is_over = True
 
-    def _decrypt(self, data: bytes | memoryview, body: Body | None, rest: list[bytes]) -> None:
+        plaintext: list[bytes] = []
+        try:
+            # OpenSSL's buffers never shrink, so it gets only a limited amount at a time.
+            if len(ciphertext) <= self._feed_bytes:
+                self._decrypt(ciphertext, body, plaintext)
+            else:
+                view = memoryview(ciphertext)
+                for offset in range(0, len(ciphertext), self._feed_bytes):
+                    self._decrypt(view[offset : offset + self._feed_bytes], body, plaintext)
+        finally:
+            if self._outgoing.pending:  # a handshake message or an alert
+                # Even if the peer has hung up, the caller should get what the peer has sent.
+                with suppress(BrokenPipeError, ConnectionResetError):
+                    self._send_control_messages()
+        return b"".join(plaintext)
+
+    def _decrypt(self, ciphertext: bytes | memoryview, body: Body | None, plaintext: list[bytes]) -> None:
+        """Decrypt bytes into ``body`` until that is full, and append the rest to ``plaintext``."""
         if self.is_over:
             return
+
         incoming = self._incoming
         tls = self._tls
-        has_begun = False
-        incoming.write(data)
+        incoming.write(ciphertext)
+        has_leftover = False  # the body has ended within a TLS record, whose rest OpenSSL holds
         try:
             if body is not None and body.missing:
-                self._fill(body)
-                has_begun = bool(tls.pending())  # the body has ended within a record
-            while (has_begun or incoming.pending) and not self.is_over:
-                rest.append(piece := tls.read(RECORD_BYTES))
-                self.is_over = not piece
-                has_begun = False
+                self._decrypt_into(body)
+                has_leftover = tls.pending() > 0
+
+            while (has_leftover or incoming.pending) and not self.is_over:
+                record = tls.read(RECORD_BYTES)
+                plaintext.append(record)
+                self.is_over = not record
+                has_leftover = False
         except ssl.SSLWantReadError:  # the last record is not complete
             pass
 
-    def _fill(self, body: Body) -> None:
+    def _decrypt_into(self, body: Body) -> None:
+        """Decrypt pending records straight into the buffer of a large message, until it is full."""
         while body.missing and self._incoming.pending and not self.is_over:
             with body.free() as free:  # or the traceback of an error would keep it
                 # With a buffer it returns a number, whatever its annotation says.
@@ -116,31 +125,38 @@ class TlsStream(TcpStream):
         Bytes count as sent only when the socket has accepted all their TLS records. So nothing
         stays buffered here unless the caller knows that it has more to send.
         """
-        taken = 0
-        size = len(data)
-        while taken < size:
-            if not self._encrypted and not self._unsent:
-                self._encrypt(memoryview(data)[taken:] if taken else data)
-            if self._unsent and not self._flush():
+        sent_bytes = 0
+        size_bytes = len(data)
+        while sent_bytes < size_bytes:
+            # Ciphertext that is left from an earlier call goes out before more is encrypted.
+            if not self._encrypted_bytes and not self._unsent:
+                # Hot path: a short message is encrypted whole, without creating a view.
+                remaining = memoryview(data)[sent_bytes:] if sent_bytes else data
+                self._encrypt(remaining)
+
+            if self._unsent and not self._flush():  # the socket is full
                 break
-            taken = taken + self._encrypted
-            self._encrypted = 0
-        return taken
+            sent_bytes += self._encrypted_bytes
+            self._encrypted_bytes = 0
+        return sent_bytes
 
     def _encrypt(self, data: bytes | memoryview) -> None:
+        """Encrypt up to SEND_BYTES from the start of ``data``, and keep them for `_flush`."""
         if len(data) <= RECORD_BYTES:
-            self._encrypted = self._tls.write(data)
+            self._encrypted_bytes = self._tls.write(data)
             self._unsent = self._outgoing.read()
             return
+
+        # One record at a time, because OpenSSL's output buffer never shrinks.
         view = memoryview(data)[:SEND_BYTES]
         records = []
-        while self._encrypted < len(view):
-            at = self._encrypted
-            self._encrypted += self._tls.write(view[at : at + RECORD_BYTES])
+        while self._encrypted_bytes < len(view):
+            offset = self._encrypted_bytes
+            self._encrypted_bytes += self._tls.write(view[offset : offset + RECORD_BYTES])
             records.append(self._outgoing.read())
         self._unsent = b"".join(records)
 
-    def _send_own(self) -> None:
+    def _send_control_messages(self) -> None:
         """Send the messages of TLS itself: those of the handshake, or an alert."""
         self._unsent = bytes(self._unsent) + self._outgoing.read()
         if not self._flush() and len(self._unsent) > MAX_UNSENT_BYTES:
@@ -168,25 +184,30 @@ class PinnedStream(TlsStream):
         self._fingerprint = fingerprint
 
     def open(self) -> bool:
+        """Advance the handshake, and return True once the peer has shown the right certificate."""
         if self._unsent and not self._flush():
             return False
-        if self._tls.version() is None and not self._shake_hands():
+        if self._tls.version() is None and not self._advance_handshake():
             return False
         check_pinned(self._tls, self._fingerprint)
         return True
 
-    def _shake_hands(self) -> bool:
+    def _advance_handshake(self) -> bool:
         """Advance the TLS handshake without blocking, and return whether it is complete."""
         with suppress(ssl.SSLWantReadError):
             self._tls.do_handshake()
         if self._outgoing.pending:  # our first message
-            self._send_own()
+            self._send_control_messages()
             return False
+
+        # Either exception means that the server's answer has not fully arrived yet.
         with suppress(BlockingIOError, ssl.SSLWantReadError):
-            if not self._incoming.write(self.socket.recv(FEED_BYTES, AT_ONCE)):
+            answer = self.socket.recv(FEED_BYTES, AT_ONCE)
+            if not answer:
                 raise ConnectionResetError
+            self._incoming.write(answer)
             self._tls.do_handshake()
-            self._send_own()
+            self._send_control_messages()
             return True
         return False
 
@@ -229,10 +250,10 @@ def server_context(identity: bytes) -> ssl.SSLContext:
 @contextmanager
 def _as_file(content: bytes) -> Iterator[str]:
     """Yield the path of a pipe with this short content, as `ssl` loads keys only from files."""
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     try:
-        with open(writing, "wb") as pipe:
+        with open(write_fd, "wb") as pipe:
             pipe.write(content)
         yield f"/dev/fd/{reading}"
     finally:
-        os.close(reading)
+        os.close(read_fd)

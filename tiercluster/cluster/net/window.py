@@ -1,4 +1,4 @@
-"""How many bytes of small writes may be on their way over a slow link. Pure.
+"""Limits how many bytes of small writes may be in flight over a slow link.
 
 A node refuses a write that arrives after its deadline, and keeps only large bodies. So small writes
 must wait in the client, where they have no deadline yet, and not in the queues of the network. The
@@ -28,5 +28,8 @@ class Window:
 
         Within one round trip, the window at most doubles or halves.
         """
-        change_bytes = size_bytes if queued_s < TARGET_S else -size_bytes // 2
+        if queued_s < TARGET_S:
+            change_bytes = size_bytes
+        else:
+            change_bytes = -size_bytes // 2
         self.size_bytes = min(max(self.size_bytes + change_bytes, MIN_BYTES), MAX_BYTES)

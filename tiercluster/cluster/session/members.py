@@ -215,7 +215,7 @@ class Members:
         if direct.is_ready:
             direct.proceed(now, link.path.slack_s)
             if direct.has_progressed(now):
-                link.pulse.progressed(now)
+                link.pulse.note_progress(now)
         elif not direct.is_broken:
             direct.greet(now, link.path.slack_s)
 

@@ -775,7 +775,7 @@ class Session:
         if subcall.large_bytes:
             self._note_large_write(link, subcall, now)
         elif now > subcall.sent_at + TARGET_S and self._is_part_of_burst(attempt, subcall):
-            link.pulse.progressed(now)
+            link.pulse.note_progress(now)
         if link.path.slack_s or link.pulse.loaded_at > attempt.began:  # distant, or busy
             self._note_slow_answer(link, reply, attempt, subcall, now)
         if isinstance(attempt.operation, GetOp) and reply.status is OK:

@@ -119,7 +119,7 @@ class ClientPort:
 
         if keys.server != self._server_key:
             self._server_key = keys.server
-            self.listener.show(keys.server.public, keys.server.secret)
+            self.listener.rotate_key(keys.server.public, keys.server.secret)
 
     def close(self) -> None:
         self.connections.close()

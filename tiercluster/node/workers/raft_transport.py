@@ -161,14 +161,14 @@ class ZmqWire:
         self._peer_by_key = _index_peers_by_key(keys)
 
         if old_keys is not None and old_keys.public != keys.public:
-            self._port.show(keys.public, keys.secret)
+            self._port.rotate_key(keys.public, keys.secret)
 
         for peer, dialer in self._dialers.items():
             dialer.renew(self._make_opener(), self._keys_of(peer))
 
     def poll(self, timeout_s: float) -> None:
         """Wait for at most ``timeout_s``, and deliver the messages that have arrived."""
-        self._port.mend()
+        self._port.rebind_if_needed()
 
         self.idle_until = monotonic() + timeout_s
         ready = self._poller.poll(max(0, math.ceil(timeout_s * 1000)))

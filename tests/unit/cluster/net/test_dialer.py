@@ -74,7 +74,7 @@ def test_the_dialer_reconnects_when_the_peer_presents_its_next_key(world: World)
     (first, _), (second, secret) = world.shown
     dialer = world.dialer(first, second)
     assert world.arrives(dialer, b"one")
-    world.listener.show(second, secret)
+    world.listener.rotate_key(second, secret)
     assert world.arrives(dialer, b"two")
 
 

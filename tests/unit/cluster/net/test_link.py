@@ -28,7 +28,7 @@ def address() -> str:
 
 def has_failed(link: Link) -> bool:
     link.read_monitor(NOW)
-    return link.failed_at > 0
+    return link.failed_at is not None
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_old_failures_in_an_unread_monitor_are_ignored(lost: Link) -> None:
     lost.read_monitor(NOW + 0.1)
     assert lost.failed_at == NOW
     lost.read_monitor(NOW + 86_400.0)
-    assert lost.failed_at == 0.0
+    assert lost.failed_at is None
 
 
 def test_an_attempt_that_we_end_ourselves_has_not_failed() -> None:
@@ -78,7 +78,7 @@ def test_an_attempt_that_we_end_ourselves_has_not_failed() -> None:
             time.sleep(0.05)  # it has begun, of which there is no event
             made.use_keys(CurveKeys(public, secret, public))
             wait_until(lambda: made.read_monitor(NOW), "the first attempt has ended")
-            assert made.failed_at == 0.0
+            assert made.failed_at is None
 
 
 def test_an_idle_connection_is_tried_a_few_times_an_hour_and_not_each_half_second() -> None:
@@ -99,7 +99,7 @@ def test_a_link_follows_a_name_to_its_new_address(
         made = Link(context, "n1.cache:7701", None)
         assert made.is_searching
         made.read_monitor(NOW)
-        assert made.failed_at == 0.0
+        assert made.failed_at is None
         leads_to.append(f"127.0.0.1:{free_ports(1)[0]}")  # where it was
         wait_until(lambda: has_failed(made), "the first attempt has failed")
         assert not made.is_up

@@ -14,23 +14,23 @@ from tiercluster.cluster.net.listener import Connections, ConnectionTable, Liste
 
 def test_a_connection_beyond_the_limit_is_dropped() -> None:
     places = ConnectionTable(3)
-    assert [places.accepted(fd) for fd in (7, 8, 9, 10)] == [(), (), (), (10,)]
-    places.gone(10)
-    assert places.accepted(9) == ()  # the same descriptor, a newer connection
-    places.gone(8)
-    assert places.accepted(10) == ()
+    assert [places.add(fd) for fd in (7, 8, 9, 10)] == [(), (), (), (10,)]
+    places.discard(10)
+    assert places.add(9) == ()  # the same descriptor, a newer connection
+    places.discard(8)
+    assert places.add(10) == ()
     assert len(places) == 3
 
 
 def test_a_connection_beyond_the_limit_stays_until_it_is_told_or_has_room() -> None:
     places = ConnectionTable(2, surplus=2)
-    assert [places.accepted(fd) for fd in (1, 2, 3, 4)] == [(), (), (), ()]
+    assert [places.add(fd) for fd in (1, 2, 3, 4)] == [(), (), (), ()]
     assert places.without_room() == {3, 4}
-    assert places.accepted(5) == (3,)
-    places.gone(3)
-    places.gone(1)
+    assert places.add(5) == (3,)
+    places.discard(3)
+    places.discard(1)
     assert places.without_room() == {5}
-    places.gone(99)  # a stranger
+    places.discard(99)  # a stranger
     assert places.without_room() == {5}
 
 
@@ -55,7 +55,7 @@ def test_a_change_of_the_key_forgets_the_connections_that_it_ends(
     port: tuple[Listener, Connections, socket.socket],
 ) -> None:
     listener, connections, _ = port
-    listener.show(*zmq.curve_keypair())
+    listener.rotate_key(*zmq.curve_keypair())
     assert connections.monitor.poll(120_000)
     connections.read_monitor()
     assert not list(connections)

@@ -36,17 +36,17 @@ class Wire:
         for _ in range(round(seconds / LOOK_S)):
             self.now += LOOK_S
             self.received_bytes += bytes_each
-            if self.pulse.look(self.now, has_message=has_message):
+            if self.pulse.check(self.now, has_message=has_message):
                 return True
         return False
 
     def connect(self, round_trip_s: float = 0.0) -> Wire:
         self.received_bytes = 0
-        self.pulse.dialled(self.now)
-        self.pulse.look(self.now, has_message=False)
+        self.pulse.note_dialling(self.now)
+        self.pulse.check(self.now, has_message=False)
         self.passes(round_trip_s)
-        self.pulse.connected(7, self.now)
-        self.pulse.opened(self.now)
+        self.pulse.note_connected(7, self.now)
+        self.pulse.note_opened(self.now)
         self.passes(LOOK_S, 300)
         return self
 
@@ -110,16 +110,16 @@ def test_whole_messages_that_wait_to_be_read_are_no_progress() -> None:
 
 def test_without_the_kernels_figures_no_connection_is_given_up() -> None:
     wire = Wire()
-    wire.pulse.connected(7, wire.now)
-    wire.pulse.opened(wire.now)
+    wire.pulse.note_connected(7, wire.now)
+    wire.pulse.note_opened(wire.now)
     assert not wire.passes(10.0)
 
 
 def test_a_lost_attempt_to_connect_is_repeated_once() -> None:
     wire = Wire()
-    wire.pulse.dialled(wire.now)
+    wire.pulse.note_dialling(wire.now)
     assert wire.passes(REDIAL_S + LOOK_S)
-    wire.pulse.dialled(wire.now)
+    wire.pulse.note_dialling(wire.now)
     assert not wire.passes(10.0)
 
 

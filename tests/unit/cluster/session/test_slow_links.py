@@ -52,7 +52,7 @@ class World:
         for _ in range(round(seconds * 10)):
             self.now += 0.1
             if is_moving:
-                self.link.pulse.progressed(self.now)
+                self.link.pulse.note_progress(self.now)
             self.session.pump(self.now)
 
     def answer(
