@@ -218,7 +218,11 @@ class _LocalCopy:
         # The copy has the format of a single part that spans the whole value.
         manifest = download.manifest
         self._part = Part(
-            manifest.id, number=0, offset=0, size_bytes=manifest.size_bytes, key=download.encoded_key
+            manifest.id,
+            number=0,
+            offset=0,
+            size_bytes=manifest.size_bytes,
+            key=download.encoded_key,
         )
         self._key_hash = xxh3_128_hexdigest(download.encoded_key)
         self._name = f"{self._key_hash}-{manifest.id.hex()}-{file_bytes(self._part)}"

@@ -84,7 +84,7 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
     files = secret_file, public_file
     for file in files:  # set the mode without changing the umask, which all threads share
         file.touch(0o600)
- 
+
     try:
         zmq.auth.create_certificates(str(folder), name)
         for file in files:

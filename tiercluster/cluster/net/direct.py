@@ -195,7 +195,7 @@ class Direct:
         max_queued_bytes = MAX_UNSENT_BYTES if is_large else 0
         if self._is_suspect or self._unsent_bytes > max_queued_bytes:
             return False
- 
+
         self._is_awaiting_reply = True
         if is_large:
             self._enqueue(*pieces(frames))

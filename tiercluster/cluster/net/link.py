@@ -74,9 +74,14 @@ MAX_RECONNECT_MS = 600_000  # if nobody reads the monitor; otherwise we retry ev
 
 # The events of its monitor.
 # These two are caused by a wrong server key, but also by a member that dies during the handshake.
-WRONG_SERVER_KEY_EVENTS = {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL}
+WRONG_SERVER_KEY_EVENTS = {
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL,
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL,
+}
 KEY_MISMATCH_EVENTS = {zmq.EVENT_HANDSHAKE_FAILED_AUTH, *WRONG_SERVER_KEY_EVENTS}
-EVENT_HANDSHAKE_TIMED_OUT = 0  # a handshake that took longer than HANDSHAKE_MS; not an event of ZeroMQ
+EVENT_HANDSHAKE_TIMED_OUT = (
+    0  # a handshake that took longer than HANDSHAKE_MS; not an event of ZeroMQ
+)
 WATCHED_EVENTS = (
     zmq.EVENT_CONNECT_DELAYED
     | zmq.EVENT_CONNECTED
@@ -88,7 +93,7 @@ WATCHED_EVENTS = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
-_CLOSED_BY_PEER = {errno.EPIPE, ZMQ_CONNECTION_RESET} 
+_CLOSED_BY_PEER = {errno.EPIPE, ZMQ_CONNECTION_RESET}
 
 
 class Link:
@@ -320,11 +325,14 @@ class Link:
         self._reconnect()
         return True
 
-    def reconnect_later(self, now: float) -> None:
-        """Disconnect from a wrong node, then resolve the name and reconnect after RETRY_S."""
+    def reconnect_later(self, failed_at: float | None) -> None:
+        """Disconnect from a wrong node, and reconnect RETRY_S after ``failed_at``.
+
+        With None, no failure is recorded, and a retry is due as soon as there is one.
+        """
         self._disconnect()
-        self.failed_at = now
-        self._retry_at = now + RETRY_S
+        self.failed_at = failed_at
+        self._retry_at = -math.inf if failed_at is None else failed_at + RETRY_S
 
     def redial(self) -> None:
         """Reconnect at once to a member that is known to be back, without waiting for RETRY_S."""
@@ -729,8 +737,10 @@ def wait_for(links: Iterable[Link], seconds: float, *other_descriptors: int) -> 
     descriptors = [fd for link in all_links for fd in link.descriptors()]
     if not any(link.is_readable for link in all_links):
         writers = [fd for link in all_links for fd in link.writers()]
-        wait_for_descriptors([*descriptors, *other_descriptors], writers, max(seconds, 0.0) + _MILLISECOND_S)
- 
+        wait_for_descriptors(
+            [*descriptors, *other_descriptors], writers, max(seconds, 0.0) + _MILLISECOND_S
+        )
+
     # Unlike a thread, a greenlet lives on in the child of a fork. It must not return to its
     # parent's sockets: it would take their answers, and ZeroMQ would spin in it for ever.
     while os.getpid() != original_pid:

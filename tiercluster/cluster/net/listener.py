@@ -181,7 +181,7 @@ class Connections:
                     self._table.discard(excess_fd)
                     self.hung_up += 1
                     self.shut(excess_fd)
- 
+
         self.without_room = self._table.without_room()
 
     def keep_only(self, keys: Container[bytes]) -> None:

@@ -45,7 +45,7 @@ class Forwarder:
         self.endpoint = join(*self._listener.getsockname())
         self.error: str | None = None
         self._is_stopped = False
-        self._opposite_end: dict[socket.socket, socket.socket] = {} 
+        self._opposite_end: dict[socket.socket, socket.socket] = {}
         self._unsent: dict[socket.socket, bytes] = {}  # pending bytes, by destination
         threading.Thread(target=self._run, name="tiercluster-proxy", daemon=True).start()
 
@@ -95,7 +95,7 @@ class Forwarder:
                     wanted_events |= selectors.EVENT_WRITE
                 if wanted_events:
                     selector.register(end, wanted_events, end)
- 
+
             return [(key.data, events) for key, events in selector.select(STOP_S)]
 
     def _connect_through_proxy(self, local_end: socket.socket) -> None:

@@ -88,7 +88,9 @@ class TlsStream(TcpStream):
                     self._send_control_messages()
         return b"".join(plaintext)
 
-    def _decrypt(self, ciphertext: bytes | memoryview, body: Body | None, plaintext: list[bytes]) -> None:
+    def _decrypt(
+        self, ciphertext: bytes | memoryview, body: Body | None, plaintext: list[bytes]
+    ) -> None:
         """Decrypt bytes into ``body`` until that is full, and append the rest to ``plaintext``."""
         if self.is_over:
             return

@@ -195,7 +195,7 @@ class Members:
 
         is_identified = link.offset_ms is not None and link.cluster != NO_CLUSTER
         needs_greeting = link.is_up and not is_identified
-        if needs_greeting and now >= link.greeted_at + GREETING_S + link.path.slack_s:
+        if needs_greeting and not _was_greeted_within(link, GREETING_S + link.path.slack_s, now):
             self._greet(link, now)
 
     def _forget_internal_requests(self, lost_link: Link) -> None:
@@ -429,13 +429,15 @@ class Members:
 
     def note_behind(self, link: Link, now: float) -> None:
         """Greet a member with an older map again, to learn whether it lags or was rolled back."""
-        if now >= link.greeted_at + BEHIND_S:
+        if not _was_greeted_within(link, BEHIND_S, now):
             self._greet(link, now)
 
     def _is_gone(self, address: str) -> bool:
         """Return whether nobody answers at a member's address, or another cluster does."""
         link = self.links.get(address)
-        return address in self._foreign_addresses or (link is not None and link.failed_at > 0)
+        return address in self._foreign_addresses or (
+            link is not None and link.failed_at is not None
+        )
 
     # --- the map --------------------------------------------------------------------------------
 
@@ -936,7 +938,8 @@ class Members:
         """Return advice to append to the error message when no address answers."""
         proxy = proxy_of(self._seeds)
         if proxy:
-            errors = [link.forwarder.error for link in self if link.forwarder]
+            forwarders = [link.forwarder for link in self if link.forwarder]
+            errors = [forwarder.error for forwarder in forwarders if forwarder.error]
             problem = max(errors, default="") or "it hangs up"
             return f" through the proxy at {proxy}: {problem}"
 
@@ -1040,13 +1043,21 @@ def _first_refusal(links: Iterable[Link]) -> TierclusterError | None:
     return next((link.refusal for link in links if link.refusal is not None), None)
 
 
+def _was_greeted_within(link: Link, seconds: float, now: float) -> bool:
+    return link.greeted_at is not None and now < link.greeted_at + seconds
+
+
 def _is_silent(link: Link, now: float) -> bool:
     """Return whether a reply on this link is overdue."""
-    return bool(link.silent_since) and now - link.silent_since > SILENCE_S + link.path.slack_s
+    if link.silent_since is None:
+        return False
+    return now - link.silent_since > SILENCE_S + link.path.slack_s
 
 
 def _has_failed(link: Link, since: float) -> bool:
-    return not link.is_ready and (link.failed_at >= since or link.refusal is not None)
+    """Return whether a link is refused, or has failed to connect since this time."""
+    has_failed_to_connect = link.failed_at is not None and link.failed_at >= since
+    return not link.is_ready and (has_failed_to_connect or link.refusal is not None)
 
 
 class MapFeed:

@@ -523,7 +523,7 @@ class Session:
         if exit_reason.unexpected_reply is not None:
             link = unanswered[0].link
             # The member did reply. A link that seems silent would never be asked for the map.
-            link.silent_since = 0.0
+            link.silent_since = None
             self._dispatch(link, exit_reason.unexpected_reply, now)
         if exit_reason.decode_error:
             self._handle_invalid_reply(unanswered[0].link, exit_reason.decode_error)

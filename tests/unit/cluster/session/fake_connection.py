@@ -24,8 +24,10 @@ class FakeConnection:
         self.log: list[str] = []
         self.epoch, self.is_up, self.is_ready, self.cluster = 1, True, True, "c"
         self.offset_ms: float | None = 0.0
-        self.silent_since = self.greeted_at = self.failed_at = 0.0
-        self.refusal, self.objection, self.is_searching = None, "", False
+        self.silent_since: float | None = None
+        self.greeted_at: float | None = None
+        self.failed_at: float | None = None
+        self.refusal, self.objection, self.is_searching = None, None, False
         self.takes = True
         self.answers: Callable[[Request], list[list[bytes]]] = lambda request: []
         self.sent: list[Request] = []
@@ -68,7 +70,7 @@ class FakeConnection:
         return self.decode(self._arrived.popleft(), now)
 
     def decode(self, frames: list[bytes], now: float) -> Reply:
-        self.silent_since = 0.0
+        self.silent_since = None
         return decode_reply(frames)
 
     def open_direct(self, *_: object) -> bool:
