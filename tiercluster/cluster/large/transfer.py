@@ -406,8 +406,8 @@ class Transfer:
             return
         text = (
             "a large value has stalled, or moved by less than 1 MiB per timeout "
-            f"({self._context.timeout:g} s), because a disk or the network is busy or slow. To wait "
-            'longer, increase the timeout, or do not use on_error="miss"'
+            f"({self._context.timeout:g} s), because a disk or the network is busy or slow. To "
+            'wait longer, increase the timeout, or do not use on_error="miss"'
         )
         if self._can_store_inline:
             raise DiskTooSlow(text)

@@ -170,7 +170,7 @@ class Dialer:
                 self._on_opened(socket)
 
     def _switch_to(self, way: Way) -> None:
-        """Use the candidate socket that has connected. The previous socket closes a little later."""
+        """Use the candidate socket that has connected. The previous socket closes a bit later."""
         self._close_replaced()
         self._replaced = self._socket
         self._replaced_closes_at = monotonic() + REPLACED_S

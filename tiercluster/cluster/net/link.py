@@ -615,8 +615,8 @@ class Link:
         elif previous_offset_ms is not None and now < self.pulse.progress_at + QUICK_S:
             # A long message has delayed this reply, so its timestamp understates the member's
             # clock. Do not let it lower our estimate.
-            if not self.offset_ms or self.offset_ms < previous_offset_ms:
-                self.offset_ms = previous_offset_ms
+            new_offset_ms = self.offset_ms or previous_offset_ms
+            self.offset_ms = max(previous_offset_ms, new_offset_ms)
         return reply
 
     def decode(self, frames: list[bytes], now: float) -> Reply:

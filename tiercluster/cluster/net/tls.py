@@ -256,6 +256,6 @@ def _as_file(content: bytes) -> Iterator[str]:
     try:
         with open(write_fd, "wb") as pipe:
             pipe.write(content)
-        yield f"/dev/fd/{reading}"
+        yield f"/dev/fd/{read_fd}"
     finally:
         os.close(read_fd)

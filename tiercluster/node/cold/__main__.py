@@ -1,4 +1,6 @@
-"""The cold process: ``python -m tiercluster.node.cold COMMANDS FAULTS CONNECTIONS DIR DATA ID``.
+"""The entry point of the cold process, which does all of a node's disk I/O for the cold tier.
+
+    python -m tiercluster.node.cold COMMANDS FAULTS CONNECTIONS DIR DATA ID
 
 The first three arguments are socket descriptors. Only `node/workers/cold.py` starts it.
 """
@@ -21,21 +23,30 @@ BUFFER_BYTES = 8 * 2**20  # enough for all copies of one command's blocks
 
 
 def main() -> None:
+    """Serve the node's commands until it stops us or goes away, and then exit the process."""
     # The node decides when this process exits, even if a terminal signals the whole group.
-    for number in STOP_AND_RELOAD:
-        signal.signal(number, signal.SIG_IGN)
+    for signal_number in STOP_AND_RELOAD:
+        signal.signal(signal_number, signal.SIG_IGN)
     keep_free_pages(BUFFER_BYTES)
-    commands, faults, connections, directory, data, node = sys.argv[1:]
-    ends = socket(fileno=int(commands)), socket(fileno=int(faults))
-    worker = ColdWorker(directory, *ends, data, socket(fileno=int(connections)), node)
-    code = 1
+
+    commands_fd, faults_fd, connections_fd, directory, data_directory, node = sys.argv[1:]
+    worker = ColdWorker(
+        directory,
+        commands=socket(fileno=int(commands_fd)),
+        faults=socket(fileno=int(faults_fd)),
+        data=data_directory,
+        connections=socket(fileno=int(connections_fd)),
+        node=node,
+    )
+
+    exit_code = 1
     try:
         worker.run()
-        code = 0
+        exit_code = 0
     finally:
-        if code:
+        if exit_code != 0:
             log_crash()
-        os._exit(code)  # do not wait for a thread that is stuck on the disk
+        os._exit(exit_code)  # do not wait for a thread that is stuck on the disk
 
 
 def log_crash() -> None:

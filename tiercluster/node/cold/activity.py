@@ -56,44 +56,52 @@ class ActivityReporter:
         send: Callable[[ColdActivity], None],
     ) -> None:
         self._directory = directory
-        self._work = work
+        self._get_activity = work
         self._stall_s = stall_s
         self._send = send
-        self._has_begun = threading.Event()
+        self._command_arrived = threading.Event()
         self._ages_s: dict[object, float] = {}  # by operation
         self.reports = 0
         threading.Thread(target=self._run, name="activity", daemon=True).start()
 
     def wake(self) -> None:
         """Begin to report, because a command has come."""
-        if not self._has_begun.is_set():
-            self._has_begun.set()
+        if not self._command_arrived.is_set():
+            self._command_arrived.set()
 
     def _run(self) -> None:
-        while self._has_begun.wait():
+        while self._command_arrived.wait():
             while self._report():
                 pass
 
     def _report(self) -> bool:
-        """Watch the disk for one interval, and return whether it has had work."""
-        self._has_begun.clear()
-        began = monotonic()
-        before = disk_traffic(self._directory)
+        """Watch the disk for one interval, and send a report; return False if there was no work."""
+        self._command_arrived.clear()
+        started_at = monotonic()
+        traffic_before = disk_traffic(self._directory)
         time.sleep(REPORT_S)
-        work = self._work()
+
         # Intervals are counted, not the time, so a pause of the process makes no operation old.
-        self._ages_s = {key: self._ages_s.get(key, 0.0) + REPORT_S for key in work.operations}
-        # A busy shard always awaits some answer, although this process is idle at most moments.
-        if not (work.commands or work.operations or self._has_begun.is_set()):
+        activity = self._get_activity()
+        self._ages_s = {
+            operation: self._ages_s.get(operation, 0.0) + REPORT_S
+            for operation in activity.operations
+        }
+
+        # Commands that came and went during the interval count too: a busy node always awaits
+        # some answer, although this process is idle at most moments.
+        is_busy_now = activity.commands > 0 or bool(activity.operations)
+        if not is_busy_now and not self._command_arrived.is_set():
             return False
-        self._read_from_disk()
-        traffic = disk_traffic(self._directory).since(before)
+
+        self._read_from_disk()  # if the disk hangs, so does this, and the reports stop
+        traffic = disk_traffic(self._directory).since(traffic_before)
         self.reports += 1
         report = ColdActivity(
-            took_s=monotonic() - began,
+            took_s=monotonic() - started_at,
             reads=traffic.reads,
             moved_bytes=traffic.moved_bytes,
-            is_awaited=bool(work.operations) or work.commands > work.at_network,
+            is_awaited=bool(activity.operations) or activity.commands > activity.at_network,
             longest_s=max(self._ages_s.values(), default=0.0),
         )
         self._send(report)
@@ -101,9 +109,13 @@ class ActivityReporter:
 
     def _read_from_disk(self) -> None:
         """Wait for the disk to answer. An error is an answer too, which the commands report."""
-        began = monotonic()
-        while (left_s := began + self._stall_s() - monotonic()) > 0:
-            time.sleep(min(left_s, REPORT_S))
+        # First sit out any injected delay, which may change while we wait.
+        started_at = monotonic()
+        while True:
+            remaining_s = started_at + self._stall_s() - monotonic()
+            if remaining_s <= 0:
+                break
+            time.sleep(min(remaining_s, REPORT_S))
         with suppress(OSError), open(os.path.join(self._directory, NAME), "rb", 0) as identity:
             drop_cached(identity.fileno())
             identity.read()

@@ -1,8 +1,8 @@
-"""The cold store: a log of blocks in a directory, with every disk error returned as a Failure.
+"""A node's disk storage: a log of blocks, and a ledger (database) of the persistent entries.
 
-A clean close leaves a marker, and the next open restores everything. Without one the log starts
-empty, and only a ledger is kept, with the parts. A damaged marker is set aside as
-``clean.corrupt-N``; a damaged ledger is removed.
+Every disk error is returned as a `Failure`. A clean close leaves a *marker* file, and the next open
+then restores everything. Without a marker the log starts empty, and only the ledger is kept, with
+the parts. A damaged marker is set aside as ``clean.corrupt-N``; a damaged ledger is removed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import write_all
@@ -51,13 +51,18 @@ class Opened:
     Attributes:
         marker: The incarnation and generation of the last clean close, if any.
         index: The node's index, as saved by that close.
-        note: Describes a damaged file that was set aside.
+        note: Describes any damaged files that were set aside or removed.
     """
 
     marker: tuple[str, int] | None = None
     index: bytes = b""
-    note: str = ""
+    note: str | None = None
     ledger: FoundLedger | None = None
+
+
+class _OpenFiles(NamedTuple):
+    directory: ColdDirectory
+    log: BlockLog
 
 
 class ColdStore:
@@ -85,7 +90,7 @@ class ColdStore:
         self._operations = operations or Operations()
         self._node = node
         self._path = directory
-        self._data = data
+        self._data_directory = data
         self._faults = faults
         self._directory: ColdDirectory | None = None
         self._identity = (0, 0)
@@ -126,49 +131,74 @@ class ColdStore:
         """Open the store, and consume its clean-shutdown marker. ``wipe`` deletes all data."""
         self.release()
         self._log = None
-        result = self._io(lambda: self._open(wipe, process), writes=True)
+        result = self._run_with_faults(lambda: self._open(wipe, process), writes=True)
         if isinstance(result, Failure):
             self.release()
         return result
 
     def _open(self, wipe: bool, process: str) -> Opened:
-        self._directory = directory = ColdDirectory(self._path, self._data, self._node)
-        last, note = (None, "") if wipe else self._last_close(directory)
-        ledger = None
-        try:
-            if not wipe and self.has_ledger:
-                self._ledger = _twice(partial(LedgerFile, self._path))
-                ledger = _twice(partial(self._ledger.open, process))
-        except Damaged as damage:
-            self._remove_ledger()
-            note = f"{note}; {damage}".removeprefix("; ")
-        if last is None:
+        """Lock the directory, and restore whatever can be trusted: the ledger, the log or both."""
+        directory = ColdDirectory(self._path, self._data_directory, self._node)
+        self._directory = directory
+        if wipe:
+            self._start_empty(directory)
+            return Opened()
+
+        damage_notes: list[str] = []
+        last_close = self._read_last_close(directory, damage_notes)
+        ledger = self._open_existing_ledger(process, damage_notes)
+        note = "; ".join(damage_notes) if damage_notes else None
+        if last_close is None:
             self._start_empty(directory)
             return Opened(note=note, ledger=ledger)
+
         # A marker is good for one start. The disk is never told of a write or a delete; only the
         # node's index knows which entries are still valid. If the marker stayed good:
         # 1. A node stops cleanly. Its index, in the marker, says that key k is in block 7.
         # 2. It starts again, and k is overwritten in memory.
         # 3. It crashes, and so writes no new marker.
         # 4. It starts once more, restores the index of step 1, and serves the old value of k.
-        # So the marker is removed durably before anything is served. `_start` also writes a new
-        # session, which that marker would not match.
+        # So the marker is removed durably before anything is served. The new session would not
+        # match that marker either.
         remove_marker(self._path)
-        self._start(directory, last.store, last.segments)
-        return Opened(last.marker, last.index, note, ledger)
+        self._start_session(directory, last_close.store, last_close.segments)
+        return Opened(last_close.marker, last_close.index, note, ledger)
 
-    def _last_close(self, directory: ColdDirectory) -> tuple[CleanClose | None, str]:
-        """Return the state saved by the last clean close if intact, and a note on any damage."""
+    def _open_existing_ledger(self, process: str, damage_notes: list[str]) -> FoundLedger | None:
+        """Open the ledger and return its summary, or None if there is no usable ledger.
+
+        A damaged ledger is removed, and described in ``damage_notes``.
+        """
+        if not self.has_ledger:
+            return None
+
         try:
-            last = self._read_marker(directory)
-            if last is None:
-                return None, ""
-            if directory.read_identity() != (last.store, last.session):
-                raise Damaged("the marker belongs to another store")
-            check_files(self._path, last.segments)
+            self._ledger = _retry_once_if_damaged(partial(LedgerFile, self._path))
+            return _retry_once_if_damaged(partial(self._ledger.open, process))
         except Damaged as damage:
-            return None, f"{set_aside(self._path, MARKER_NAME)}: {damage}"
-        return last, ""
+            self._remove_ledger()
+            damage_notes.append(str(damage))
+            return None
+
+    def _read_last_close(
+        self, directory: ColdDirectory, damage_notes: list[str]
+    ) -> CleanClose | None:
+        """Return the state saved by the last clean close, or None if it is missing or unusable.
+
+        A damaged marker is set aside, and described in ``damage_notes``.
+        """
+        try:
+            last_close = self._read_marker(directory)
+            if last_close is None:
+                return None
+            if directory.read_identity() != (last_close.store, last_close.session):
+                raise Damaged("the marker belongs to another store")
+            check_files(self._path, last_close.segments)
+        except Damaged as damage:
+            new_name = set_aside(self._path, MARKER_NAME)
+            damage_notes.append(f"{new_name}: {damage}")
+            return None
+        return last_close
 
     def _read_marker(self, directory: ColdDirectory) -> CleanClose | None:
         """Read the marker of the last clean close, if there is one.
@@ -179,23 +209,32 @@ class ColdStore:
             return read_marker(self._path)
         except OSError as error:
             if error.errno == errno.EIO:
-                directory.read_identity()
+                directory.read_identity()  # raises if the whole disk is unreadable
                 if self._was_marker_unreadable:
                     raise Damaged(f"the marker cannot be read: {error}") from error
                 self._was_marker_unreadable = True
             raise
 
     def _start_empty(self, directory: ColdDirectory) -> None:
+        """Delete the log and begin a new store. Without a ledger, the parts are deleted too."""
         self._log = None
-        (remove_log if self._ledger else remove_files)(self._path)
-        self._start(directory, _random(), ())
+        if self._ledger:
+            remove_log(self._path)
+        else:
+            remove_files(self._path)
+        self._start_session(directory, _random_id(), segments=())
 
-    def _start(self, directory: ColdDirectory, store: int, segments: Sequence[Segment]) -> None:
-        self._identity = store, _random()
-        directory.write_identity(*self._identity)
-        with suppress(OSError):  # of a store that is no more
+    def _start_session(
+        self, directory: ColdDirectory, store_id: int, segments: Sequence[Segment]
+    ) -> None:
+        """Record a new session id on the disk, and open the log with these segments."""
+        session_id = _random_id()
+        self._identity = store_id, session_id
+        directory.write_identity(store_id, session_id)
+
+        with suppress(OSError):  # discard any flush error that is left from an earlier session
             self.flusher.check()
-        self._log = BlockLog(self._path, store, self._faults, segments, self.flusher)
+        self._log = BlockLog(self._path, store_id, self._faults, segments, self.flusher)
 
     def close(self, marker: tuple[str, int] | None = None, index: bytes = b"") -> Failure | None:
         """Flush and close the store. No file is open afterwards, even after a failure.
@@ -203,26 +242,37 @@ class ColdStore:
         With a ``marker``, a restart may trust the stored data, and gets ``index`` back. On a full
         file system the oldest blocks are evicted to make room for the marker.
         """
-        failure = self._caught(lambda: self._flush(marker, index)) if self._directory else None
+        failure = None
+        if self._directory is not None:
+            failure = self._catch_failures(lambda: self._flush_and_mark(marker, index))
         self.release()
         self.flusher.wait()
         return failure
 
-    def _flush(self, marker: tuple[str, int] | None, index: bytes) -> None:
-        directory, log = self._opened()
+    def _flush_and_mark(self, marker: tuple[str, int] | None, index: bytes) -> None:
+        """Flush the log, and then write the clean-shutdown marker, if one is given."""
+        directory, log = self._require_open()
         directory.check()
         log.finish()  # first: after a power cut, a marker must not name blocks that were lost
-        while marker is not None:
-            segments = tuple(segment for segment in log.segments if segment)
+        if marker is None:
+            return
+
+        store_id, session_id = self._identity
+        while True:
+            segments = tuple(segment for segment in log.segments if len(segment) > 0)
             try:
-                write_marker(self._path, CleanClose(*self._identity, marker, segments, index))
+                write_marker(self._path, CleanClose(store_id, session_id, marker, segments, index))
                 return
             except OSError as error:
-                if from_oserror(error).kind is not FailureKind.NO_SPACE or not segments:
+                is_disk_full = from_oserror(error).kind is FailureKind.NO_SPACE
+                if not is_disk_full or not segments:
                     raise
-            lacking = len(index) - _size_of(os.path.join(self._path, f"{MARKER_NAME}.new"))
-            log.append((), max(0, log.size_bytes - max(1, lacking)))
-            if not log.size_bytes:
+
+            # Make room for the rest of the marker. Appending nothing evicts down to a capacity.
+            written_bytes = _size_of(os.path.join(self._path, f"{MARKER_NAME}.new"))
+            missing_bytes = max(1, len(index) - written_bytes)
+            log.append((), capacity_bytes=max(0, log.size_bytes - missing_bytes))
+            if log.size_bytes == 0:
                 raise OSError(errno.ENOSPC, "no room for the marker beside any block")
 
     def release(self) -> None:
@@ -238,14 +288,19 @@ class ColdStore:
 
     def write(self, blocks: Sequence[Block], capacity_bytes: int) -> Failure | None:
         """Append all of these blocks to the log, or none. Return the failure, if any."""
-        size = stored_bytes(blocks)
-        if size > capacity_bytes:
-            text = f"{size} bytes at once, for a store of {capacity_bytes}"
+        size_bytes = stored_bytes(blocks)
+        if size_bytes > capacity_bytes:
+            text = f"{size_bytes} bytes at once, for a store of {capacity_bytes}"
             return Failure(FailureKind.TOO_LARGE, text)
-        return self._io(lambda: self._opened()[1].append(blocks, capacity_bytes), writes=True)
+        return self._run_with_faults(
+            lambda: self._require_open().log.append(blocks, capacity_bytes), writes=True
+        )
 
     def drop_before(self, number: int) -> Failure | None:
-        return self._io(lambda: self._opened()[1].drop_before(number), writes=True)
+        """Delete the log's files that hold only blocks below this number; return any failure."""
+        return self._run_with_faults(
+            lambda: self._require_open().log.drop_before(number), writes=True
+        )
 
     def read(
         self, numbers: Sequence[int], heads: bool = False
@@ -260,31 +315,39 @@ class ColdStore:
             The blocks, with None for a missing or damaged one, and the first damaged one's failure.
             Only a Failure if the whole disk is unreadable.
         """
+        result = self._run_with_faults(lambda: self._read(numbers, heads), writes=False)
+        if isinstance(result, Failure):
+            return result
 
-        def read() -> tuple[list[Buffer | None], str]:
-            if not numbers:
-                self._check_identity()
-            # A bad sector loses only its block; an unreadable disk fails the command.
-            in_log = [number for number in numbers if number >= 0]
-            blocks, damage = self._opened()[1].read(in_log, self._check_identity, heads)
-            if len(in_log) == len(numbers):
-                return blocks, damage
-            found = dict(zip(in_log, blocks, strict=True))
-            for number in set(numbers).difference(in_log):
-                try:
-                    found[number] = self._read_row(-number, heads)
-                except Damaged as error:
-                    damage = damage or str(error)
-            return [*map(found.get, numbers)], damage
+        blocks, first_damage = result
+        failure = None if first_damage is None else Failure(FailureKind.CORRUPT, first_damage)
+        return tuple(blocks), failure
 
-        found = self._io(read, writes=False)
-        if isinstance(found, Failure):
-            return found
-        blocks, damage = found
-        return tuple(blocks), Failure(FailureKind.CORRUPT, damage) if damage else None
+    def _read(self, numbers: Sequence[int], heads: bool) -> tuple[list[Buffer | None], str | None]:
+        """Read log blocks and ledger rows in the given order; also describe the first damage."""
+        if not numbers:
+            self._check_identity()
+
+        # A bad sector loses only its block; an unreadable disk fails the command.
+        block_numbers = [number for number in numbers if number >= 0]
+        log = self._require_open().log
+        blocks, first_damage = log.read(block_numbers, self._check_identity, heads)
+        if len(block_numbers) == len(numbers):
+            return blocks, first_damage
+
+        # The other numbers are the negated ids of rows in the ledger.
+        by_number = dict(zip(block_numbers, blocks, strict=True))
+        for number in set(numbers).difference(block_numbers):
+            try:
+                by_number[number] = self._read_row(-number, heads)
+            except Damaged as error:
+                if first_damage is None:
+                    first_damage = str(error)
+        return [by_number.get(number) for number in numbers], first_damage
 
     def _check_identity(self) -> None:
-        directory, _ = self._opened()
+        """Read the identity file from the disk, and raise `Damaged` if it is not this store's."""
+        directory = self._require_open().directory
         if directory.read_identity() != self._identity:
             raise Damaged("the store was replaced")
 
@@ -300,27 +363,35 @@ class ColdStore:
             faults.before_io(writes=True)
             if commit.is_new and self._ledger is None:
                 self._ledger = LedgerFile(self._path, is_new=True)
-            ledger = self._opened_ledger()
-            with suppress(Damaged):  # see `_twice`
+            ledger = self._require_ledger()
+
+            # SQLite reports even a single failed read as corruption, so try a second time.
+            with suppress(Damaged):
                 return ledger.commit(commit)
             return ledger.commit(commit._replace(is_retry=True))
 
-        return self._caught(write)
+        return self._catch_failures(write)
 
     def load(self, slots: Sequence[int], faults: Faults) -> list[SlotRows] | Failure:
+        """Read the index records of the first few of these slots from the ledger."""
+
         def read() -> list[SlotRows]:
             faults.before_io(writes=False)
-            return _twice(partial(self._opened_ledger().load, slots))
+            return _retry_once_if_damaged(partial(self._require_ledger().load, slots))
 
-        return self._caught(read)
+        return self._catch_failures(read)
 
     def _read_row(self, id: int, heads: bool) -> Buffer | None:
-        block = _twice(partial(self._ledger.block, id, heads)) if self._ledger else None
+        """Return an entry of the ledger, or None if it is absent; `Damaged` if it is corrupt."""
+        if self._ledger is None:
+            return None
+
+        block = _retry_once_if_damaged(partial(self._ledger.block, id, heads))
         if block is not None and not is_intact(self._faults.after_read(block), heads):
             raise Damaged("an entry of the ledger is corrupt")
         return block
 
-    def _opened_ledger(self) -> LedgerFile:
+    def _require_ledger(self) -> LedgerFile:
         if self._ledger is None:
             raise Damaged("the ledger is missing")
         return self._ledger
@@ -342,7 +413,7 @@ class ColdStore:
         """
         with suppress(Damaged):
             if commits and self.has_ledger:
-                self._ledger = _twice(partial(LedgerFile, self._path))
+                self._ledger = _retry_once_if_damaged(partial(LedgerFile, self._path))
         if self._ledger is None or self._ledger.last_commit not in commits:
             self._remove_ledger()
 
@@ -350,19 +421,26 @@ class ColdStore:
 
     def check(self) -> Failure | None:
         """Return a GONE failure if the open directory was unmounted or moved, or else None."""
-        return self._caught(self._directory.check) if self._directory else None
+        if self._directory is None:
+            return None
+        return self._catch_failures(self._directory.check)
 
     def check_ledger(self) -> Failure | None:
         """Return a CORRUPT failure if a file of the open SQLite database was deleted, else None.
 
         Reads would not notice that, because they use descriptors that are already open.
         """
-        failure = self._caught(self._ledger.check) if self._ledger else None
-        return failure if failure and failure.kind is FailureKind.CORRUPT else None
+        if self._ledger is None:
+            return None
+
+        failure = self._catch_failures(self._ledger.check)
+        if failure is not None and failure.kind is FailureKind.CORRUPT:
+            return failure
+        return None
 
     def check_open(self) -> Failure | None:
         """Return a GONE failure if the store is closed, or its directory was unmounted or moved."""
-        return self._caught(lambda: self._opened()[0].check())
+        return self._catch_failures(lambda: self._require_open().directory.check())
 
     def probe(self, commits: range = range(0)) -> Failure | None:
         """Write, sync, read back, verify and delete a test block.
@@ -375,12 +453,12 @@ class ColdStore:
         be compared with the durations and deadlines of reads and writes, which wait for neither.
         """
         self.probed_s = 0.0
-        return self._caught(lambda: self._probe(commits))
+        return self._catch_failures(lambda: self._probe(commits))
 
     def _probe(self, commits: range) -> None:
-        self._timed(lambda: self._faults.before_io(writes=True))
+        self._add_to_probe_time(lambda: self._faults.before_io(writes=True))
         self._ensure_open(commits)
-        self._write_and_read(_sync_now)
+        self._write_and_read_probe(_sync_now)
 
     def probe_in_use(self) -> Failure | None:
         """Test an open store's disk: verify its identity file, then write and read a test block.
@@ -389,46 +467,52 @@ class ColdStore:
 
         As with any write, a failed sync is reported by the next write or probe.
         """
-        return self._io(self._probe_in_use, writes=True)
+        return self._run_with_faults(self._probe_in_use, writes=True)
 
     def _probe_in_use(self) -> None:
         self._check_identity()
-        self._write_and_read(self._sync_later)
+        self._write_and_read_probe(self._sync_later)
 
     def _sync_later(self, fd: int) -> None:
+        """Raise any error of an earlier flush, and queue this file if the flusher is idle."""
         try:
             self.flusher.check()
         finally:
             if self.flusher.is_idle:
                 self.flusher.add(fd, 0, len(PROBE_BYTES), is_last=True)
 
-    def _write_and_read(self, sync: Callable[[int], None]) -> None:
+    def _write_and_read_probe(self, sync: Callable[[int], None]) -> None:
+        """Write a test file, call ``sync`` on it, and raise `Damaged` if it reads back changed."""
         path = os.path.join(self._path, PROBE)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
-            self._timed(lambda: write_all(fd, PROBE_BYTES, 0))
+            self._add_to_probe_time(lambda: write_all(fd, PROBE_BYTES, 0))
             sync(fd)
-            found = self._timed(lambda: os.pread(fd, len(PROBE_BYTES), 0))
-            if self._faults.after_read(found) != PROBE_BYTES:
+            read_back = self._add_to_probe_time(lambda: os.pread(fd, len(PROBE_BYTES), 0))
+            if self._faults.after_read(read_back) != PROBE_BYTES:
                 raise Damaged("the probe block is corrupt")
         finally:
             os.close(fd)
             os.unlink(path)
 
-    def _timed(self, work: Callable[[], T]) -> T:
+    def _add_to_probe_time(self, work: Callable[[], T]) -> T:
         started = monotonic()
         result = work()
         self.probed_s += monotonic() - started
         return result
 
     def _ensure_open(self, commits: range) -> None:
+        """Reopen the store if it is closed or its directory has changed, if its disk is there."""
         if self._directory is not None and self.check() is None:
             return
-        # On a disk of --cold-dir the store has a directory of its own, which a new disk lacks.
+
+        # On a disk given with --cold-dir, the store is in a subdirectory, which a new disk does not
+        # have yet. Only the parent must exist then.
         parent = os.path.dirname(self._path)
-        disk = self._path if self._data in ("", parent) else parent
-        if not os.path.isdir(disk):
-            raise gone(f"{disk} is missing")
+        is_in_data_directory = self._data_directory in ("", parent)
+        required_directory = self._path if is_in_data_directory else parent
+        if not os.path.isdir(required_directory):
+            raise gone(f"{required_directory} is missing")
         self._reopen(commits)
 
     def _reopen(self, commits: range) -> None:
@@ -437,10 +521,10 @@ class ColdStore:
         The ledger is deleted unless the number of its last commit is in ``commits``.
         """
         self.release()
-        self._directory = directory = ColdDirectory(self._path, self._data, self._node)
+        self._directory = directory = ColdDirectory(self._path, self._data_directory, self._node)
         try:
             self._reopen_ledger(commits)
-            if self._log is not None and self._is_same(directory):
+            if self._log is not None and self._is_same_store(directory):
                 remove_marker(self._path)
             else:
                 self._start_empty(directory)
@@ -448,7 +532,7 @@ class ColdStore:
             self.release()
             raise
 
-    def _is_same(self, directory: ColdDirectory) -> bool:
+    def _is_same_store(self, directory: ColdDirectory) -> bool:
         try:
             return directory.read_identity() == self._identity
         except Damaged:
@@ -456,19 +540,23 @@ class ColdStore:
 
     # --- errors become failures -----------------------------------------------------------------
 
-    def _opened(self) -> tuple[ColdDirectory, BlockLog]:
+    def _require_open(self) -> _OpenFiles:
+        """Return the directory and the log, or raise FileNotFoundError if the store is closed."""
         if self._directory is None or self._log is None:
             raise gone(f"{self._path} is closed")
-        return self._directory, self._log
+        return _OpenFiles(self._directory, self._log)
 
-    def _io(self, work: Callable[[], T], *, writes: bool) -> T | Failure:
+    def _run_with_faults(self, work: Callable[[], T], *, writes: bool) -> T | Failure:
+        """Apply any injected fault, run ``work``, and return its result or its `Failure`."""
+
         def with_faults() -> T:
             self._faults.before_io(writes=writes)
             return work()
 
-        return self._caught(with_faults)
+        return self._catch_failures(with_faults)
 
-    def _caught(self, work: Callable[[], T]) -> T | Failure:
+    def _catch_failures(self, work: Callable[[], T]) -> T | Failure:
+        """Run disk I/O, and return its result, or a `Failure` instead of raising a disk error."""
         try:
             with self._operations.running():
                 return work()
@@ -478,7 +566,7 @@ class ColdStore:
             return from_oserror(error)
 
 
-def _twice(work: Callable[[], T]) -> T:
+def _retry_once_if_damaged(work: Callable[[], T]) -> T:
     """Run a database operation, and retry it once if it reports corruption.
 
     SQLite reports even a single failed read as corruption, and a corrupt database is deleted.
@@ -501,5 +589,5 @@ def _size_of(path: str) -> int:
         return 0
 
 
-def _random() -> int:
+def _random_id() -> int:
     return int.from_bytes(os.urandom(8), "little")

@@ -1,4 +1,4 @@
-"""A store's directory: its lock, its identity, its files, and whether it is still there.
+"""The directory of a node's disk store: its lock, its identity, and whether its disk is mounted.
 
 Once a disk has been mounted there, a file in the node's data directory says which store belongs
 there. From then on a process opens only that store, or a new disk. Using anything else would
@@ -32,11 +32,12 @@ NAME = "store"
 MAGIC = 0x31_45_52_4F_54_53  # "STORE1"
 IDENTITY = struct.Struct("=QQQ")  # magic, store, session
 LOCK_TIMEOUT_S = 2.0  # for a killed node's cold process to exit
-OF_LOG = (".blocks", ".new", ".probe")
+LOCK_RETRY_S = 0.01
+LOG_SUFFIXES = (".blocks", ".new", ".probe")
 LEDGER = "ledger.db"  # also the prefix of the database's auxiliary files
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
-MOUNTED = "cold.mounted"  # in the data directory; see `_Disk`
+MOUNTED = "cold.mounted"  # in the data directory; see `_MountedDisk`
 LABEL = "label"  # the file with a random name for the store on a disk of its own
 LABEL_BYTES = 16
 EMPTY_DIR = "/kubernetes.io~empty-dir/"  # such a source ends with its pod, so waiting is no use
@@ -62,11 +63,14 @@ class ColdDirectory:
             node: The node's id.
         """
         self._directory = directory
-        absolute = Path(directory).absolute()
-        home = Path(data) if data else absolute.parent
-        disk = _check_disk(absolute, home)
+        store_path = Path(directory).absolute()
+        data_path = Path(data) if data else store_path.parent
+
+        # Change nothing before we know that this is the right disk.
+        own_disk = _find_own_disk(store_path, data_path)
         check_formats(directory)  # the disk may come from another node
         check_member(directory, node)
+
         os.makedirs(directory, exist_ok=True)
         path = os.path.join(directory, NAME)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -78,12 +82,14 @@ class ColdDirectory:
             # 3. The disk answers. The old process finishes its command, and truncates or deletes
             #    files by their names, which are now those of its successor.
             _lock(self._fd, path)
+
             record_formats(directory)
-            if check_member(directory, node) != node:
+            recorded_owner = check_member(directory, node)
+            if recorded_owner is None and node:  # claim the directory, if our id is known
                 replace_file(os.path.join(directory, MEMBER), f"{node}\n".encode())
-            if disk:
-                _record_disk(disk, absolute, home)
-            self._inodes = self._inodes_now()
+            if own_disk is not None:
+                _record_disk(own_disk, store_path, data_path)
+            self._inodes = self._read_inodes()
         except BaseException:
             self.close()
             raise
@@ -93,10 +99,10 @@ class ColdDirectory:
 
     def check(self) -> None:
         """Raise FileNotFoundError if the directory was unmounted, moved away or emptied."""
-        if self._inodes_now() != self._inodes:
+        if self._read_inodes() != self._inodes:
             raise gone(f"{self._directory} is not the directory that was opened")
 
-    def _inodes_now(self) -> tuple[Inode, Inode]:
+    def _read_inodes(self) -> tuple[Inode, Inode]:
         directory = os.stat(self._directory)
         file = os.stat(os.path.join(self._directory, NAME))
         return (directory.st_dev, directory.st_ino), (file.st_dev, file.st_ino)
@@ -107,10 +113,12 @@ class ColdDirectory:
         data = os.pread(self._fd, IDENTITY.size, 0)
         if not data:
             return 0, 0
-        if len(data) < IDENTITY.size or IDENTITY.unpack(data)[0] != MAGIC:
-            raise Damaged(f"{NAME} is corrupt")
-        _, store, session = IDENTITY.unpack(data)
-        return store, session
+
+        if len(data) == IDENTITY.size:
+            magic, store, session = IDENTITY.unpack(data)
+            if magic == MAGIC:
+                return store, session
+        raise Damaged(f"{NAME} is corrupt")
 
     def write_identity(self, store: int, session: int) -> None:
         """Write the store and session ids durably."""
@@ -118,40 +126,44 @@ class ColdDirectory:
         sync_file(self._fd)
 
 
-def check_member(directory: str | Path, node: str) -> str:
-    """Return the id of the node that owns this directory; empty if that is missing or damaged.
+def check_member(directory: str | Path, node: str) -> str | None:
+    """Return the id of the node that owns this directory; None if that is missing or damaged.
 
     Raises:
-        ForeignDisk: It is the id of another member.
+        ForeignDisk: The owner is not ``node``.
     """
     try:
         with open(os.path.join(directory, MEMBER), "rb") as file:
-            found = re.fullmatch(rb"([\w.-]+)\n", file.read(MAX_MEMBER_BYTES))
+            match = re.fullmatch(rb"(?P<id>[\w.-]+)\n", file.read(MAX_MEMBER_BYTES))
     except (FileNotFoundError, NotADirectoryError):
-        return ""
-    member = found[1].decode() if found else ""
-    if member not in ("", node):
+        return None
+    if match is None:
+        return None
+
+    owner = match["id"].decode()
+    if owner != node:
         raise ForeignDisk(
-            f"{directory} holds the values of {member}, and was left as it is: give {node} its own "
-            f"disk, or empty that directory if {member} no longer needs them"
+            f"{directory} holds the values of {owner}, and was left as it is: give {node} its own "
+            f"disk, or empty that directory if {owner} no longer needs them"
         )
-    return member
+    return owner
 
 
 def _lock(fd: int, path: str) -> None:
-    until = awake_time() + LOCK_TIMEOUT_S
+    """Lock a file exclusively, waiting up to LOCK_TIMEOUT_S for another process to release it."""
+    deadline = awake_time() + LOCK_TIMEOUT_S
     while True:
         try:
             file_locks.take(fd, file_locks.EXCLUSIVE)
             return
         except BlockingIOError:
-            if awake_time() > until:
+            if awake_time() > deadline:
                 raise OSError(errno.ETIMEDOUT, f"another process still uses {path}") from None
-        time.sleep(0.01)
+        time.sleep(LOCK_RETRY_S)
 
 
-class _Disk(NamedTuple):
-    """A store's own disk: one that is mounted at or above it, and lacks the data directory.
+class _MountedDisk(NamedTuple):
+    """A store's own disk: it is mounted at or above the store, but not above the data directory.
 
     Attributes:
         point: The mount point.
@@ -166,65 +178,90 @@ class _Disk(NamedTuple):
     label: bytes
 
     @classmethod
-    def at(cls, point: Path, directory: Path) -> _Disk:
+    def at(cls, point: Path, directory: Path) -> _MountedDisk:
         """Describe what is mounted at ``point`` now."""
         return cls(point, path_in_file_system(point), _read_label(directory))
 
     @classmethod
-    def recorded_in(cls, data: Path) -> _Disk | None:
+    def recorded_in(cls, data: Path) -> _MountedDisk | None:
+        """Return the disk that is recorded in a node's data directory, or None."""
         try:
-            point, source, label, *_ = *(data / MOUNTED).read_bytes().split(b"\0"), b"", b""
+            record = (data / MOUNTED).read_bytes()
         except FileNotFoundError:
             return None
-        return cls(data / os.fsdecode(point or b"cold"), os.fsdecode(source), label)
+
+        # The fields are separated by NUL bytes, and the later ones may be missing.
+        point, _, rest = record.partition(b"\0")
+        source, _, rest = rest.partition(b"\0")
+        label, _, _ = rest.partition(b"\0")
+        if not point:  # the default mount point
+            point = b"cold"
+        return cls(data / os.fsdecode(point), os.fsdecode(source), label)
 
     def record_in(self, data: Path) -> None:
+        """Record this disk in a node's data directory. The default mount point is left out."""
         point = b"" if self.point == data / "cold" else os.fsencode(self.point)
         replace_file(data / MOUNTED, b"\0".join((point, os.fsencode(self.source), self.label)))
 
 
-def _check_disk(directory: Path, data: Path) -> _Disk | None:
-    """Return the store's own disk, if it has one.
+def _find_own_disk(directory: Path, data: Path) -> _MountedDisk | None:
+    """Return the disk on which the store is mounted, or None if it shares that of ``data``.
 
     Raises:
         FileNotFoundError: The recorded disk is not there, and neither is a new one.
     """
-    was = _Disk.recorded_in(data)
-    if was and directory.is_relative_to(was.point) and not _is_there(was, directory):
-        why = "is not mounted"
-        if is_mounted(str(was.point)):
-            why += ", and another directory is in its place"
-        raise gone(f"its disk {why}; to run without it, remove {data / MOUNTED}")
-    own = (path for path in (directory, *directory.parents) if not data.is_relative_to(path))
-    return next((_Disk.at(path, directory) for path in own if is_mounted(str(path))), None)
+    recorded = _MountedDisk.recorded_in(data)
+    if recorded is not None and not directory.is_relative_to(recorded.point):
+        recorded = None  # the store has been moved elsewhere, so the record does not apply
+
+    if recorded is not None and not _is_acceptable_disk(recorded, directory):
+        problem = "is not mounted"
+        if is_mounted(str(recorded.point)):
+            problem += ", and another directory is in its place"
+        raise gone(f"its disk {problem}; to run without it, remove {data / MOUNTED}")
+
+    # Look for the nearest mount point that does not also contain the data directory.
+    for path in (directory, *directory.parents):
+        if not data.is_relative_to(path) and is_mounted(str(path)):
+            return _MountedDisk.at(path, directory)
+    return None
 
 
-def _is_there(was: _Disk, directory: Path) -> bool:
-    """Whether the recorded disk is mounted, or a new one in its place."""
-    if not is_mounted(str(was.point)):
+def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
+    """Return whether the recorded disk is mounted, or a new disk has replaced it."""
+    if not is_mounted(str(recorded.point)):
         return False
-    found = _Disk.at(was.point, directory)
+    current = _MountedDisk.at(recorded.point, directory)
     has_values = any((directory / name).exists() for name in (LEDGER, MARKER_NAME))
-    if was.label and found.label == was.label:
+
+    # If both labels are known, they tell our store from another store.
+    if recorded.label and current.label:
+        if current.label == recorded.label:
+            return True
+        if has_values:
+            return False
+
+    if EMPTY_DIR in recorded.source:  # such a Kubernetes volume never comes back
         return True
-    if was.label and found.label and has_values:  # another store
-        return False
-    if EMPTY_DIR in was.source:
+    if has_values and not recorded.source:  # the source is unknown, but the values show a disk
         return True
+
     # A new disk has no label to go by. Nor does a mount point prove that there is a disk:
     # 1. Docker binds the host's /mnt/ssd to DATA/cold. Its source is "/", the root of the disk.
     # 2. The host boots without the disk, and Docker binds the bare directory. DATA/cold is again a
     #    mount point, and empty, but its source is "/mnt/ssd" on the host's own file system.
     # So a source may only stay or get shorter, which it does when a disk is mounted over it.
-    return was.source.endswith(found.source.rstrip("/")) or (has_values and not was.source)
+    return recorded.source.endswith(current.source.rstrip("/"))
 
 
-def _record_disk(disk: _Disk, directory: Path, data: Path) -> None:
+def _record_disk(disk: _MountedDisk, directory: Path, data: Path) -> None:
     """Record a disk that is new or has moved, under a label that no copy of its store has."""
-    if disk.label and disk == _Disk.recorded_in(data):
+    if disk.label and disk == _MountedDisk.recorded_in(data):
         return
-    # Two disks cannot be written at once. While the record has no label, the source decides, so
-    # that this disk is accepted after a crash or an error at any step.
+
+    # The record and the label are on different disks, so they cannot be written atomically.
+    # So first record the disk without a label. Its mount source then identifies it, and it is
+    # accepted after a crash or an error at any step.
     disk._replace(label=b"").record_in(data)
     label = os.urandom(LABEL_BYTES // 2).hex().encode()
     with suppress(OSError):  # a full disk must open, or nothing could be evicted from it
@@ -251,12 +288,13 @@ def is_mounted(directory: str) -> bool:
 
 
 def gone(text: str) -> OSError:
+    """Return the error that says that the store's directory or disk is not there."""
     return FileNotFoundError(errno.ENOENT, text)
 
 
 def remove_marker(directory: str) -> None:
     """Durably delete the clean-shutdown marker file, so that it cannot reappear after a crash."""
-    _unlink(directory, lambda name: name == MARKER_NAME)
+    _unlink_matching(directory, lambda name: name == MARKER_NAME)
     sync_directory(directory)
 
 
@@ -267,12 +305,15 @@ def remove_files(directory: str) -> None:
     """
     remove_log(directory)
     remove_ledger(directory)
-    _unlink(directory, lambda name: name.endswith(SUFFIX))
+    _unlink_matching(directory, lambda name: name.endswith(SUFFIX))
 
 
 def remove_log(directory: str) -> None:
+    """Delete the log's files and the marker that describes them, but keep the ledger and parts."""
     remove_marker(directory)
-    _unlink(directory, lambda name: name.endswith(OF_LOG) or name.startswith(OLD_STORE))
+    _unlink_matching(
+        directory, lambda name: name.endswith(LOG_SUFFIXES) or name.startswith(OLD_STORE)
+    )
 
 
 def remove_ledger(directory: str) -> None:
@@ -280,28 +321,35 @@ def remove_ledger(directory: str) -> None:
 
     The database goes first, and durably: without its other files it would show an older state.
     """
-    if os.path.exists(path := os.path.join(directory, LEDGER)):
-        os.unlink(path)
+    database_path = os.path.join(directory, LEDGER)
+    if os.path.exists(database_path):
+        os.unlink(database_path)
         sync_directory(directory)
-    _unlink(directory, lambda name: name.startswith(LEDGER))
+    _unlink_matching(directory, lambda name: name.startswith(LEDGER))
 
 
 def set_aside(directory: str, name: str) -> str:
     """Rename a damaged file, remove the one set aside before it, and return the new name."""
-    earlier = [found for found in _names(directory) if ASIDE in found]
-    numbers = [int(n) for found in earlier if (n := found.rpartition("-")[2]).isdigit()]
-    aside = f"{name}{ASIDE}{max(numbers, default=0) + 1}"
-    os.replace(os.path.join(directory, name), os.path.join(directory, aside))
-    _unlink(directory, earlier.__contains__)
-    return aside
+    earlier_names = [other for other in _list_names(directory) if ASIDE in other]
+    highest_number = 0
+    for earlier_name in earlier_names:
+        _, _, number = earlier_name.rpartition("-")
+        if number.isdigit():
+            highest_number = max(highest_number, int(number))
+
+    new_name = f"{name}{ASIDE}{highest_number + 1}"
+    os.replace(os.path.join(directory, name), os.path.join(directory, new_name))
+    _unlink_matching(directory, lambda other: other in earlier_names)
+    return new_name
 
 
-def _unlink(directory: str, should_go: Callable[[str], bool]) -> None:
-    for name in filter(should_go, list(_names(directory))):
-        os.unlink(os.path.join(directory, name))
+def _unlink_matching(directory: str, matches: Callable[[str], bool]) -> None:
+    for name in list(_list_names(directory)):
+        if matches(name):
+            os.unlink(os.path.join(directory, name))
 
 
-def _names(directory: str) -> Iterator[str]:
+def _list_names(directory: str) -> Iterator[str]:
     with os.scandir(directory) as entries:
         for entry in entries:
             yield entry.name

@@ -1,4 +1,4 @@
-"""Keeps bulk work waiting in this process, so that the disk's own queue stays short.
+"""Paces large reads and writes, so that the disk's own queue stays short.
 
 The kernel would take all of it at once, and a small read or a sync would wait behind it for
 seconds. So written data is flushed one range at a time (`Flusher`), and only a few large reads are
@@ -97,7 +97,8 @@ class Flusher:
         self._thread = ThreadPoolExecutor(1, "flusher")
         self._changed = threading.Condition()
         self._waiting: deque[_Extent] = deque()
-        self._added_bytes = self._flushed_bytes = 0
+        self._queued_bytes = 0  # in total, including those that are already flushed
+        self._flushed_bytes = 0
         self._error: OSError | None = None
         self._is_running = False
 
@@ -121,12 +122,13 @@ class Flusher:
             # 3. The thread flushes a closed descriptor and reports a disk error where there is
             #    none; or the number is in use again, and it flushes another file.
             self._waiting.append(_Extent(os.dup(fd), start, size, is_last))
-            self._added_bytes += size
-            due_bytes = self._added_bytes - UNSYNCED_LIMIT
+            self._queued_bytes += size
             if not self._is_running:
                 self._thread.submit(self._run)
                 self._is_running = True
-            self._changed.wait_for(lambda: self._flushed_bytes >= due_bytes)
+
+            must_be_flushed_bytes = self._queued_bytes - UNSYNCED_LIMIT
+            self._changed.wait_for(lambda: self._flushed_bytes >= must_be_flushed_bytes)
 
     def finish(self) -> None:
         """Wait until everything is on disk."""
@@ -140,16 +142,23 @@ class Flusher:
 
     def _run(self) -> None:
         """Flush until the queue is empty."""
-        while (extent := self._next()) is not None:
+        while True:
+            extent = self._take_next_extent()
+            if extent is None:
+                return
+
             with self._operations.running(is_bulk=True):
                 error = _flush(extent)
+
             with self._changed:
-                self._error = self._error or error
+                if self._error is None:  # keep the first error
+                    self._error = error
                 self._flushed_bytes += extent.size
                 self.flushes += 1
                 self._changed.notify_all()
 
-    def _next(self) -> _Extent | None:
+    def _take_next_extent(self) -> _Extent | None:
+        """Return the next range to flush, or mark the flusher idle and return None."""
         with self._changed:
             if self._waiting:
                 return self._waiting.popleft()
@@ -162,40 +171,41 @@ class FairSemaphore:
     """A semaphore for MAX_READS holders that serves its waiters in order, as Python's does not.
 
     Attributes:
-        ended: Counts the turns that have ended.
+        ended: Counts the holders that have released the semaphore.
     """
 
     def __init__(self) -> None:
         self.ended = 0
         self._lock = threading.Lock()
-        self._line: list[threading.Event] = []  # the holders first
+        self._queue: list[threading.Event] = []  # the holders first
 
     @property
     def is_full(self) -> bool:
-        return len(self._line) >= MAX_READS
+        return len(self._queue) >= MAX_READS
 
     @contextmanager
     def taken(self) -> Iterator[threading.Event]:
-        """Join the line, and yield an event that is set once it is the caller's turn."""
-        turn = threading.Event()
+        """Join the queue, and yield an event that is set once the caller holds the semaphore."""
+        admitted = threading.Event()
         with self._lock:
-            self._line.append(turn)
+            self._queue.append(admitted)
             self._admit()
         try:
-            yield turn
+            yield admitted
         finally:
             with self._lock:
-                if turn.is_set():
+                if admitted.is_set():
                     self.ended += 1
-                self._line.remove(turn)
+                self._queue.remove(admitted)
                 self._admit()
 
     def _admit(self) -> None:
-        for turn in self._line[:MAX_READS]:
-            turn.set()
+        for admitted in self._queue[:MAX_READS]:
+            admitted.set()
 
 
 def _flush(extent: _Extent) -> OSError | None:
+    """Flush a range of a file to the disk and close its descriptor; return the error, if any."""
     try:
         if extent.is_last:
             sync_file(extent.fd)

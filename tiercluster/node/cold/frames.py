@@ -1,4 +1,4 @@
-"""Frames between a node and its cold process.
+"""Encodes and decodes the messages between a node and its cold process, which does the disk I/O.
 
     length of the rest | length of the header | header | body
 
@@ -39,25 +39,31 @@ def encode(message: Message) -> list[Buffer]:
     """Encode a message as a frame, in several buffers so that its bytes are not copied."""
     body: list[Buffer] = []
 
-    def to_header(string: str | Buffer) -> str | bytes:
-        if isinstance(string, str):  # an error may name a path that is not UTF-8
-            return string.encode(errors="backslashreplace").decode()
-        body.append(string)
-        return LENGTH.pack(len(string))
+    def move_bytes_to_body(value: str | Buffer) -> str | bytes:
+        """Return what the header holds for a value: text itself, but only the length of bytes."""
+        if isinstance(value, str):  # an error may name a path that is not UTF-8
+            return value.encode(errors="backslashreplace").decode()
+        body.append(value)
+        return LENGTH.pack(len(value))
 
-    header = cbor2.dumps((_NUMBERS[type(message)], _with_strings(to_header, to_plain(message))))
-    size = LENGTH.size + len(header) + sum(map(len, body))
-    return [LENGTH.pack(size) + LENGTH.pack(len(header)) + header, *body]
+    fields = _convert_strings(move_bytes_to_body, to_plain(message))
+    class_number = _NUMBERS[type(message)]
+    header = cbor2.dumps((class_number, fields))
+
+    frame_bytes = LENGTH.size + len(header) + sum(map(len, body))
+    return [LENGTH.pack(frame_bytes) + LENGTH.pack(len(header)) + header, *body]
 
 
 def send(to: socket, unsent: deque[Buffer]) -> None:
     """Send the buffers in ``unsent``, removing each once sent. After an OSError the rest stay."""
     while unsent:
-        sent = to.sendmsg(islice(unsent, MAX_PIECES))
-        while unsent and sent >= len(unsent[0]):
-            sent -= len(unsent.popleft())
-        if sent:
-            unsent[0] = memoryview(unsent[0])[sent:]
+        sent_bytes = to.sendmsg(islice(unsent, MAX_PIECES))
+
+        # Drop the buffers that were sent completely, and shorten one that was sent in part.
+        while unsent and sent_bytes >= len(unsent[0]):
+            sent_bytes -= len(unsent.popleft())
+        if sent_bytes:
+            unsent[0] = memoryview(unsent[0])[sent_bytes:]
 
 
 def decode(frame: bytes | bytearray) -> Any:
@@ -66,27 +72,31 @@ def decode(frame: bytes | bytearray) -> Any:
     Both ends are the same program, so the frame is trusted.
     """
     view = memoryview(frame)
-    at = LENGTH.size + LENGTH.unpack_from(frame)[0]
+    (header_bytes,) = LENGTH.unpack_from(frame)
+    body_offset = LENGTH.size + header_bytes
+    class_number, fields = cbor2.loads(view[LENGTH.size : body_offset])
 
-    def from_header(string: str | bytes) -> str | memoryview:
-        nonlocal at
-        if isinstance(string, str):
-            return string
-        start, at = at, at + LENGTH.unpack(string)[0]
-        return view[start:at]
+    def take_bytes_from_body(value: str | bytes) -> str | memoryview:
+        """Replace a length in the header with a view of that many next bytes of the body."""
+        nonlocal body_offset
+        if isinstance(value, str):
+            return value
+        (size_bytes,) = LENGTH.unpack(value)
+        start = body_offset
+        body_offset += size_bytes
+        return view[start:body_offset]
 
-    number, fields = cbor2.loads(view[LENGTH.size : at])
-    return from_plain(_CLASSES[number], _with_strings(from_header, fields))
+    return from_plain(_CLASSES[class_number], _convert_strings(take_bytes_from_body, fields))
 
 
-def _with_strings(convert: Convert, items: Iterable[Any]) -> list[Any]:
+def _convert_strings(convert: Convert, items: Iterable[Any]) -> list[Any]:
     """Return the items with all their strings and bytes converted, at any depth, in order."""
     converted = []
     for item in items:
         if type(item) in _STRINGS:
             item = convert(item)
         elif type(item) in _ARRAYS:
-            item = _with_strings(convert, item)
+            item = _convert_strings(convert, item)
         converted.append(item)
     return converted
 
@@ -99,9 +109,10 @@ class ColdFrameReader:
         self._expect(LENGTH.size, is_length=True)
 
     def _expect(self, size: int, *, is_length: bool) -> None:
+        """Start on a new buffer of ``size`` bytes, for a frame's length or for the frame itself."""
         self._buffer = uncleared(bytearray, size)
-        self._have = 0
-        self._is_length = is_length
+        self._filled_bytes = 0
+        self._is_reading_length = is_length
 
     def next(self) -> bytearray | None:
         """Return the next frame, or None if it has not fully arrived yet.
@@ -109,10 +120,12 @@ class ColdFrameReader:
         Raises:
             EOFError: The other end is closed.
         """
-        if self._is_length:
+        if self._is_reading_length:
             if not self._fill():
                 return None
-            self._expect(*LENGTH.unpack(self._buffer), is_length=False)
+            (frame_bytes,) = LENGTH.unpack(self._buffer)
+            self._expect(frame_bytes, is_length=False)
+
         if not self._fill():
             return None
         frame = self._buffer
@@ -120,15 +133,17 @@ class ColdFrameReader:
         return frame
 
     def _fill(self) -> bool:
-        while self._have < len(self._buffer):
+        """Receive into the buffer without blocking, and return whether the buffer is now full."""
+        while self._filled_bytes < len(self._buffer):
+            unfilled = memoryview(self._buffer)[self._filled_bytes :]
             try:
-                room = memoryview(self._buffer)[self._have :]
-                count = self._socket.recv_into(room, 0, AT_ONCE)
+                received_bytes = self._socket.recv_into(unfilled, 0, AT_ONCE)
             except BlockingIOError:
                 return False
             except ConnectionError:
-                count = 0
-            if not count:
+                raise EOFError from None
+
+            if received_bytes == 0:
                 raise EOFError
-            self._have += count
+            self._filled_bytes += received_bytes
         return True

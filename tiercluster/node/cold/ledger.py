@@ -1,4 +1,4 @@
-"""The ledger on disk: an SQLite database with the persistent entries and the list of parts.
+"""The ledger: an SQLite database of a node's persistent entries and of its large values' files.
 
 An entry has a narrow row, from which the next process builds its index, and a block with its key
 and value (`common/blocks.py`), which has a checksum. The key also stands in front of the block,
@@ -20,6 +20,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import chain, count
 from math import inf
 from struct import Struct
+from typing import NamedTuple
 
 from tiercluster.common.files import sync_directory, write_all
 from tiercluster.errors import SerializationError
@@ -60,8 +61,9 @@ MIN_SHRINK_PAGES = 16
 # Up to 1 / SLACK_SHARE of a step may stay free in the file, so most commits need no second sync.
 SLACK_SHARE = 8
 
-_Columns = tuple[bytes, bytes, bytes]  # of the table of blocks: head, key and block
-
+_WORTH_MASK = 0xFFFF  # the bits of a row's worth that the node keeps in memory
+_INDEX_TYPECODES = "qqdB"  # of the index's arrays: key hash, check and row number, expiry, size
+_PRIMARY_CODE_MASK = 0xFF  # turns an extended result code of SQLite into its primary code
 _COUNTER = Struct("<Q")
 _SCHEMA = """
 BEGIN;
@@ -84,6 +86,32 @@ _EMPTY_PAGES = 10  # the roots of those tables and indexes, the schema, and a po
 _STATE = "SELECT last_commit, last_row, clock, written, header, processes FROM state"
 _IN_SLOT = f"id BETWEEN :slot << {ROW_BITS} AND (:slot << {ROW_BITS}) + {ROW_MASK}"
 _IS_UNCHECKED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
+_KEY_OF_ROW = f"(SELECT key FROM blocks WHERE number = id & {ROW_MASK})"
+_EMPTY_BLOB = "x''"
+# For loading a slot. An unchecked (possibly outdated) row is reported as long expired.
+_SLOT_INDEX = f"""
+    SELECT word, (hash << {ROW_BITS}) | (id & {ROW_MASK}),
+        CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
+    FROM entries WHERE {_IN_SLOT} ORDER BY word, id"""
+_SLOT_VERSIONS = f"SELECT id, version FROM entries WHERE {_IN_SLOT} AND version"
+_SLOT_WORTHS = f"""
+    SELECT ((id & {ROW_MASK}) << {WORTH_BITS}) | (worth & {_WORTH_MASK})
+    FROM entries WHERE {_IN_SLOT} ORDER BY id"""
+
+_IndexRow = tuple[int, int, float, int]  # a result of _SLOT_INDEX
+
+
+class _Columns(NamedTuple):
+    """An entry as it is stored in the table ``blocks``.
+
+    Attributes:
+        head: The entry's metadata with a checksum, which also covers the key.
+        block: The whole entry with its value.
+    """
+
+    head: bytes
+    key: bytes
+    block: bytes
 
 
 class LedgerTables:
@@ -96,31 +124,36 @@ class LedgerTables:
         self._connection = connection
         self._run = connection.execute
         self._packer = Packer()
-        self._rows_left = self._bytes_left = 0  # how much the current commit may still remove
+
+        # How much the current commit may still remove.
+        self._removable_rows = 0
+        self._removable_bytes = 0
 
     def create(self) -> None:
         self._connection.executescript(_SCHEMA)
 
     @property
     def last_commit(self) -> int:
-        return self._number("SELECT max(last_commit) FROM state")
+        return self._query_int("SELECT max(last_commit) FROM state")
 
     @property
     def page_bytes(self) -> int:
-        return self._number("PRAGMA page_size")
+        return self._query_int("PRAGMA page_size")
 
     @property
     def free_pages(self) -> int:
-        return self._number("PRAGMA freelist_count")
+        return self._query_int("PRAGMA freelist_count")
 
     @property
     def size_bytes(self) -> int:
         """The size of the pages in use, beyond those of an empty ledger."""
-        pages = self._number("PRAGMA page_count") - self.free_pages
+        pages = self._query_int("PRAGMA page_count") - self.free_pages
         return max(0, pages - _EMPTY_PAGES) * self.page_bytes
 
-    def _number(self, query: str) -> int:
-        return int(self._run(query).fetchall()[0][0] or 0)
+    def _query_int(self, query: str) -> int:
+        """Run a query that selects one number, and return it. NULL counts as 0."""
+        first_row = self._run(query).fetchall()[0]
+        return int(first_row[0] or 0)
 
     def open(self, process: str, is_complete: Callable[[bytes], bool]) -> FoundLedger:
         """Record that this process has opened the database, and return a summary of its content.
@@ -133,39 +166,62 @@ class LedgerTables:
         """
         with self._connection:
             self._run("BEGIN")
-            ((commit, last_row, clock, written, header, earlier),) = self._run(_STATE)
-            processes = [*dict.fromkeys([*earlier.split(), process])]
-            del processes[1 : 1 - MAX_PROCESSES]  # the map names the first until a later one joins
-            self._run("UPDATE state SET processes = ?", (" ".join(processes),))
-            unsynced = self._run("SELECT name, part FROM parts WHERE NOT is_synced").fetchall()
-            torn = [(name,) for name, part in unsynced if not is_complete(part)]
-            self._connection.executemany("DELETE FROM parts WHERE name = ?", torn)
-            self._run("UPDATE parts SET is_synced = 1 WHERE NOT is_synced")
-        parts = in_pages(self._run("SELECT part, cost, hits, priority, stamp, lease FROM parts"))
+            (state,) = self._run(_STATE)
+            last_commit, last_row, clock, written, header, earlier_processes = state
+            processes = self._record_process(process, earlier_processes.split())
+            self._forget_incomplete_parts(is_complete)
+
+        part_rows = self._run("SELECT part, cost, hits, priority, stamp, lease FROM parts")
+        part_pages = in_pages(part_rows)
         return FoundLedger(
-            commit=commit,
+            commit=last_commit,
             last_row=last_row,
             size_bytes=self.size_bytes,
             header=header,
             processes=processes,
-            parts=parts,
+            parts=part_pages,
             ranking=(clock, written),
-            lowest=self._lowest,
+            lowest=self._lowest_rank,
         )
 
-    @property
-    def _lowest(self) -> Rank:
-        query = "SELECT stamp, priority FROM entries ORDER BY stamp, priority LIMIT 1"
-        return next(map(Rank._make, self._run(query).fetchall()), LAST)
+    def _record_process(self, process: str, earlier_processes: list[str]) -> list[str]:
+        """Add a process to those that have opened the ledger, and return the new list."""
+        processes = list(dict.fromkeys([*earlier_processes, process]))
+
+        # If there are too many, drop the oldest, except for the very first: the tier map names
+        # that one until a later process has joined the cluster.
+        excess_count = len(processes) - MAX_PROCESSES
+        if excess_count > 0:
+            del processes[1 : 1 + excess_count]
+
+        self._run("UPDATE state SET processes = ?", (" ".join(processes),))
+        return processes
+
+    def _forget_incomplete_parts(self, is_complete: Callable[[bytes], bool]) -> None:
+        """Check the parts that were not synced yet, and delete the records of damaged ones."""
+        unsynced = self._run("SELECT name, part FROM parts WHERE NOT is_synced").fetchall()
+        incomplete = [(name,) for name, part in unsynced if not is_complete(part)]
+        self._connection.executemany("DELETE FROM parts WHERE name = ?", incomplete)
+        self._run("UPDATE parts SET is_synced = 1 WHERE NOT is_synced")
 
     @property
-    def _newest_token(self) -> float:
+    def _lowest_rank(self) -> Rank:
+        """The rank of the row that would be evicted next; LAST if the ledger is empty."""
+        query = "SELECT stamp, priority FROM entries ORDER BY stamp, priority LIMIT 1"
+        rows = self._run(query).fetchall()
+        if not rows:
+            return LAST
+        stamp, priority = rows[0]
+        return Rank(stamp, priority)
+
+    @property
+    def _newest_token_priority(self) -> float:
         """The eviction priority of the most recently used tag token in the database.
 
         A tag token is an entry that holds the current version of an invalidation tag.
         """
         query = "SELECT max(priority) FROM entries WHERE stamp = 0"
-        return max(self._number(query), TOKEN_PRIORITY)
+        return max(self._query_int(query), TOKEN_PRIORITY)
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -174,8 +230,11 @@ class LedgerTables:
 
         With ``heads``, only the key and the metadata are read.
         """
-        query = f"SELECT {'head, key' if heads else 'block'} FROM blocks WHERE number = ?"
+        columns = "head, key" if heads else "block"
+        query = f"SELECT {columns} FROM blocks WHERE number = ?"
         rows = self._run(query, (id & ROW_MASK,)).fetchall()
+
+        # The patterns check the types too, because a damaged database may return anything.
         match rows:
             case [(bytes(block),)]:
                 return block
@@ -186,34 +245,39 @@ class LedgerTables:
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
         """Read the index records of these slots in order, until about LOADED_ROWS are read.
 
-        At least the first slot is read. The caller must ask again for the slots that are left.
+        At least the first slot is read. The caller must ask again for the remaining slots.
         """
-        query = f"""
-            SELECT word, (hash << {ROW_BITS}) | (id & {ROW_MASK}),
-                CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
-            FROM entries WHERE {_IN_SLOT} ORDER BY word, id"""
-        large = f"SELECT id, version FROM entries WHERE {_IN_SLOT} AND version"
-        of_worths = f"""
-            SELECT ((id & {ROW_MASK}) << {WORTH_BITS}) | (worth & 65535)
-            FROM entries WHERE {_IN_SLOT} ORDER BY id"""
-        loaded = []
-        total = 0
+        loaded_slots = []
+        total_rows = 0
         for slot in slots:
-            found = self._run(query, {"slot": slot}).fetchall()
-            # A key may have two rows, of which a change would end only one:
-            # 1. A namespace is cleared. Its rows leave the index at once, and the disk by degrees.
-            # 2. One of its keys is stored again, and the process ends before the old row is gone.
-            rows = {(row[0], row[1] >> ROW_BITS): row for row in found}.values()
-            older = set(found).difference(rows) if len(rows) < len(found) else ()
-            replaced = [slot << ROW_BITS | row[1] & ROW_MASK for row in older]
-            typed = zip("qqdB", zip(*rows))  # noqa: B905
-            columns = [array(code, items).tobytes() for code, items in typed]
-            versions = dict(self._run(large, {"slot": slot})) if rows else {}
-            worths = array("q", chain(*self._run(of_worths, {"slot": slot})) if rows else ())
-            loaded.append(SlotRows(slot, columns, versions, replaced, worths.tobytes()))
-            if (total := total + len(rows)) >= LOADED_ROWS:
+            slot_rows, row_count = self._load_slot(slot)
+            loaded_slots.append(slot_rows)
+            total_rows += row_count
+            if total_rows >= LOADED_ROWS:
                 break
-        return loaded
+        return loaded_slots
+
+    def _load_slot(self, slot: int) -> tuple[SlotRows, int]:
+        """Read what the node's in-memory index needs about one slot, and count the slot's keys."""
+        parameters = {"slot": slot}
+        all_rows = self._run(_SLOT_INDEX, parameters).fetchall()
+        current_rows, replaced_ids = _drop_replaced_rows(slot, all_rows)
+
+        # The index keeps each column in an array of its own. An empty slot has no columns.
+        columns = zip(*current_rows, strict=False)
+        packed_columns = [
+            array(typecode, column).tobytes()
+            for typecode, column in zip(_INDEX_TYPECODES, columns, strict=False)
+        ]
+
+        versions = {}
+        worths = array("q")
+        if current_rows:
+            versions = dict(self._run(_SLOT_VERSIONS, parameters))
+            worths.extend(chain.from_iterable(self._run(_SLOT_WORTHS, parameters)))
+
+        slot_rows = SlotRows(slot, packed_columns, versions, replaced_ids, worths.tobytes())
+        return slot_rows, len(current_rows)
 
     # --- writing ----------------------------------------------------------------------------------
 
@@ -223,31 +287,40 @@ class LedgerTables:
         Rows are removed before new ones are added, so that a ledger on a full file system can reuse
         their pages.
         """
-        blocks = [self._columns(Record(*put[-4:])) for put in commit.puts]
-        new_bytes = sum(map(_bytes_of, blocks))
-        self._rows_left = min(REMOVED_ROWS, commit.max_rows) + len(blocks)
-        self._bytes_left = REMOVED_BYTES + new_bytes
+        blocks = [self._encode_columns(put) for put in commit.puts]
+        new_bytes = sum(_stored_bytes(block) for block in blocks)
+        self._removable_rows = min(REMOVED_ROWS, commit.max_rows) + len(blocks)
+        self._removable_bytes = REMOVED_BYTES + new_bytes
+
         with self._connection:
             self._run("BEGIN")
-            if not commit.is_retry:
+            if not commit.is_retry:  # the node has received the previous list of removed rows
                 self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
-            newest_token = self._newest_token
-            puts = _with_numbered_tokens(commit.puts, newest_token)
-            self._change(commit)
-            self._rank(commit, newest_token)
+            newest_token_priority = self._newest_token_priority
+            puts = _with_numbered_tokens(commit.puts, newest_token_priority)
+
+            self._apply_changes(commit)
+            self._update_ranks(commit, newest_token_priority)
             self._sweep(commit)
-            clock = self._evict(commit, puts, commit.max_bytes - new_bytes)
-            self._add(puts, blocks, commit)
+            clock = self._evict(commit, puts, max_bytes=commit.max_bytes - new_bytes)
+
+            self._insert_entries(puts, blocks, commit)
             self._record_parts(commit)
-            self._advance(commit, puts, clock)
-        ((first,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
+            self._save_state(commit, puts, clock)
+
+        return self._summarize_commit(clock)
+
+    def _summarize_commit(self, clock: float) -> Committed:
+        """Return what the node must know after a commit: the removed rows, and the new state."""
+        # SQLite reads 9e999 as infinity, which is the expiry of an entry without a TTL.
+        ((earliest_expiry,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
         return Committed(
-            evicted=self._removed(is_evicted=True),
-            swept=self._removed(is_evicted=False),
+            evicted=self._fetch_removed(is_evicted=True),
+            swept=self._fetch_removed(is_evicted=False),
             gaps=[slot for (slot,) in self._run("SELECT slot FROM gaps")],
-            earliest=inf if first is None else first,
+            earliest=inf if earliest_expiry is None else earliest_expiry,
             size_bytes=self.size_bytes,
-            lowest=self._lowest,
+            lowest=self._lowest_rank,
             clock=clock,
         )
 
@@ -256,24 +329,21 @@ class LedgerTables:
 
         A row that the commit replaces stays, or a crash would leave its key without any value.
         """
-        key_hashes = {put.key_hash for put in commit.puts}
-        some = ", ".join(f"{id:d}" for id in ids)
+        rewritten_key_hashes = {put.key_hash for put in commit.puts}
+        id_list = ", ".join(f"{id:d}" for id in ids)
         with self._connection:
             self._run("BEGIN")
-            rows = self._run(f"SELECT id, word FROM entries WHERE id IN ({some})").fetchall()
-            self._delete([id for id, key_hash in rows if key_hash not in key_hashes])
+            rows = self._run(f"SELECT id, word FROM entries WHERE id IN ({id_list})").fetchall()
+            self._delete([id for id, key_hash in rows if key_hash not in rewritten_key_hashes])
 
-    def _columns(self, record: Record) -> _Columns:
-        """Encode an entry as the values of the SQL columns ``head``, ``key`` and ``block``.
-
-        The head is the entry's metadata with a checksum, which also covers the key. The block is
-        the whole entry with its value.
-        """
+    def _encode_columns(self, put: Put) -> _Columns:
+        """Encode a new entry for the table ``blocks``."""
+        record = Record(put.key, put.version, put.flags, put.value)
         preamble = preamble_for(record)
-        head = preamble[:KEY_AT] + preamble[KEY_AT + len(record.key) :]
-        return head, record.key, self._packer.pack([record])
+        preamble_without_key = preamble[:KEY_AT] + preamble[KEY_AT + len(record.key) :]
+        return _Columns(preamble_without_key, record.key, self._packer.pack([record]))
 
-    def _removed(self, *, is_evicted: bool) -> Removed:
+    def _fetch_removed(self, *, is_evicted: bool) -> Removed:
         """Return the rows that were removed since the node last received the result of a commit.
 
         With ``is_evicted`` these are the rows evicted for space, otherwise the expired or outdated
@@ -287,150 +357,225 @@ class LedgerTables:
             WHERE is_evicted = ? AND NOT EXISTS (SELECT 1 FROM entries WHERE id = removed.id)"""
         return self._run(query, (is_evicted,)).fetchall()
 
-    def _change(self, commit: Commit) -> None:
-        number = commit.number
-        expiries = commit.expiries
-        self._insert("gaps", [(slot, number) for slot in commit.gaps])
-        self._delete([id for id, expires in expiries.items() if expires is None])
+    def _apply_changes(self, commit: Commit) -> None:
+        """Record a commit's deletes, new expiries and gaps (slots that may have missed writes)."""
+        self._insert("gaps", [(slot, commit.number) for slot in commit.gaps])
+
+        deleted_ids = []
+        new_expiries = []
+        for id, expires in commit.expiries.items():
+            if expires is None:
+                deleted_ids.append(id)
+            else:
+                new_expiries.append((expires, commit.number, id))
+
+        self._delete(deleted_ids)
         self._connection.executemany(
-            "UPDATE entries SET expires = ?, checked_in = ? WHERE id = ?",
-            [(expires, number, id) for id, expires in expiries.items() if expires is not None],
+            "UPDATE entries SET expires = ?, checked_in = ? WHERE id = ?", new_expiries
         )
 
-    def _rank(self, commit: Commit, newest_token: float) -> None:
-        """Update the eviction order of the stored rows for this commit.
-
-        Rows that were read get their new priorities. Tag tokens that have long been unused lose
-        their priority, and rows that are no longer recent lose their protection from eviction.
-        """
+    def _update_ranks(self, commit: Commit, newest_token_priority: float) -> None:
+        """Update the eviction order of the stored rows for this commit."""
+        # Rows that were read get their new priorities. A tag token, which holds the current
+        # version of an invalidation tag, ranks like the newest token.
+        updates = []
+        for id, (worth, priority) in commit.read.items():
+            is_token = priority == TOKEN_PRIORITY
+            new_priority = newest_token_priority if is_token else priority
+            updates.append((worth, new_priority, id))
         self._connection.executemany(
-            "UPDATE entries SET worth = ?, priority = ? WHERE id = ?",
-            [
-                (worth, newest_token if priority == TOKEN_PRIORITY else priority, id)
-                for id, (worth, priority) in commit.read.items()
-            ],
+            "UPDATE entries SET worth = ?, priority = ? WHERE id = ?", updates
         )
-        unused = "UPDATE entries SET priority = 0 WHERE stamp = 0 AND priority BETWEEN ? AND ?"
-        self._run(unused, (TOKEN_PRIORITY, newest_token - commit.kept_tokens - 1))
-        newcomers = """
+
+        # Tag tokens that have long been unused lose their priority.
+        highest_unused_priority = newest_token_priority - commit.kept_tokens - 1
+        self._run(
+            "UPDATE entries SET priority = 0 WHERE stamp = 0 AND priority BETWEEN ? AND ?",
+            (TOKEN_PRIORITY, highest_unused_priority),
+        )
+
+        # Rows that are no longer recent lose their stamp, which has protected them from eviction.
+        clear_old_stamps = """
             UPDATE entries SET stamp = 0 WHERE id IN (
                 SELECT id FROM entries WHERE stamp > 0 AND stamp < ? ORDER BY stamp LIMIT ?
             )"""
-        self._run(newcomers, (commit.oldest_newcomer, commit.max_rows + len(commit.puts)))
+        self._run(clear_old_stamps, (commit.oldest_newcomer, commit.max_rows + len(commit.puts)))
 
-    def _add(self, puts: list[Put], blocks: list[_Columns], commit: Commit) -> None:
-        rows = []
+    def _insert_entries(self, puts: list[Put], blocks: list[_Columns], commit: Commit) -> None:
+        """Insert each new entry as a narrow row for the index, and a block with key and value."""
+        entry_rows = []
+        block_rows = []
         for put, block in zip(puts, blocks, strict=True):
+            # The index keeps only the versions of large values, and only recent writes get a
+            # stamp, which protects them from eviction. The columns hold 0 otherwise.
             version = put.version if len(put.value) >= CHECKED_BYTES else 0
             stamp = put.stamp if put.stamp >= commit.oldest_newcomer else 0
-            rank = put.worth, stamp, put.priority
-            rows.append((*put[:5], version, commit.number, *rank, _bytes_of(block)))
-        self._insert("entries", rows)
-        numbered = zip(puts, blocks, strict=True)
-        self._insert("blocks", [(put.id & ROW_MASK, *block) for put, block in numbered])
+            entry_rows.append(
+                (
+                    put.id,
+                    put.key_hash,
+                    put.check,
+                    put.size,
+                    put.expires,
+                    version,
+                    commit.number,
+                    put.worth,
+                    stamp,
+                    put.priority,
+                    _stored_bytes(block),
+                )
+            )
+            block_rows.append((put.id & ROW_MASK, block.head, block.key, block.block))
+
+        self._insert("entries", entry_rows)
+        self._insert("blocks", block_rows)
 
     def _record_parts(self, commit: Commit) -> None:
-        for name, part in commit.parts.items():
-            if part is None:
+        """Add, update or delete the records of the files of large values that a commit names."""
+        for name, change in commit.parts.items():
+            if change is None:
                 self._run("DELETE FROM parts WHERE name = ?", (name,))
             else:
-                row = name, *part[0], part[1]
-                self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row)
+                part_row, is_synced = change
+                values = (name, *part_row, is_synced)
+                self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
 
-    def _advance(self, commit: Commit, puts: list[Put], clock: float) -> None:
-        numbers = commit.number, max([put.id & ROW_MASK for put in puts], default=0)
-        self._run("UPDATE state SET last_commit = ?, last_row = max(last_row, ?)", numbers)
-        self._run("UPDATE state SET clock = ?, written = ?", (clock, commit.ranking[1]))
+    def _save_state(self, commit: Commit, puts: list[Put], clock: float) -> None:
+        """Store the counters, and any new header, from which the next process will continue."""
+        highest_row_number = max([put.id & ROW_MASK for put in puts], default=0)
+        self._run(
+            "UPDATE state SET last_commit = ?, last_row = max(last_row, ?)",
+            (commit.number, highest_row_number),
+        )
+
+        _, written, _ = commit.ranking
+        self._run("UPDATE state SET clock = ?, written = ?", (clock, written))
         if commit.header:
             self._run("UPDATE state SET header = ?, processes = ?", (commit.header, commit.process))
 
     def _sweep(self, commit: Commit) -> None:
-        """Remove rows that can never be read again."""
-        expired = "WHERE expires < 9e999 AND expires <= :before"
-        self._remove(expired, before=commit.expired_before)
-        spared = set(commit.spared)
-        withheld_bytes = 0
+        """Remove rows that can never be read again: expired ones, and possibly outdated ones."""
+        self._remove_rows(
+            "WHERE expires < 9e999 AND expires <= :before", before=commit.expired_before
+        )
+
+        # The commit may set a lower limit for outdated rows. Set the rest of the budget aside.
+        reserved_bytes = 0
         if commit.max_swept_bytes is not None:
-            withheld_bytes = max(self._bytes_left - commit.max_swept_bytes, 0)
-        self._bytes_left -= withheld_bytes
+            reserved_bytes = max(self._removable_bytes - commit.max_swept_bytes, 0)
+        self._removable_bytes -= reserved_bytes
+
+        # A gap marks a slot that may have missed writes, so its unchecked rows may be outdated.
+        spared_slots = set(commit.spared)
         for (slot,) in self._run("SELECT slot FROM gaps").fetchall():
-            if slot not in spared and self._may_remove:
-                self._remove(f"WHERE {_IN_SLOT} AND {_IS_UNCHECKED}", slot=slot)
-                if self._may_remove:
-                    self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
-        self._bytes_left += withheld_bytes
+            if slot in spared_slots or not self._may_remove:
+                continue
+            self._remove_rows(f"WHERE {_IN_SLOT} AND {_IS_UNCHECKED}", slot=slot)
+            if self._may_remove:  # the budget was enough, so no unchecked row is left
+                self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
+
+        self._removable_bytes += reserved_bytes
 
     def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
         """Evict the lowest-ranked rows until the database fits in ``max_bytes``.
 
         Eviction stops early if a large value, which is stored in separate files, ranks lower than
-        the next row. The result is the new aging clock: the base priority for entries that are used
-        from now on, which rises as entries are evicted.
+        the next row.
+
+        Returns:
+            The new aging clock: the base priority for entries that are used from now on. It rises
+            to the priority of the evicted rows, but not beyond that of the newest writes.
         """
-        if commit.yielding:
-            ids = ", ".join(f"{id:d}" for id in commit.yielding)
-            self._remove(f"WHERE id IN ({ids})", self._bytes_left)
-        clock, _, newest = commit.ranking
-        values = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
-        newcomer = max(values, default=newest)
-        stamp, priority = commit.evicts_below
-        lower = "WHERE (stamp, priority) <= (:stamp, :priority) ORDER BY stamp, priority"
-        while (excess := self.size_bytes - max(0, max_bytes)) > 0:
-            if not (ranks := self._remove(lower, excess, stamp=stamp, priority=priority)):
-                break
-            clock = max(clock, min(max(rank.priority for rank in ranks), newcomer))
-        return clock
+        if commit.yielding:  # these rows go first, whatever their ranks
+            id_list = ", ".join(f"{id:d}" for id in commit.yielding)
+            self._remove_rows(f"WHERE id IN ({id_list})", evict_bytes=self._removable_bytes)
+
+        clock, _, previous_write_priority = commit.ranking
+        new_priorities = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
+        max_clock = max(new_priorities, default=previous_write_priority)
+
+        max_stamp, max_priority = commit.evicts_below
+        lowest_first = "WHERE (stamp, priority) <= (:stamp, :priority) ORDER BY stamp, priority"
+        while True:
+            excess_bytes = self.size_bytes - max(0, max_bytes)
+            if excess_bytes <= 0:
+                return clock
+
+            evicted_ranks = self._remove_rows(
+                lowest_first, evict_bytes=excess_bytes, stamp=max_stamp, priority=max_priority
+            )
+            if not evicted_ranks:
+                return clock
+            highest_evicted = max(rank.priority for rank in evicted_ranks)
+            clock = max(clock, min(highest_evicted, max_clock))
 
     @property
     def _may_remove(self) -> bool:
-        return min(self._rows_left, self._bytes_left) > 0
+        """Whether the current commit's limits allow the removal of another row."""
+        return self._removable_rows > 0 and self._removable_bytes > 0
 
-    def _remove(self, which: str, most: float = inf, **values: float) -> list[Rank]:
-        """Remove the rows that an SQL clause selects, within the commit's limits.
+    def _remove_rows(
+        self, clause: str, evict_bytes: int | None = None, **parameters: float
+    ) -> list[Rank]:
+        """Remove the rows that an SQL clause picks, up to the commit's limits; return their ranks.
 
-        A finite ``most`` makes this an eviction, which stops after so many bytes and records the
-        rows' keys.
-
-        Returns:
-            The ranks of the removed rows.
+        With ``evict_bytes`` this is an eviction. It stops once it has freed that many bytes, and
+        records the keys of the rows for the node.
         """
-        is_eviction = most < inf
-        key = f"(SELECT key FROM blocks WHERE number = id & {ROW_MASK})" if is_eviction else "x''"
-        query = f"SELECT id, word, {key}, bytes, stamp, priority FROM entries {which}"
-        removed = []
+        is_eviction = evict_bytes is not None
+        bytes_to_free = inf if evict_bytes is None else evict_bytes
+        key_column = _KEY_OF_ROW if is_eviction else _EMPTY_BLOB
+        query = f"SELECT id, word, {key_column}, bytes, stamp, priority FROM entries {clause}"
+
+        removed_rows = []
         ranks = []
-        with closing(self._run(query, values)) as rows:
-            while most > 0 and self._may_remove and (row := rows.fetchone()):
-                id, key_hash, row_key, size_bytes, *rank = row
-                removed.append(
-                    (id, key_hash, row_key if type(row_key) is bytes else b"", is_eviction)
-                )
-                ranks.append(Rank(*rank))
-                most -= size_bytes
-                self._bytes_left -= size_bytes
-                self._rows_left -= 1
-        self._delete([row[0] for row in removed])
-        self._insert("removed", removed)
+        with closing(self._run(query, parameters)) as cursor:
+            while bytes_to_free > 0 and self._may_remove:
+                row = cursor.fetchone()
+                if row is None:
+                    break
+                id, key_hash, key, size_bytes, stamp, priority = row
+                if type(key) is not bytes:  # the row's block is missing or damaged
+                    key = b""
+                removed_rows.append((id, key_hash, key, is_eviction))
+                ranks.append(Rank(stamp, priority))
+
+                bytes_to_free -= size_bytes
+                self._removable_bytes -= size_bytes
+                self._removable_rows -= 1
+
+        self._delete([id for id, _, _, _ in removed_rows])
+        self._insert("removed", removed_rows)
         return ranks
 
     def _delete(self, ids: Sequence[int]) -> None:
-        self._in_bulk("DELETE FROM entries WHERE id IN ({})", [(id,) for id in ids])
-        self._in_bulk("DELETE FROM blocks WHERE number IN ({})", [(id & ROW_MASK,) for id in ids])
+        self._execute_in_bulk("DELETE FROM entries WHERE id IN ({})", [(id,) for id in ids])
+        self._execute_in_bulk(
+            "DELETE FROM blocks WHERE number IN ({})", [(id & ROW_MASK,) for id in ids]
+        )
 
     def _insert(self, table: str, rows: Sequence[tuple[object, ...]]) -> None:
-        self._in_bulk(f"INSERT OR REPLACE INTO {table} VALUES {{}}", rows)
+        self._execute_in_bulk(f"INSERT OR REPLACE INTO {table} VALUES {{}}", rows)
 
-    def _in_bulk(self, statement: str, rows: Sequence[tuple[object, ...]]) -> None:
-        """Run a statement for many rows at a time, with their placeholders in its braces.
+    def _execute_in_bulk(self, statement: str, rows: Sequence[tuple[object, ...]]) -> None:
+        """Run a statement for many rows at a time, with their placeholders in place of its ``{}``.
 
         `executemany` would release the GIL for each row, and wait for it behind the reading thread.
         """
-        marks = f"({', '.join('?' * len(rows[0]))})" if rows else ""
-        for at in range(0, end := len(rows) - len(rows) % BULK_ROWS, BULK_ROWS):
-            values = [*chain.from_iterable(rows[at : at + BULK_ROWS])]
-            self._run(statement.format(", ".join([marks] * BULK_ROWS)), values)
-        for row in rows[end:]:  # each length would be another statement to prepare and to keep
-            self._run(statement.format(marks), row)
+        if not rows:
+            return
+        question_marks = ", ".join("?" * len(rows[0]))
+        row_placeholder = f"({question_marks})"
+
+        full_batches_end = len(rows) - len(rows) % BULK_ROWS
+        for start in range(0, full_batches_end, BULK_ROWS):
+            placeholders = ", ".join([row_placeholder] * BULK_ROWS)
+            values = list(chain.from_iterable(rows[start : start + BULK_ROWS]))
+            self._run(statement.format(placeholders), values)
+
+        # The rest go one by one, since each batch size would be another statement to prepare.
+        for row in rows[full_batches_end:]:
+            self._run(statement.format(row_placeholder), row)
 
 
 class LedgerFile:
@@ -451,31 +596,41 @@ class LedgerFile:
         if is_new:
             remove_ledger(directory)
             os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+
+        # The stack closes what is open if a step fails. After a success it becomes `close`.
         with ExitStack() as stack:
-            self._counter = os.open(f"{self._path}-commit", os.O_RDWR | os.O_CREAT, 0o600)
-            stack.callback(os.close, self._counter)
-            with self._translated():
+            self._counter_fd = os.open(f"{self._path}-commit", os.O_RDWR | os.O_CREAT, 0o600)
+            stack.callback(os.close, self._counter_fd)
+            with self._translate_errors():
                 self._connect(stack, is_new)
             self.close = stack.pop_all().close
 
     def _connect(self, stack: ExitStack, is_new: bool) -> None:
-        self._writing = stack.enter_context(closing(self._connection()))
-        self._tables = LedgerTables(self._writing)
+        """Open one connection for writing and one for reading, and check that no commit is lost."""
+        self._write_connection = stack.enter_context(closing(self._open_connection()))
+        self._tables = LedgerTables(self._write_connection)
         if is_new:
-            self._writing.executescript(
+            self._write_connection.executescript(
                 "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL"
             )
             self._tables.create()
             sync_directory(self._directory)
-        self._reading = LedgerTables(stack.enter_context(closing(self._connection())))
-        self.last_commit = self._reading.last_commit
-        if self.last_commit < int.from_bytes(os.pread(self._counter, _COUNTER.size, 0), "little"):
-            raise Damaged("the ledger lacks its last commits")
-        # After a failed sync, the page cache may show commits that the disk lacks.
-        self._writing.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
-        self._inodes = self._inodes_now()
 
-    def _connection(self) -> sqlite3.Connection:
+        read_connection = stack.enter_context(closing(self._open_connection()))
+        self._read_tables = LedgerTables(read_connection)
+
+        # A separate file has the number of the last acknowledged commit.
+        self.last_commit = self._read_tables.last_commit
+        acknowledged_commit = int.from_bytes(os.pread(self._counter_fd, _COUNTER.size, 0), "little")
+        if self.last_commit < acknowledged_commit:
+            raise Damaged("the ledger lacks its last commits")
+
+        # After a failed sync, the page cache may show commits that are not on the disk.
+        self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
+        self._inodes = self._read_inodes()
+
+    def _open_connection(self) -> sqlite3.Connection:
+        """Connect to the database in autocommit mode, with every commit synced to the disk."""
         connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
         try:
             connection.executescript(
@@ -487,7 +642,8 @@ class LedgerFile:
             raise
         return connection
 
-    def _inodes_now(self) -> set[tuple[int, int]]:
+    def _read_inodes(self) -> set[tuple[int, int]]:
+        """Return the device and inode numbers of the ledger's files, to detect a replacement."""
         inodes = set()
         for suffix in "", "-wal", "-shm", "-commit":
             with suppress(FileNotFoundError):  # no other error says that the file has gone
@@ -495,12 +651,12 @@ class LedgerFile:
         return inodes
 
     def open(self, process: str) -> FoundLedger:
-        with self._translated():
-            found = self._tables.open(process, self._is_complete)
+        with self._translate_errors():
+            summary = self._tables.open(process, self._is_part_intact)
         sync_directory(self._directory)
-        return found
+        return summary
 
-    def _is_complete(self, packed: bytes) -> bool:
+    def _is_part_intact(self, packed: bytes) -> bool:
         """Verify and sync a part's file, and return whether it is intact.
 
         An I/O error counts as intact: it may pass, and otherwise the first read removes the part.
@@ -521,39 +677,53 @@ class LedgerFile:
         return True
 
     def block(self, id: int, heads: bool = False) -> bytes | None:
-        with self._translated():
-            return self._reading.block(id, heads)
+        with self._translate_errors():
+            return self._read_tables.block(id, heads)
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
-        with self._translated():
+        with self._translate_errors():
             return self._tables.load(slots)
 
     def commit(self, commit: Commit) -> Committed:
-        with self._translated():
+        """Apply a commit durably, while keeping the write-ahead log and the file small."""
+        with self._translate_errors():
             log_bytes = min(LOG_BYTES, commit.max_bytes // LOG_SHARE)
-            self._writing.executescript(
-                f"PRAGMA wal_autocheckpoint = {log_bytes // self._tables.page_bytes + 1};"
+            log_pages = log_bytes // self._tables.page_bytes + 1
+            self._write_connection.executescript(
+                f"PRAGMA wal_autocheckpoint = {log_pages};"
                 f"PRAGMA journal_size_limit = {2 * log_bytes}"
             )
-            deleted = [id for id, expires in commit.expiries.items() if expires is None]
-            for at in range(commit.max_rows, len(deleted), commit.max_rows):
-                self._limit_log(log_bytes)
-                self._tables.delete_ahead(deleted[at : at + commit.max_rows], commit)
+
+            self._delete_excess_rows(commit, log_bytes)
             self._limit_log(log_bytes)
             committed = self._tables.commit(commit)
-            self._shrink(min(SHRINK_BYTES, commit.max_bytes // SHRINK_SHARE), log_bytes)
-            if commit.shrinks:  # `_shrink` has left only a part of one step
-                self._writing.executescript("PRAGMA incremental_vacuum")
-                self._writing.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+
+            step_bytes = min(SHRINK_BYTES, commit.max_bytes // SHRINK_SHARE)
+            self._shrink(step_bytes, log_bytes)
+            if commit.shrinks:  # also give back the few free pages that `_shrink` has left
+                self._write_connection.executescript("PRAGMA incremental_vacuum")
+                self._write_connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+
         self.last_commit = commit.number
         self.check()
-        write_all(self._counter, _COUNTER.pack(commit.number), 0)
+        write_all(self._counter_fd, _COUNTER.pack(commit.number), 0)
         return committed
+
+    def _delete_excess_rows(self, commit: Commit, log_bytes: int) -> None:
+        """Carry out a commit's deletes beyond the first ``max_rows`` in earlier transactions.
+
+        One large transaction would need too much room in the write-ahead log.
+        """
+        deleted_ids = [id for id, expires in commit.expiries.items() if expires is None]
+        batch_size = commit.max_rows
+        for start in range(batch_size, len(deleted_ids), batch_size):
+            self._limit_log(log_bytes)
+            self._tables.delete_ahead(deleted_ids[start : start + batch_size], commit)
 
     def check(self) -> None:
         """Raise `Damaged` if a database file was deleted or replaced since it was opened."""
-        if self._inodes_now() != self._inodes:
-            os.stat(os.path.join(self._directory, NAME))  # else the whole disk is away
+        if self._read_inodes() != self._inodes:
+            os.stat(os.path.join(self._directory, NAME))  # raises if the whole disk is away
             raise Damaged("a file of the ledger was removed or replaced")
 
     def _limit_log(self, log_bytes: int) -> None:
@@ -564,21 +734,23 @@ class LedgerFile:
         """
         with suppress(FileNotFoundError):  # `commit` finds that out
             if os.stat(f"{self._path}-wal").st_size > 2 * log_bytes:
-                self._writing.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
+                self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
 
     def _shrink(self, step_bytes: int, log_bytes: int) -> None:
         """Give the free pages back to the file system, each step in a transaction of its own."""
-        # SQLite moves the file's last pages into the free ones, through its log. Within the commit:
+        # SQLite moves the file's last pages into the free ones, through its log. If that were
+        # part of the commit's own transaction:
         # 1. The file system is nearly full, and a user clears half of the cache.
         # 2. The commit needs as much room in the log as it frees, and fails.
         # 3. So does each later commit, as it repeats the deletes. The disk stays out for good.
-        step = max(step_bytes // self._tables.page_bytes, MIN_SHRINK_PAGES)
-        for _ in range(step // SLACK_SHARE, self._tables.free_pages, step):
+        step_pages = max(step_bytes // self._tables.page_bytes, MIN_SHRINK_PAGES)
+        tolerated_free_pages = step_pages // SLACK_SHARE
+        for _ in range(tolerated_free_pages, self._tables.free_pages, step_pages):
             self._limit_log(log_bytes)
-            self._writing.executescript(f"PRAGMA incremental_vacuum({step})")
+            self._write_connection.executescript(f"PRAGMA incremental_vacuum({step_pages})")
 
     @contextmanager
-    def _translated(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         """Turn SQLite's errors into OSError or `Damaged`.
 
         SQLite has no checksums, so damage may also show as a value of the wrong type.
@@ -586,12 +758,15 @@ class LedgerFile:
         try:
             yield
         except (sqlite3.Error, TypeError, ValueError, OverflowError, SerializationError) as error:
-            code = getattr(error, "sqlite_errorcode", 0)
-            if number := _ERRNOS.get(code) or _ERRNOS.get(code & 0xFF):
-                raise OSError(number, f"{LEDGER}: {error}") from error
-            # SQLite also reports EIO as corruption. If no file can be read, this raises that.
-            drop_cached(self._counter)
-            os.pread(self._counter, _COUNTER.size, 0)
+            sqlite_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK)
+            for code in (sqlite_code, sqlite_code & _PRIMARY_CODE_MASK):
+                if code in _ERRNOS:
+                    raise OSError(_ERRNOS[code], f"{LEDGER}: {error}") from error
+
+            # SQLite also reports EIO as corruption. So read another file from the disk first,
+            # which raises OSError if the whole disk has failed.
+            drop_cached(self._counter_fd)
+            os.pread(self._counter_fd, _COUNTER.size, 0)
             raise Damaged(f"{LEDGER}: {error}") from error
 
 
@@ -607,24 +782,50 @@ _ERRNOS = {
 }
 
 
-def _with_numbered_tokens(puts: Sequence[Put], newest_token: float) -> list[Put]:
+def _drop_replaced_rows(slot: int, rows: list[_IndexRow]) -> tuple[list[_IndexRow], list[int]]:
+    """Keep only the newest row of each key; return those rows, and the ids of the older rows.
+
+    A key can have two rows, and a later change of the key would remove only one of them:
+
+    1. A namespace is cleared. Its rows leave the index at once, and the disk gradually.
+    2. One of its keys is stored again, and the process ends before the old row is gone.
+    """
+    # Hot path: this runs for every row at startup, so it indexes the rows instead of unpacking
+    # them. A key is identified by its hash (column 0) and by further hash bits, which are above
+    # the row number in column 1. The rows are sorted by age, so the newest one wins.
+    newest_by_key = {(row[0], row[1] >> ROW_BITS): row for row in rows}
+    newest_rows = list(newest_by_key.values())
+    if len(newest_rows) == len(rows):
+        return newest_rows, []
+
+    replaced_ids = []
+    for _, check_and_number, _, _ in set(rows).difference(newest_rows):
+        row_number = check_and_number & ROW_MASK
+        replaced_ids.append((slot << ROW_BITS) | row_number)
+    return newest_rows, replaced_ids
+
+
+def _with_numbered_tokens(puts: Sequence[Put], newest_token_priority: float) -> list[Put]:
     """Return the new rows, with consecutive eviction priorities for those that are tag tokens.
 
     A tag token holds the current version of an invalidation tag. Tokens are not marked as recent
     writes, so that the eviction index lists all of them in the order of their use.
     """
-    priorities = count(newest_token + 1)
-    return [
-        put._replace(stamp=0, priority=next(priorities)) if put.priority == TOKEN_PRIORITY else put
-        for put in puts
-    ]
+    priorities = count(newest_token_priority + 1)
+    numbered_puts = []
+    for put in puts:
+        if put.priority == TOKEN_PRIORITY:
+            numbered_puts.append(put._replace(stamp=0, priority=next(priorities)))
+        else:
+            numbered_puts.append(put)
+    return numbered_puts
 
 
-def _bytes_of(block: _Columns) -> int:
+def _stored_bytes(columns: _Columns) -> int:
     """Return the bytes that an entry takes in the database file."""
-    return sum(map(len, block)) + ROW_BYTES
+    return len(columns.head) + len(columns.key) + len(columns.block) + ROW_BYTES
 
 
 def _inode(path: str) -> tuple[int, int]:
-    found = os.stat(path)
-    return found.st_dev, found.st_ino
+    status = os.stat(path)
+    return status.st_dev, status.st_ino

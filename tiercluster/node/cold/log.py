@@ -1,8 +1,9 @@
-"""The log: blocks appended to segment files; the oldest files are deleted to make room.
+"""The log on a node's disk: numbered blocks of entries, appended to a series of segment files.
 
     a stored block:  checksum of its start | length | number | checksum | content
 
-The first checksum is for those who read only the start of a large block, where its front is.
+The first checksum is for readers that need only the key and metadata at the start of a large block.
+The oldest files are deleted to make room.
 
 A block exists only if it is in the in-memory table. So a failed or short write leaves nothing
 behind; its bytes are cut off, or else the next write overwrites them.
@@ -16,8 +17,6 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import takewhile
-from operator import attrgetter
 
 import xxhash
 
@@ -47,32 +46,35 @@ def stored_bytes(blocks: Sequence[Block]) -> int:
     return sum(HEADER.size + len(content) for _, content in blocks)
 
 
-def _with_headers(blocks: Sequence[Block], seed: int) -> bytes:
+def _encode_blocks(blocks: Sequence[Block], seed: int) -> bytes:
     """Encode the blocks in their on-disk format.
 
     Each store has its own ``seed``, so blocks left by an earlier store fail their checksums.
     """
     chunks: list[Buffer] = []
     for number, content in blocks:
-        start = _start_checksum(number, content, seed)
-        total = _checksum(number, content, seed)
-        chunks += [HEADER.pack(start, len(content), number, total), content]
+        start_checksum = _start_checksum(number, content, seed)
+        full_checksum = _checksum(number, content, seed)
+        chunks += [HEADER.pack(start_checksum, len(content), number, full_checksum), content]
     return b"".join(chunks)
 
 
-def _content_of(stored: Buffer, number: int, size: int, seed: int) -> Buffer:
-    """Verify a stored block of ``size`` bytes, or its first START_BYTES, and return the content.
+def _verify_and_unwrap(stored: Buffer, number: int, size_bytes: int, seed: int) -> Buffer:
+    """Verify a stored block of ``size_bytes``, or its first START_BYTES, and return the content.
 
     Raises:
         Damaged: The block is corrupt, or has another number.
     """
-    start, length, found, total = HEADER.unpack_from(stored)
-    if found != number or length != size - HEADER.size:
+    start_checksum, length, stored_number, full_checksum = HEADER.unpack_from(stored)
+    if stored_number != number or length != size_bytes - HEADER.size:
         raise Damaged("its header does not match")
+
     content = memoryview(stored)[HEADER.size :]
-    if _start_checksum(number, content, seed) != start:
+    if _start_checksum(number, content, seed) != start_checksum:
         raise Damaged("the checksum of its start does not match")
-    if len(stored) == size and _checksum(number, content, seed) != total:
+
+    is_complete = len(stored) == size_bytes
+    if is_complete and _checksum(number, content, seed) != full_checksum:
         raise Damaged("its checksum does not match")
     return content
 
@@ -121,31 +123,34 @@ class Segment:
 
     def fits(self, number: int, size: int) -> bool:
         """Whether this block number and size fit the table's four-byte columns."""
-        return self.end + size <= MAX_OFFSET and (not self or number - self.first < 2**32)
+        does_number_fit = len(self) == 0 or number - self.first < 2**32
+        return does_number_fit and self.end + size <= MAX_OFFSET
 
     def add(self, blocks: Sequence[Block]) -> None:
         """Record blocks that were written consecutively, starting at ``end``."""
-        if not self:
-            self.first = blocks[0][0]
+        if len(self) == 0:
+            self.first, _ = blocks[0]
         for number, content in blocks:
             self._deltas.append(number - self.first)
             self._offsets.append(self.end)
             self.end += HEADER.size + len(content)
 
     def find(self, number: int) -> tuple[int, int] | None:
-        """Offset and size of a block as it is stored; None if it is not here."""
+        """Return the offset and the stored size of a block, or None if it is not in this file."""
         deltas = self._deltas
         offsets = self._offsets
         delta = number - self.first
-        at = bisect_left(deltas, delta)
-        if at == len(deltas) or deltas[at] != delta:
+        index = bisect_left(deltas, delta)
+        if index == len(deltas) or deltas[index] != delta:
             return None
-        after = offsets[at + 1] if at + 1 < len(offsets) else self.end
-        return offsets[at], after - offsets[at]
+
+        # A block ends where the next one begins.
+        is_last = index + 1 == len(offsets)
+        block_end = self.end if is_last else offsets[index + 1]
+        return offsets[index], block_end - offsets[index]
 
 
 Located = tuple[Segment, int, int]  # segment, offset and size
-_first = attrgetter("first")
 
 
 def path_of(directory: str, segment: Segment) -> str:
@@ -177,21 +182,25 @@ class BlockLog:
         self._directory = directory
         self._seed = seed
         self._faults = faults
-        self.segments = list(segments)  # oldest first
-        self._by_number = sorted(segments, key=_first)  # excludes an empty segment
-        self._firsts = list(map(_first, self._by_number))
-        self._highest = max((segment.last for segment in segments), default=-1)
-        self._size = sum(segment.end for segment in segments)
-        self._serial = segments[-1].serial + 1 if segments else 1
-        self._open: dict[int, int] = {}  # descriptors by serial, oldest first
         self._flusher = flusher or Flusher()
-        self._ended = 0  # files with lower serials take no more blocks
-        self._unsynced = 0  # bytes at the end of the newest segment
+        self.segments = list(segments)  # oldest first
+        self._size_bytes = sum(segment.end for segment in segments)
+
+        # For finding a block: the segments that are not empty, sorted by their first block number.
+        self._by_number = sorted(segments, key=lambda segment: segment.first)
+        self._first_numbers = [segment.first for segment in self._by_number]
+        self._highest_number = max((segment.last for segment in segments), default=-1)
+
+        # Each segment file is named by a serial number.
+        self._next_serial = segments[-1].serial + 1 if segments else 1
+        self._first_writable_serial = 0  # files with lower serials take no more blocks
+        self._open_fds: dict[int, int] = {}  # by serial, oldest first
+        self._unsynced_bytes = 0  # at the end of the newest segment
 
     @property
     def size_bytes(self) -> int:
         """The size of all blocks on disk."""
-        return self._size
+        return self._size_bytes
 
     @property
     def oldest(self) -> int:
@@ -209,35 +218,47 @@ class BlockLog:
             Damaged: A number belongs to a different block.
             ValueError: The numbers do not ascend, or the blocks alone exceed the capacity.
         """
-        size = stored_bytes(blocks)
-        if size > capacity_bytes:
-            raise ValueError(f"{size} bytes at once, for a store of {capacity_bytes}")
+        total_bytes = stored_bytes(blocks)
+        if total_bytes > capacity_bytes:
+            raise ValueError(f"{total_bytes} bytes at once, for a store of {capacity_bytes}")
         _check_order(blocks)
-        blocks = [block for block in blocks if not self._is_stored(*block)]
-        size = stored_bytes(blocks)
+
+        new_blocks = [
+            (number, content) for number, content in blocks if not self._is_stored(number, content)
+        ]
+        new_bytes = stored_bytes(new_blocks)
         self._flusher.check()
-        self._evict(capacity_bytes - size)
-        if blocks:
-            segment = self._segment_for(blocks, size, capacity_bytes)
-            self._write(segment, _with_headers(blocks, self._seed))
-            is_new = not segment
-            segment.add(blocks)
-            if is_new:
-                at = bisect_right(self._firsts, segment.first)
-                self._by_number.insert(at, segment)
-                self._firsts.insert(at, segment.first)
-            self._highest = max(self._highest, segment.last)
-            self._size += size
-            self._unsynced += size
-            if self._unsynced >= SYNC_BYTES:
-                self._sync(segment, is_last=False)
+        self._evict(max_bytes=capacity_bytes - new_bytes)
+        if not new_blocks:
+            return
+
+        segment = self._segment_for(new_blocks, new_bytes, capacity_bytes)
+        self._write(segment, _encode_blocks(new_blocks, self._seed))
+        self._index_blocks(segment, new_blocks)
+
+        self._size_bytes += new_bytes
+        self._unsynced_bytes += new_bytes
+        if self._unsynced_bytes >= SYNC_BYTES:
+            self._queue_flush(segment, is_last=False)
+
+    def _index_blocks(self, segment: Segment, blocks: Sequence[Block]) -> None:
+        """Make blocks that have just been written to a segment visible to `find`."""
+        was_empty = len(segment) == 0
+        segment.add(blocks)
+        self._highest_number = max(self._highest_number, segment.last)
+
+        if was_empty:
+            position = bisect_right(self._first_numbers, segment.first)
+            self._by_number.insert(position, segment)
+            self._first_numbers.insert(position, segment.first)
 
     def _write(self, segment: Segment, data: bytes) -> None:
-        fd = self._fd(segment)
+        """Write data at the end of a segment's file. After an error, cut off what was written."""
+        fd = self._get_fd(segment)
         try:
             write_all(fd, data, segment.end)
         except OSError:
-            # What was written must give its room back:
+            # Without the truncation, a failed write could keep the disk full for good:
             # 1. A large write evicts all blocks, fills the disk, and fails. The tier goes out.
             # 2. Its bytes are in no table, so no trim removes them.
             # 3. No probe finds room, and the tier never returns.
@@ -246,61 +267,88 @@ class BlockLog:
             raise
 
     def _is_stored(self, number: int, content: Buffer) -> bool:
+        """Return whether this block is already in the log; `Damaged` if its content differs."""
         location = self.find(number)
-        if location is not None and self._read(number, location) != content:
+        if location is None:
+            return False
+        if self._read(number, location) != content:
             raise Damaged(f"block {number} already exists with different content")
-        return location is not None
+        return True
 
     def drop_before(self, number: int) -> None:
         """Delete the oldest files, as long as they hold only blocks below this number.
 
         The next block begins a new file, so that a later call can delete all present blocks.
         """
-        dropped = takewhile(lambda segment: segment and segment.last < number, self.segments)
-        self._evict(self._size - sum(segment.end for segment in dropped))
-        self._ended = self._serial
+        dropped_bytes = 0
+        for segment in self.segments:
+            if len(segment) == 0 or segment.last >= number:
+                break
+            dropped_bytes += segment.end
 
-    def _evict(self, room_bytes: int) -> None:
-        while self._size > room_bytes:
+        self._evict(max_bytes=self._size_bytes - dropped_bytes)
+        self._first_writable_serial = self._next_serial
+
+    def _evict(self, max_bytes: int) -> None:
+        """Delete the oldest segment files until the log takes at most ``max_bytes``."""
+        while self._size_bytes > max_bytes:
             oldest = self.segments[0]
-            self._close(oldest.serial)
+            self._close_segment(oldest.serial)
             try:
                 os.unlink(self.path(oldest))
             except FileNotFoundError:
                 os.stat(self._directory)  # raises if the whole directory is gone
-            self._size -= oldest.end
+
+            self._size_bytes -= oldest.end
             del self.segments[0]
             self._by_number.remove(oldest)
-            self._firsts.remove(oldest.first)
-        self._unsynced = min(self._unsynced, self._size)
+            self._first_numbers.remove(oldest.first)
+        self._unsynced_bytes = min(self._unsynced_bytes, self._size_bytes)
 
-    def _segment_for(self, blocks: Sequence[Block], size: int, capacity_bytes: int) -> Segment:
-        """Return the newest segment, or start a new one if it is full or has higher numbers."""
-        first = blocks[0][0]
-        last = blocks[-1][0]
-        full = min(max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
-        if self.segments:
-            newest = self.segments[-1]
-            has_room = newest.end + size <= full and newest.fits(last, size)
-            if not newest or (has_room and newest.last < first and newest.serial >= self._ended):
-                return newest
-            self._sync(newest, is_last=True)
-        segment = Segment(self._serial)
+    def _segment_for(
+        self, blocks: Sequence[Block], size_bytes: int, capacity_bytes: int
+    ) -> Segment:
+        """Return the newest segment if it can take these blocks, and otherwise start a new one."""
+        if not self.segments:
+            return self._create_segment()
+        newest = self.segments[-1]
+        if len(newest) == 0:
+            return newest
+
+        first_number, _ = blocks[0]
+        last_number, _ = blocks[-1]
+        max_segment_bytes = min(
+            max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES
+        )
+        has_room = newest.end + size_bytes <= max_segment_bytes and newest.fits(
+            last_number, size_bytes
+        )
+        keeps_numbers_ascending = newest.last < first_number
+        is_writable = newest.serial >= self._first_writable_serial
+        if has_room and keeps_numbers_ascending and is_writable:
+            return newest
+
+        self._queue_flush(newest, is_last=True)
+        return self._create_segment()
+
+    def _create_segment(self) -> Segment:
+        """Create an empty segment file at the end of the log."""
+        segment = Segment(self._next_serial)
         fd = os.open(self.path(segment), os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         self._keep_open(segment.serial, fd)
-        self._serial += 1
+        self._next_serial += 1
         self.segments.append(segment)
         return segment
 
-    def _sync(self, newest: Segment, *, is_last: bool) -> None:
-        start = newest.end - self._unsynced
-        self._flusher.add(self._fd(newest), start, self._unsynced, is_last=is_last)
-        self._unsynced = 0
+    def _queue_flush(self, newest: Segment, *, is_last: bool) -> None:
+        start = newest.end - self._unsynced_bytes
+        self._flusher.add(self._get_fd(newest), start, self._unsynced_bytes, is_last=is_last)
+        self._unsynced_bytes = 0
 
     def finish(self) -> None:
         """Wait until everything is on the disk."""
         if self.segments:
-            self._sync(self.segments[-1], is_last=True)
+            self._queue_flush(self.segments[-1], is_last=True)
         self._flusher.finish()
 
     # --- reading --------------------------------------------------------------------------------
@@ -310,7 +358,7 @@ class BlockLog:
         numbers: Sequence[int],
         check_disk: Callable[[], object] = lambda: None,
         heads: bool = False,
-    ) -> tuple[list[Buffer | None], str]:
+    ) -> tuple[list[Buffer | None], str | None]:
         """Read blocks by number.
 
         Args:
@@ -319,36 +367,43 @@ class BlockLog:
             heads: Of a large entry's block, read only the start, which has the key and metadata.
 
         Returns:
-            The blocks, with None for a missing or damaged one; and the first damaged one's error.
+            The blocks, with None for a missing or damaged one; and a description of the first
+            damage, or None.
         """
         locations = [self.find(number) for number in numbers]
-        cached = (
-            [self._read_cached(location, heads) for location in locations]
-            if len(numbers) > 1
-            else [None] * len(numbers)
-        )
-        found: list[Buffer | None] = []
-        damage = ""
-        for number, location, stored in zip(numbers, locations, cached, strict=True):
+        cached_blocks: list[Buffer | None] = [None] * len(numbers)
+        if len(numbers) > 1:  # this also makes the disk fetch the other blocks concurrently
+            cached_blocks = [self._read_cached(location, heads) for location in locations]
+
+        blocks: list[Buffer | None] = []
+        first_damage = None
+        for number, location, cached in zip(numbers, locations, cached_blocks, strict=True):
+            block = None
             try:
-                found.append(self._read(number, location, stored, heads) if location else None)
+                if location is not None:
+                    block = self._read(number, location, cached, heads)
             except (Damaged, OSError) as error:
                 if isinstance(error, OSError):
                     check_disk()
-                found.append(None)
-                damage = damage or f"block {number}: {error}"
-        return found, damage
+                if first_damage is None:
+                    first_damage = f"block {number}: {error}"
+            blocks.append(block)
+        return blocks, first_damage
 
     def find(self, number: int) -> Located | None:
         """Return the segment, offset and size of a block, or None if it is not in the log."""
-        if number > self._highest:
+        if number > self._highest_number:
             return None
-        # The first segment tried nearly always has it. But blocks that arrived late are in their
-        # own segment, whose range overlaps another's.
-        for at in range(bisect_right(self._firsts, number) - 1, -1, -1):
-            segment = self._by_number[at]
-            if location := segment.find(number):
-                return segment, *location
+
+        # The last segment that starts at or before the number nearly always has the block. But
+        # blocks that arrived late are in their own segment, whose range overlaps another's.
+        candidate_count = bisect_right(self._first_numbers, number)
+        for index in reversed(range(candidate_count)):
+            segment = self._by_number[index]
+            extent = segment.find(number)
+            if extent is not None:
+                offset, size_bytes = extent
+                return segment, offset, size_bytes
         return None
 
     def _read_cached(self, location: Located | None, heads: bool) -> Buffer | None:
@@ -360,24 +415,33 @@ class BlockLog:
             return None
         segment, start, size = location
         try:
-            return read_cached(self._fd(segment), start, _wanted(size, heads))
+            return read_cached(self._get_fd(segment), start, _bytes_to_read(size, heads))
         except OSError:
             return None  # the real read reports the error
 
     def _read(
         self, number: int, location: Located, stored: Buffer | None = None, heads: bool = False
     ) -> Buffer:
-        segment, start, size = location
-        wanted = _wanted(size, heads)
+        """Read and verify one block, and return its content; `Damaged` if it is corrupt.
+
+        ``stored`` is the block's raw bytes, if the caller has already read them. With ``heads``,
+        only the start of a large entry is needed.
+        """
+        segment, offset, size_bytes = location
+        read_bytes = _bytes_to_read(size_bytes, heads)
         if stored is None:
             try:
-                stored = os.pread(self._fd(segment), wanted, start)
+                stored = os.pread(self._get_fd(segment), read_bytes, offset)
             except FileNotFoundError:
                 raise Damaged(f"{self.path(segment)} is not there") from None
-        if len(stored) != wanted:
+        if len(stored) != read_bytes:
             raise Damaged("truncated")
-        content = _content_of(self._faults.after_read(stored), number, size, self._seed)
-        if wanted < size and not preamble_bytes(content):  # a block of several entries
+
+        content = _verify_and_unwrap(
+            self._faults.after_read(stored), number, size_bytes, self._seed
+        )
+        if read_bytes < size_bytes and not preamble_bytes(content):
+            # The block holds several entries, so its start is not enough. Read all of it.
             return self._read(number, location)
         return content
 
@@ -386,35 +450,38 @@ class BlockLog:
     def path(self, segment: Segment) -> str:
         return path_of(self._directory, segment)
 
-    def _fd(self, segment: Segment) -> int:
-        fd = self._open.get(segment.serial)
+    def _get_fd(self, segment: Segment) -> int:
+        """Return the descriptor of a segment's file, opening the file if necessary."""
+        fd = self._open_fds.get(segment.serial)
         if fd is None:
             fd = os.open(self.path(segment), os.O_RDWR | os.O_CLOEXEC)
             self._keep_open(segment.serial, fd)
         return fd
 
     def _keep_open(self, serial: int, fd: int) -> None:
-        if len(self._open) >= MAX_OPEN:
-            self._close(next(iter(self._open)))
-        self._open[serial] = fd
+        if len(self._open_fds) >= MAX_OPEN:
+            longest_open_serial = next(iter(self._open_fds))
+            self._close_segment(longest_open_serial)
+        self._open_fds[serial] = fd
 
-    def _close(self, serial: int) -> None:
-        fd = self._open.pop(serial, None)
+    def _close_segment(self, serial: int) -> None:
+        fd = self._open_fds.pop(serial, None)
         if fd is not None:
             os.close(fd)
 
     def close(self) -> None:
         """Close the files; the data on disk stays usable."""
-        for serial in tuple(self._open):
-            self._close(serial)
+        for serial in tuple(self._open_fds):
+            self._close_segment(serial)
 
 
-def _wanted(size: int, heads: bool) -> int:
+def _bytes_to_read(size: int, heads: bool) -> int:
     """Return how many bytes of a block to read: with ``heads``, only the start of a large one."""
     return START_BYTES if heads and size > LARGE_BYTES else size
 
 
 def _check_order(blocks: Sequence[Block]) -> None:
+    """Raise ValueError unless the block numbers ascend, and fit in 64 bits."""
     last = -1
     for number, _ in blocks:
         if not last < number < 2**64:

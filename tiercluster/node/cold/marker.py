@@ -44,7 +44,7 @@ class CleanClose:
 
 def write_marker(directory: str, clean: CleanClose) -> None:
     """Write the file atomically and durably. OSError if the disk fails."""
-    table = _pack(clean)
+    table = _pack_table(clean)
     head = HEAD.pack(MARKER_MAGIC, checksum(table, clean.index), len(table), len(clean.index))
     replace_file(os.path.join(directory, MARKER_NAME), head, table, clean.index, mode=0o600)
 
@@ -60,62 +60,80 @@ def read_marker(directory: str) -> CleanClose | None:
     except FileNotFoundError:
         return None
     with file:
-        size = os.fstat(file.fileno()).st_size
+        file_bytes = os.fstat(file.fileno()).st_size
         head = file.read(HEAD.size)
         if len(head) < HEAD.size:
             raise Damaged("the marker is truncated")
-        magic, total, table_bytes, index_bytes = HEAD.unpack(head)
-        if magic != MARKER_MAGIC or HEAD.size + table_bytes + index_bytes != size:
+
+        magic, expected_checksum, table_bytes, index_bytes = HEAD.unpack(head)
+        if magic != MARKER_MAGIC or HEAD.size + table_bytes + index_bytes != file_bytes:
             raise Damaged("the marker is malformed")
-        table = _read(file.fileno(), table_bytes)
-        index = _read(file.fileno(), index_bytes)
-    if checksum(table, index) != total:
+        table = _read_up_to(file.fileno(), table_bytes)
+        index = _read_up_to(file.fileno(), index_bytes)
+
+    if checksum(table, index) != expected_checksum:
         raise Damaged("the marker is corrupt: its checksum does not match")
     try:
-        return _unpack(table, index)
+        return _unpack_table(table, index)
     except (struct.error, ValueError) as error:
         raise Damaged(f"the marker is malformed: {error}") from error
 
 
-def _read(fd: int, size: int) -> bytes:
+def _read_up_to(fd: int, size_bytes: int) -> bytes:
+    """Read ``size_bytes`` from a file, or fewer if the file ends first."""
     chunks = []
-    while size and (chunk := os.read(fd, size)):
+    remaining_bytes = size_bytes
+    while remaining_bytes > 0:
+        chunk = os.read(fd, remaining_bytes)
+        if not chunk:
+            break
         chunks.append(chunk)
-        size -= len(chunk)
-    return chunks[0] if len(chunks) == 1 else b"".join(chunks)
+        remaining_bytes -= len(chunk)
+    return b"".join(chunks)  # a single chunk is returned without a copy
 
 
 def checksum(table: bytes, index: bytes) -> int:
     """Return the checksum of everything after the marker's header."""
-    total = xxhash.xxh3_64(table)
-    total.update(index)
-    return total.intdigest()
+    hasher = xxhash.xxh3_64(table)
+    hasher.update(index)
+    return hasher.intdigest()
 
 
-def _pack(clean: CleanClose) -> bytes:
+def _pack_table(clean: CleanClose) -> bytes:
+    """Encode everything but the node's index: the store's identity and its table of segments."""
     incarnation, generation = clean.marker
-    name = incarnation.encode()
-    chunks = [FACTS.pack(clean.store, clean.session, generation, len(name), len(clean.segments))]
-    chunks.append(name)
+    encoded_incarnation = incarnation.encode()
+    chunks = [
+        FACTS.pack(
+            clean.store, clean.session, generation, len(encoded_incarnation), len(clean.segments)
+        )
+    ]
+    chunks.append(encoded_incarnation)
     for segment in clean.segments:
         chunks.append(SEGMENT.pack(segment.serial, segment.first, segment.end, len(segment)))
         chunks += [column.tobytes() for column in segment.columns]
     return b"".join(chunks)
 
 
-def _unpack(table: bytes, index: bytes) -> CleanClose:
-    store, session, generation, name_bytes, count = FACTS.unpack_from(table)
-    start = FACTS.size + name_bytes
-    name = table[FACTS.size : start].decode()
-    segments = tuple(_segments(table, start, count))
-    return CleanClose(store, session, (name, generation), segments, index)
+def _unpack_table(table: bytes, index: bytes) -> CleanClose:
+    """Decode the output of `_pack_table`, and combine it with the node's saved index."""
+    store, session, generation, incarnation_bytes, segment_count = FACTS.unpack_from(table)
+    segments_offset = FACTS.size + incarnation_bytes
+    incarnation = table[FACTS.size : segments_offset].decode()
+    segments = tuple(_unpack_segments(table, segments_offset, segment_count))
+    return CleanClose(store, session, (incarnation, generation), segments, index)
 
 
-def _segments(table: bytes, at: int, count: int) -> Iterator[Segment]:
+def _unpack_segments(table: bytes, offset: int, count: int) -> Iterator[Segment]:
+    """Decode ``count`` segments from ``offset`` on. Each has a header and two columns."""
     for _ in range(count):
-        serial, first, end, blocks = SEGMENT.unpack_from(table, at)
-        at += SEGMENT.size
-        middle = at + COLUMN_BYTES * blocks
-        after = at + 2 * COLUMN_BYTES * blocks
-        yield Segment(serial, first, end, table[at:middle], table[middle:after])
-        at = after
+        serial, first_number, end, block_count = SEGMENT.unpack_from(table, offset)
+        offset += SEGMENT.size
+
+        column_bytes = COLUMN_BYTES * block_count
+        number_deltas = table[offset : offset + column_bytes]
+        offset += column_bytes
+        block_offsets = table[offset : offset + column_bytes]
+        offset += column_bytes
+
+        yield Segment(serial, first_number, end, number_deltas, block_offsets)

@@ -1,4 +1,4 @@
-"""File I/O for parts (the files of large values), in threads so that other I/O never waits.
+"""Reads and writes parts (the files of large values) in threads, so that other I/O never waits.
 
     one thread           creates, unlinks and lists files, in the order of the commands
     one                  syncs the files that the ledger is to record as durable, and checks sizes
@@ -57,7 +57,7 @@ from .disk import FairSemaphore, Flusher, Operations
 
 MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in disk I/O
 MAX_IDLE_CHANNELS = 256
-WATCH_S = 0.05  # between two looks of the watchdog, and of an injected delay
+WATCH_S = 0.05  # between two checks of the watchdog, and of an injected delay
 IDLE_S = 10.0  # without a byte from the other side
 PIECE_S = 60.0  # for the other side to send or take one piece, and for the disk's queue to move
 FLUSHED_PIECES = 4  # the pieces written between two flushes
@@ -92,58 +92,72 @@ class PartWorkers:
         self.faults = Faults(self._delay)
         self.flusher = Flusher(operations)
         self.read_semaphore = FairSemaphore()
-        self.idle = _idle_channels()
-        self._in_order = ThreadPoolExecutor(1, "parts")
-        self._syncing = ThreadPoolExecutor(1, "syncs")
-        self._movers = ThreadPoolExecutor(MAX_THREADS, "transfer")
+        self.idle = _new_channel_pool()
+        self._directory_thread = ThreadPoolExecutor(1, "parts")
+        self._sync_thread = ThreadPoolExecutor(1, "syncs")
+        self._transfer_threads = ThreadPoolExecutor(MAX_THREADS, "transfer")
         self._transfers: list[_Transfer] = []  # replaced, never changed: the watchdog reads it
-        self._has_begun = threading.Event()
-        threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
+        self._transfer_started = threading.Event()
+        threading.Thread(target=self._run_watchdog, name="watchdog", daemon=True).start()
 
     def carry_out(self, command: ColdPartCommand, connection: socket | None) -> None:
+        """Hand a command to the right thread. ``connection`` is a transfer's new channel."""
         if isinstance(command, ColdCutChannels):
-            self._cut(command)
-            return
-        if not isinstance(command, ColdMovePart):
-            may_wait = isinstance(command, ColdSyncParts | ColdCheckParts)
-            thread = self._syncing if may_wait else self._in_order
-            thread.submit(self._change_directory, command)
-            return
-        transfer = _Transfer(self, command, connection)
-        running = self._running()
-        with suppress(RuntimeError):  # the system allows no more threads
-            if len(running) < MAX_THREADS:
-                if command.creates:
-                    transfer.creation = self._in_order.submit(self._create, command)
-                self._movers.submit(transfer.run)
-                self._transfers = [*running, transfer]
-                self._has_begun.set()
-                return
-        transfer.refuse()
+            self._cut_channels(command)
+        elif isinstance(command, ColdMovePart):
+            self._start_transfer(command, connection)
+        elif isinstance(command, ColdSyncParts | ColdCheckParts):  # these may take long
+            self._sync_thread.submit(self._run_directory_command, command)
+        else:
+            self._directory_thread.submit(self._run_directory_command, command)
 
-    def _running(self) -> list[_Transfer]:
+    def _start_transfer(self, command: ColdMovePart, connection: socket | None) -> None:
+        """Run a read or write of a part in a thread, or refuse it if no thread is available."""
+        transfer = _Transfer(self, command, connection)
+        running = self._running_transfers()
+        if len(running) >= MAX_THREADS:
+            transfer.refuse()
+            return
+
+        try:
+            if command.creates:
+                transfer.creation = self._directory_thread.submit(self._create, command)
+            self._transfer_threads.submit(transfer.run)
+        except RuntimeError:  # the system allows no more threads
+            transfer.refuse()
+            return
+
+        self._transfers = [*running, transfer]
+        self._transfer_started.set()
+
+    def _running_transfers(self) -> list[_Transfer]:
         return [transfer for transfer in self._transfers if not transfer.has_ended.is_set()]
 
     @property
     def at_network(self) -> int:
         """The number of transfers that are not waiting for the disk."""
-        return sum(transfer.step is _Step.AT_NETWORK for transfer in self._running())
+        return sum(transfer.step is _Step.AT_NETWORK for transfer in self._running_transfers())
 
     def take_idle(self, name: bytes) -> Channel:
         """Return the idle channel of this name; `NotOpened` if it has been closed."""
+        # A client may get its last byte and ask again before the previous transfer's thread has
+        # returned the channel to the pool. Wait for that thread.
         for transfer in self._transfers:
-            if transfer.secret == name:  # the caller had its last byte before this thread went on
+            if transfer.secret == name:
                 transfer.has_ended.wait(IDLE_S)
-        if channel := self.idle.take(name, monotonic()):
-            return channel
-        raise NotOpened("the channel has been closed")
+
+        channel = self.idle.take(name, monotonic())
+        if channel is None:
+            raise NotOpened("the channel has been closed")
+        return channel
 
     def _close_idle(self) -> None:
         """Close the idle channels, and those of the running transfers when they end."""
         self.idle.close()
-        self.idle = _idle_channels()
+        self.idle = _new_channel_pool()
 
-    def _cut(self, command: ColdCutChannels) -> None:
+    def _cut_channels(self, command: ColdCutChannels) -> None:
+        """Close all idle channels, and abort the transfers that the command names."""
         self._close_idle()
         for transfer in self._transfers:
             if transfer.request_id in command.transfers:
@@ -157,12 +171,15 @@ class PartWorkers:
             transfer.interrupt()
         for transfer in self._transfers:
             transfer.has_ended.wait()
-        for thread in self._in_order, self._syncing:
+
+        # Each of these threads runs its tasks in order, so this waits for its whole queue.
+        for thread in self._directory_thread, self._sync_thread:
             thread.submit(self.flusher.wait).result()
         with suppress(OSError):  # a part that was not written fails its checksums
             self.flusher.check()
 
-    def _change_directory(self, command: ColdPartCommand) -> None:
+    def _run_directory_command(self, command: ColdPartCommand) -> None:
+        """Carry out a command that moves no data, and send its result or failure to the node."""
         try:
             with self.operations.running():
                 data = self._carry_out_in_directory(command)
@@ -181,12 +198,14 @@ class PartWorkers:
             case ColdSyncParts():
                 self._sync(command.names.split())
             case ColdListParts():
-                return self._list()
+                return self._list_part_files()
             case ColdCheckParts():
-                return bytes(map(self._is_missing, cbor2.loads(command.parts)))
+                packed_parts = cbor2.loads(command.parts)
+                return bytes(self._is_missing(packed) for packed in packed_parts)
         return b""
 
     def _create(self, command: ColdMovePart) -> None:
+        """Create the file of a part that is about to be written, and allocate its disk space."""
         self.faults.before_io(writes=True)
         part = read_part(command.part)
         self._unlink(part.name)  # never reuse a file: somebody may have mapped it
@@ -200,13 +219,14 @@ class PartWorkers:
         finally:
             os.close(descriptor)
 
-    def _list(self) -> bytes:
+    def _list_part_files(self) -> bytes:
+        """Return the names of all part files in the directory, separated by spaces."""
         names = bytearray()  # a list of them would take four times the memory
         with os.scandir(self.directory) as files:
             for file in files:
                 if _FILE_NAME.fullmatch(file.name):
                     names += f" {file.name}".encode()
-        del names[:1]
+        del names[:1]  # the leading space
         return bytes(names)
 
     def _is_missing(self, packed: bytes) -> bool:
@@ -220,6 +240,7 @@ class PartWorkers:
             return True
 
     def _sync(self, names: list[str]) -> None:
+        """Make these files and their directory entries durable. Missing files are skipped."""
         for name in names:
             path = os.path.join(self.directory, name)
             with suppress(FileNotFoundError), open(path, "rb", 0) as file:
@@ -230,21 +251,33 @@ class PartWorkers:
         with suppress(FileNotFoundError):
             os.unlink(os.path.join(self.directory, name))
 
-    def _watch(self) -> None:
-        """Check the running transfers, for ever.
+    def _run_watchdog(self) -> None:
+        """Check the running transfers every WATCH_S, for ever.
 
         The watchdog counts its own checks, not the time, so a pause of the process fails nothing.
         """
-        while self._has_begun.wait():
-            self._has_begun.clear()
-            silent_s = 0.0
-            while running := self._running():
-                signs_of_life = self._signs_of_life()
-                moves = [transfer.queue_moves for transfer in running]
+        while self._transfer_started.wait():
+            self._transfer_started.clear()
+            disk_silent_s = 0.0
+
+            while True:
+                transfers = self._running_transfers()
+                if not transfers:
+                    break
+                signs_of_life_before = self._signs_of_life()
+                counts_before = [transfer.finished_queue_items for transfer in transfers]
                 time.sleep(WATCH_S)
-                silent_s = 0.0 if self._signs_of_life() > signs_of_life else silent_s + WATCH_S
-                for transfer, before in zip(running, moves, strict=True):
-                    transfer.watch(transfer.queue_moves > before, silent_s < SILENT_S)
+
+                if self._signs_of_life() > signs_of_life_before:
+                    disk_silent_s = 0.0
+                else:
+                    disk_silent_s += WATCH_S
+
+                for transfer, count_before in zip(transfers, counts_before, strict=True):
+                    transfer.watch(
+                        has_queue_moved=transfer.finished_queue_items > count_before,
+                        is_disk_working=disk_silent_s < SILENT_S,
+                    )
 
     def _delay(self, seconds: float) -> None:
         """Sleep for an injected delay, but wake early if the fault ends or is replaced."""
@@ -258,30 +291,39 @@ class PartWorkers:
 
         If the disk is otherwise readable, a missing file or a bad sector only corrupts that part.
         """
-        is_of_file = error.errno == errno.ENOENT or (error.errno == errno.EIO and not is_write)
-        is_damage = (is_of_file and self._is_disk_readable()) or isinstance(error, DamagedFile)
-        return Failure(FailureKind.CORRUPT, str(error)) if is_damage else from_oserror(error)
+        is_missing = error.errno == errno.ENOENT
+        is_unreadable = error.errno == errno.EIO and not is_write
+        affects_only_this_file = (is_missing or is_unreadable) and self._is_disk_readable()
+
+        if affects_only_this_file or isinstance(error, DamagedFile):
+            return Failure(FailureKind.CORRUPT, str(error))
+        return from_oserror(error)
 
     def _is_disk_readable(self) -> bool:
+        """Return whether a small file can be read from the disk itself, with no fault injected."""
         with suppress(OSError), open(os.path.join(self.directory, NAME), "rb", 0) as identity:
             drop_cached(identity.fileno())
             return bool(identity.read()) and self.faults.plan is None
         return False
 
 
-def _idle_channels() -> IdleChannels[Channel]:
+def _new_channel_pool() -> IdleChannels[Channel]:
     return IdleChannels(Channel.close, MAX_IDLE_CHANNELS, REUSE_S + IDLE_S)
 
 
 class _DiskError(Exception):
-    """Tells a failure of the disk from one of the channel, which is an OSError too."""
+    """A failure of the disk, wrapped to tell it from the channel's, which is an OSError too."""
+
+    def __init__(self, failure: Failure) -> None:
+        super().__init__(failure)
+        self.failure = failure
 
 
 class _Step(Enum):
     """What a transfer is waiting for."""
 
     AT_NETWORK = auto()
-    IN_LINE = auto()  # for its file to be created, for its turn to read, or for earlier flushes
+    IN_QUEUE = auto()  # for its file to be created, for its turn to read, or for earlier flushes
     AT_DISK = auto()
 
 
@@ -289,20 +331,25 @@ class _Transfer:
     """A read or write of a large value's part (`ColdMovePart`), run in its own thread."""
 
     def __init__(
-        self, workers: PartWorkers, order: ColdMovePart, connection: socket | None
+        self, workers: PartWorkers, command: ColdMovePart, connection: socket | None
     ) -> None:
         self._workers = workers
-        self._order = order
-        self._part = read_part(order.part)
+        self._command = command
+        self._part = read_part(command.part)
+        self.request_id = command.request_id
+        self.creation: Future[None] | None = None  # the pending creation of the part's file
+
+        # Without a channel, the bytes travel in the command or in its answer.
         self._channel = None if connection is None else Channel(connection)
+        self._channel_pool = workers.idle
+        self.secret: bytes | None = None  # of the ticket, once the channel is open
+
+        # Shared with other threads.
         self._lock = threading.Lock()  # so that a channel is not closed while it is interrupted
-        self._is_answered = self._is_interrupted = False
+        self._is_answered = False
+        self._is_interrupted = False
         self.step = _Step.AT_NETWORK
-        self._waited_s = 0.0
-        self._idle = workers.idle
-        self.secret = b""  # of its ticket, once the channel is open
-        self.request_id = order.request_id
-        self.creation: Future[None] | None = None  # of its file
+        self._waited_s = 0.0  # in the current step
         self.has_ended = threading.Event()
 
     # --- for other threads ------------------------------------------------------------------------
@@ -312,57 +359,71 @@ class _Transfer:
         self._close()
 
     @property
-    def queue_moves(self) -> int:
-        """Counts the work that the disk has finished, of the kind that this transfer has."""
-        return (
-            self._workers.flusher.flushes
-            if self._order.is_write
-            else self._workers.read_semaphore.ended
-        )
+    def finished_queue_items(self) -> int:
+        """How many flushes (for a write) or reads (for a read) the disk has finished in total."""
+        if self._command.is_write:
+            return self._workers.flusher.flushes
+        return self._workers.read_semaphore.ended
 
     def watch(self, has_queue_moved: bool, is_disk_working: bool) -> None:
-        """Count one check of the watchdog: ask the caller to wait, or abort after too long a wait.
+        """Handle one check of the watchdog: ask the caller to wait, or abort a stuck transfer."""
+        # A caller that can turn to another member is kept waiting only by a queue that moves.
+        is_worth_waiting = has_queue_moved or (self._command.is_patient and is_disk_working)
 
-        A caller that can turn to another member is kept waiting only by a queue that moves.
-        """
         with self._lock:  # so that the transfer's own thread stays away from the channel
             step = self.step
-            has_caller = self.secret and not self._order.to
-            may_wait = has_queue_moved or (self._order.is_patient and is_disk_working)
-            if self._channel and has_caller and may_wait and step is not _Step.AT_NETWORK:
+            is_waiting_for_disk = step is not _Step.AT_NETWORK
+            is_serving_caller = self.secret is not None and not self._command.to
+            if self._channel and is_serving_caller and is_waiting_for_disk and is_worth_waiting:
                 self._channel.send_notice()
-        is_advancing = step is _Step.IN_LINE and has_queue_moved
-        self._waited_s = 0.0 if is_advancing else self._waited_s + WATCH_S
+
+        if step is _Step.IN_QUEUE and has_queue_moved:
+            self._waited_s = 0.0
+        else:
+            self._waited_s += WATCH_S
+
         if self._waited_s > PIECE_S:
-            if step is not _Step.AT_NETWORK:
+            if is_waiting_for_disk:
                 self._answer(_HUNG)
             self.interrupt()
 
     def interrupt(self) -> None:
+        """Make the transfer's thread stop soon, by shutting its channel down."""
         with self._lock:
             self._is_interrupted = True
             if self._channel is not None:
                 self._channel.interrupt()
 
     def cut(self) -> None:
+        """Interrupt the transfer, and also drop the bytes that the kernel has not sent yet."""
         with self._lock:
             if self._channel is not None:
                 self._channel.discard_unsent()
         self.interrupt()
 
     def _answer(self, outcome: ColdPartDone | Failure) -> None:
+        """Report the outcome to the node, unless some outcome has already been reported."""
         with self._lock:
-            was_answered, self._is_answered = self._is_answered, True
-        if isinstance(outcome, Failure) and not was_answered:
-            self._workers.send(ColdFailed(self._order.request_id, outcome, 0.0))
-        elif isinstance(outcome, ColdPartDone) and not was_answered:
+            if self._is_answered:
+                return
+            self._is_answered = True
+
+        if isinstance(outcome, Failure):
+            self._workers.send(ColdFailed(self._command.request_id, outcome, 0.0))
+        else:
             self._workers.send(outcome)
 
     def _close(self) -> None:
-        with self._lock:
-            channel, self._channel = self._channel, None
+        channel = self._detach_channel()
         if channel is not None:
             channel.close()
+
+    def _detach_channel(self) -> Channel | None:
+        """Return the channel, if any, and hide it from the threads that could interrupt it."""
+        with self._lock:
+            channel = self._channel
+            self._channel = None
+        return channel
 
     # --- its own thread ---------------------------------------------------------------------------
 
@@ -373,84 +434,150 @@ class _Transfer:
         """
         if self._is_answered:  # it was refused for lack of a thread, but stayed in the pool's queue
             return
+
         was_opened = True
-        with ExitStack() as stack:
-            stack.callback(self.has_ended.set)
+        with ExitStack() as cleanup:
+            cleanup.callback(self.has_ended.set)
             try:
-                try:
-                    self._open_channel()
-                finally:  # any answer but a failure tells the node that the file exists
-                    self._await_file()
-                work = self._verify if self._order.is_scrub else self._move
-                work(self._open_file(stack))
-                self._keep_channel()
+                self._carry_out(cleanup)
             except _DiskError as error:
-                self._answer(error.args[0])
-            except (OSError, ProtocolError) as error:
+                self._answer(error.failure)
+            except (OSError, ProtocolError) as error:  # of the channel
                 was_opened = not isinstance(error, NotOpened | ProtocolError)
             finally:
+                # Only the first answer is sent, so this reports a transfer that has broken off.
                 self._answer(
-                    ColdPartDone(self._order.request_id, is_complete=False, was_opened=was_opened)
+                    ColdPartDone(self.request_id, is_complete=False, was_opened=was_opened)
                 )
                 self._close()
 
+    def _carry_out(self, cleanup: ExitStack) -> None:
+        """Open the channel and the file, move or verify the bytes, and keep the channel."""
+        try:
+            self._open_channel()
+        finally:  # any answer but a failure tells the node that the file exists
+            self._await_file()
+
+        file = self._open_file(cleanup)
+        if self._command.is_scrub:
+            self._verify(file)
+        else:
+            self._move(file)
+        self._keep_channel()
+
     def _open_channel(self) -> None:
-        order = self._order
-        if not order.ticket:
+        """Perform the handshake of the transfer's TCP connection, if the command has a ticket."""
+        command = self._command
+        if not command.ticket:
             return
-        ticket = read_ticket(order.ticket)
-        if order.channel:
-            self._channel = self._workers.take_idle(order.channel)
+        ticket = read_ticket(command.ticket)
+
+        is_reused = bool(command.channel)
+        if is_reused:
+            self._channel = self._workers.take_idle(command.channel)
         if self._is_interrupted:
             raise ConnectionAbortedError
-        if order.to:
-            self._channel = connect(order.to, ticket, Timeouts(IDLE_S), self._channel)
+
+        if command.to:  # we are the caller, and copy the part to the node at this address
+            self._channel = connect(command.to, ticket, Timeouts(IDLE_S), self._channel)
         elif self._channel is not None:
-            tls = _server_context(order.identity) if order.identity and not order.channel else None
+            must_start_tls = bool(command.identity) and not is_reused
+            tls = _server_context(command.identity) if must_start_tls else None
             self._channel.accept(tls, ticket.secret, IDLE_S)
         self.secret = ticket.secret
 
     def _await_file(self) -> None:
+        """Wait until another thread has created the part's file, if this transfer creates it."""
         if self.creation is None:
             return
         try:
-            with self._in_step(_Step.IN_LINE):
+            with self._waiting_in(_Step.IN_QUEUE):
                 self.creation.result()
         except OSError as error:
             raise _DiskError(from_oserror(error)) from error
 
     def _keep_channel(self) -> None:
-        with self._lock:
-            channel, self._channel = self._channel, None
+        """Put the channel of a finished transfer into the pool, for the caller's next transfer."""
+        channel = self._detach_channel()
         if channel is not None:
-            self._idle.add(self.secret, channel, monotonic())
+            self._channel_pool.add(self.secret, channel, monotonic())
 
-    def _open_file(self, stack: ExitStack) -> PartFile:
+    def _open_file(self, cleanup: ExitStack) -> PartFile:
+        """Open the part's file for reading or writing. ``cleanup`` closes it."""
         path = os.path.join(self._workers.directory, self._part.name)
-        with self._at_disk():
-            descriptor = os.open(path, os.O_WRONLY if self._order.is_write else os.O_RDONLY)
-            stack.callback(os.close, descriptor)
-            stop_readahead(descriptor)  # which would read megabytes out of turn
+        flags = os.O_WRONLY if self._command.is_write else os.O_RDONLY
+        with self._disk_io():
+            descriptor = os.open(path, flags)
+            cleanup.callback(os.close, descriptor)
+            stop_readahead(descriptor)  # readahead would bypass our limit on concurrent reads
         return PartFile(self._part, descriptor)
 
     def _move(self, file: PartFile) -> None:
-        order = self._order
+        """Move the requested range between the file and the other side, and answer the command."""
         channel = self._channel
-        size_bytes = min(order.end - order.start, bytes_of(1 if channel else RELAYED_PIECES))
-        buffer = memoryview(order.data or _room_between(order.head, size_bytes, order.tail))
-        for start in pieces(order.start, order.end):
-            at = 0 if channel else len(order.head) + start - order.start
-            piece = buffer[at : at + min(order.end - start, bytes_of(1))]
-            if channel and order.is_write:
-                channel.receive(piece)
-            (self._write if order.is_write else self._read)(file, start, piece)
-            if channel and not order.is_write:
-                (channel.send if order.to else channel.send_piece)(piece)
-        if channel and order.to:
+        if channel is None:
+            self._move_relayed(file)
+        elif self._command.is_write:
+            self._receive_into_file(channel, file)
+        else:
+            self._send_from_file(channel, file)
+
+    def _move_relayed(self, file: PartFile) -> None:
+        """Write the bytes that came in the command, or read bytes into its answer.
+
+        The answer to a read has the command's ``head`` and ``tail`` around those bytes.
+        """
+        command = self._command
+        buffer = self._get_buffer(max_pieces=RELAYED_PIECES)
+        for start in pieces(command.start, command.end):
+            buffer_offset = len(command.head) + start - command.start
+            piece_bytes = min(command.end - start, bytes_of(1))
+            piece = buffer[buffer_offset : buffer_offset + piece_bytes]
+            if command.is_write:
+                self._write(file, start, piece)
+            else:
+                self._read(file, start, piece)
+
+        answer_data = b"" if command.is_write else buffer
+        self._answer(ColdPartDone(command.request_id, answer_data))
+
+    def _receive_into_file(self, channel: Channel, file: PartFile) -> None:
+        """Write the bytes that arrive on a channel to the file, and confirm them to the sender."""
+        command = self._command
+        buffer = self._get_buffer(max_pieces=1)
+        for start in pieces(command.start, command.end):
+            piece = buffer[: min(command.end - start, bytes_of(1))]
+            channel.receive(piece)
+            self._write(file, start, piece)
+
+        # The node must know about the part before the sender hears that it is stored.
+        self._answer(ColdPartDone(command.request_id, b""))
+        channel.send(MAGIC)
+
+    def _send_from_file(self, channel: Channel, file: PartFile) -> None:
+        """Send the file's bytes on a channel, to a reading client or to another node."""
+        command = self._command
+        is_copy_to_node = bool(command.to)
+        buffer = self._get_buffer(max_pieces=1)
+        for start in pieces(command.start, command.end):
+            piece = buffer[: min(command.end - start, bytes_of(1))]
+            self._read(file, start, piece)
+            if is_copy_to_node:
+                channel.send(piece)
+            else:
+                channel.send_piece(piece)
+
+        if is_copy_to_node:
             channel.await_stored()
-        self._answer(ColdPartDone(order.request_id, b"" if channel or order.is_write else buffer))
-        if channel and order.is_write:
-            channel.send(MAGIC)
+        self._answer(ColdPartDone(command.request_id, b""))
+
+    def _get_buffer(self, max_pieces: int) -> memoryview:
+        """Return the data that came in the command, or else a new buffer for the bytes to move."""
+        command = self._command
+        if command.data:
+            return memoryview(command.data)
+        size_bytes = min(command.end - command.start, bytes_of(max_pieces))
+        return memoryview(_allocate_between(command.head, size_bytes, command.tail))
 
     def _verify(self, file: PartFile) -> None:
         """Verify the checksums of the requested byte range, reading from the disk itself.
@@ -458,63 +585,73 @@ class _Transfer:
         The data is dropped from the page cache afterwards, or it would displace data that clients
         read.
         """
-        order = self._order
+        command = self._command
         buffer = memoryview(bytearray(bytes_of(1)))
         drop_cached(file.descriptor)
-        for start in pieces(order.start, order.end):
-            self._read(file, start, buffer[: order.end - start])
+        for start in pieces(command.start, command.end):
+            self._read(file, start, buffer[: command.end - start])
         drop_cached(file.descriptor)
-        self._answer(ColdPartDone(order.request_id))
+        self._answer(ColdPartDone(command.request_id))
 
     def _read(self, file: PartFile, start: int, piece: memoryview) -> None:
-        with self._in_turn(file, start, len(piece)), self._at_disk():
+        """Read and verify the piece at offset ``start``, once the disk can take another read."""
+        with self._read_permit(file, start, len(piece)), self._disk_io():
             self._workers.faults.before_io(writes=False)
             file.read(start, piece)
             if self._workers.faults.after_read(piece) is not piece:
                 raise DamagedFile(f"{self._part.name} is corrupt (injected)")
 
     def _write(self, file: PartFile, start: int, piece: memoryview) -> None:
+        """Write the piece at offset ``start``, and queue a flush after every FLUSHED_PIECES."""
         flusher = self._workers.flusher
-        end = start + len(piece)
-        with self._at_disk():
+        with self._disk_io():
             self._workers.faults.before_io(writes=True)
             flusher.check()
             file.write(start, (piece,))
-        first = start - start % bytes_of(FLUSHED_PIECES)
+
+        end = start + len(piece)
+        batch_bytes = bytes_of(FLUSHED_PIECES)
         is_last = end == self._part.size_bytes
-        if is_last or not end % bytes_of(FLUSHED_PIECES):
-            with self._at_disk(_Step.IN_LINE):
-                flusher.add(file.descriptor, first, end - first, is_last=is_last)
+        if is_last or end % batch_bytes == 0:
+            batch_start = start - start % batch_bytes
+            with self._disk_io(_Step.IN_QUEUE):
+                flusher.add(file.descriptor, batch_start, end - batch_start, is_last=is_last)
 
     @contextmanager
-    def _in_turn(self, file: PartFile, start: int, size_bytes: int) -> Iterator[None]:
-        """Wait for a turn to read, unless the bytes are in the page cache."""
+    def _read_permit(self, file: PartFile, start: int, size_bytes: int) -> Iterator[None]:
+        """Hold one of the few permits for reading from the disk while the block runs.
+
+        Bytes that are in the page cache do not have to wait for a permit.
+        """
         read_semaphore = self._workers.read_semaphore
         if read_semaphore.is_full and is_cached(file.descriptor, start, size_bytes):
             yield
             return
-        with read_semaphore.taken() as turn:
-            with self._in_step(_Step.IN_LINE):
-                while not turn.wait(WATCH_S):
+        with read_semaphore.taken() as admitted:
+            with self._waiting_in(_Step.IN_QUEUE):
+                while not admitted.wait(WATCH_S):
                     self._check_interrupted()
             yield
 
     @contextmanager
-    def _at_disk(self, step: _Step = _Step.AT_DISK) -> Iterator[None]:
+    def _disk_io(self, step: _Step = _Step.AT_DISK) -> Iterator[None]:
+        """Run a block of file I/O as this step of the transfer. OSError becomes `_DiskError`."""
         self._check_interrupted()
         try:
-            with self._in_step(step):
+            with self._waiting_in(step):
                 yield
         except OSError as error:
-            raise _DiskError(self._workers.failure_of(error, self._order.is_write)) from error
+            raise _DiskError(self._workers.failure_of(error, self._command.is_write)) from error
 
     def _check_interrupted(self) -> None:
+        """Raise if the transfer was interrupted. A relayed one goes on while its answer is owed."""
         if self._is_interrupted and (self._channel is not None or self._is_answered):
             raise ConnectionAbortedError
 
     @contextmanager
-    def _in_step(self, step: _Step) -> Iterator[None]:
-        self._enter(step)
+    def _waiting_in(self, step: _Step) -> Iterator[None]:
+        """Show other threads what the transfer is waiting for while the block runs."""
+        self._set_step(step)
         try:
             if step is _Step.AT_DISK:
                 with self._workers.operations.running(is_bulk=True):
@@ -522,15 +659,16 @@ class _Transfer:
             else:
                 yield
         finally:
-            self._enter(_Step.AT_NETWORK)
+            self._set_step(_Step.AT_NETWORK)
 
-    def _enter(self, step: _Step) -> None:
+    def _set_step(self, step: _Step) -> None:
         with self._lock:
             self.step = step
         self._waited_s = 0.0
 
 
-def _room_between(head: bytes, size_bytes: int, tail: bytes) -> bytearray:
+def _allocate_between(head: bytes, size_bytes: int, tail: bytes) -> bytearray:
+    """Return a buffer of ``head``, then ``size_bytes`` uninitialized bytes, then ``tail``."""
     buffer = uncleared(bytearray, len(head) + size_bytes + len(tail))
     buffer[: len(head)] = head
     buffer[len(head) + size_bytes :] = tail

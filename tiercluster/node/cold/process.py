@@ -1,4 +1,4 @@
-"""The cold process: the only one that touches the cold tier's disk.
+"""The main loop of the cold process, which carries out a node's commands on the cold tier's disk.
 
 Commands run one at a time, in order. An I/O error becomes an answer and never ends the process.
 Faults arrive on their own socket, so that injecting or clearing one takes effect at once, ahead of
@@ -67,7 +67,7 @@ from .space import SpaceGauge
 from .timing import BRIEF, SUSTAINED, DelayReporter, Effort, run_speed_test
 
 CHECK_S = 0.5  # between two checks of the directory
-NAP_S = 0.05  # how often an injected delay checks whether its fault has ended
+FAULT_CHECK_S = 0.05  # how often an injected delay checks whether its fault has ended
 
 _LEDGER_HANGS = Failure(FailureKind.TIMEOUT, "the ledger's last commit has not ended")
 
@@ -84,31 +84,40 @@ class ColdWorker:
         connections: socket | None = None,
         node: str = "",
     ) -> None:
-        self._directory = directory
+        # The sockets to the node.
+        self._command_socket = commands
+        self._command_frames = ColdFrameReader(commands)
+        self._fault_socket = faults
+        self._fault_frames = ColdFrameReader(faults)
         self._connections = connections
-        self._parts: PartWorkers | None = None  # from the first command about a part on
+        self._send_lock = threading.Lock()
+        self._unanswered: set[int] = set()  # request ids
+
+        # The disk, and any failure that the periodic check has found.
+        self._directory = directory
+        self._faults = Faults(self._delay)
+        self._operations = Operations()
+        self._store = ColdStore(directory, self._faults, data, node, self._operations)
+        self._packer = Packer()
+        self._directory_failure: Failure | None = None
+        self._ledger_failure: Failure | None = None
+        self._next_check_at = 0.0
+
+        # Threads for slow work.
+        self._parts: PartWorkers | None = None  # created when first needed
         self._ledger_thread = ThreadPoolExecutor(1, "ledger")
         self._ledger_work: Future[ColdAnswer] | None = None
         self._speed_test_thread = ThreadPoolExecutor(1, "speed test")
         self._speed_test: Future[ColdAnswer] | None = None
-        self._sending = threading.Lock()
-        self._socket = commands
-        self._commands = ColdFrameReader(commands)
-        self._fault_socket = faults
-        self._fault_frames = ColdFrameReader(faults)
-        self._faults = Faults(self._delay)
-        self._operations = Operations()
-        self._store = ColdStore(directory, self._faults, data, node, self._operations)
-        self._gauge = SpaceGauge(directory, lambda size: self._send_unless_gone(ColdSpace(size)))
-        self._packer = Packer()
-        self._gone: Failure | None = None
-        self._ledger_gone: Failure | None = None
-        self._next_check = 0.0
-        self._unanswered: set[int] = set()  # request ids
-        self._reporter = ActivityReporter(
-            directory, self._work, lambda: self._faults.stall_s, self._send_unless_gone
+
+        # Threads that report on the disk.
+        self._space_gauge = SpaceGauge(
+            directory, lambda size: self._send_unless_gone(ColdSpace(size))
         )
-        self._delays = DelayReporter(directory, self._operations, self._send_unless_gone)
+        self._activity_reporter = ActivityReporter(
+            directory, self._current_activity, lambda: self._faults.stall_s, self._send_unless_gone
+        )
+        self._delay_reporter = DelayReporter(directory, self._operations, self._send_unless_gone)
 
     def run(self) -> None:
         """Run until ColdStop, or until the node is gone, which drops the queued commands.
@@ -117,7 +126,7 @@ class ColdWorker:
         """
         try:
             self._send(ColdStarted())
-            while self._turn():
+            while self._serve_next_command():
                 pass
         except EOFError:
             return
@@ -125,33 +134,38 @@ class ColdWorker:
             self._send(ColdDied(f"{type(error).__name__}: {error}"))
             raise
 
-    def _turn(self) -> bool:
-        has_command = self._wait(self._socket, CHECK_S)
+    def _serve_next_command(self) -> bool:
+        """Wait up to CHECK_S for a command and carry it out; return False if it says to stop."""
+        is_readable = self._wait_until_readable(self._command_socket, CHECK_S)
         self._check_directory()
         if self._ledger_work and self._ledger_work.done():
-            self._ledger_work.result()  # raises what has gone wrong in that thread
-        frame = self._commands.next() if has_command else None
-        # The two sockets have no order between them, and we have waited only for commands:
+            self._ledger_work.result()  # raises any unexpected error of the ledger's thread
+
+        frame = self._command_frames.next() if is_readable else None
+        # Faults come on a socket of their own, and must be read before the command runs:
         # 1. The node sends a fault, and tells the operator that it is in force.
         # 2. It sends a write, which wakes us.
         # 3. The write succeeds, unless the fault is read first.
         self._receive_faults()
         if frame is None:
             return True
+
         command: ColdCommand = decode(frame)
         if isinstance(command, ColdStop):
             return False
+
         self._unanswered.add(getattr(command, "request_id", UNASKED))
-        self._reporter.wake()
+        self._activity_reporter.wake()
         self._carry_out(command)
         return True
 
-    def _work(self) -> Activity:
+    def _current_activity(self) -> Activity:
+        """Return a snapshot of the unanswered commands, and of the bulk I/O that is at the disk."""
         bulk = [operation for operation in self._operations.under_way() if operation.is_bulk]
         at_network = self._parts.at_network if self._parts else 0
         return Activity(len(self._unanswered), at_network, frozenset(bulk))
 
-    def _wait(self, source: socket, timeout_s: float) -> bool:
+    def _wait_until_readable(self, source: socket, timeout_s: float) -> bool:
         """Whether this socket is readable, or becomes so in time; EOFError if the node is gone."""
         poll = select.poll()
         poll.register(source, select.POLLIN)
@@ -164,9 +178,10 @@ class ColdWorker:
 
     def _receive_faults(self) -> None:
         while frame := self._fault_frames.next():
-            self._use_fault(decode(frame))
+            self._apply_fault(decode(frame))
 
-    def _use_fault(self, fault: ColdFault) -> None:
+    def _apply_fault(self, fault: ColdFault) -> None:
+        """Start or clear a disk fault that an operator has injected for testing, and log it."""
         try:
             plan = _plan_of(fault)
         except ValueError as error:
@@ -186,218 +201,291 @@ class ColdWorker:
     def _delay(self, seconds: float) -> None:
         """Sleep for an injected delay, but wake early if the fault ends or is replaced."""
         plan = self._faults.plan
-        until = monotonic() + seconds
-        while self._faults.plan is plan and (left := until - monotonic()) > 0:
-            if self._wait(self._fault_socket, min(left, NAP_S)):
+        deadline = monotonic() + seconds
+        while self._faults.plan is plan:
+            remaining_s = deadline - monotonic()
+            if remaining_s <= 0:
+                return
+            if self._wait_until_readable(self._fault_socket, min(remaining_s, FAULT_CHECK_S)):
                 self._receive_faults()
 
     # --- commands -------------------------------------------------------------------------------
 
     def _carry_out(self, command: ColdCommand) -> None:
-        started = monotonic()
+        """Run a command here, or pass it to another thread. Either way the node gets an answer."""
+        started_at = monotonic()
         if isinstance(command, ColdPartCommand):
-            self._pass_on(command, started)
+            self._pass_to_part_workers(command, started_at)
             return
         if isinstance(command, ColdLedgerCommand):
-            self._pass_to_ledger(command, started)
+            self._pass_to_ledger(command, started_at)
             return
+
+        # No transfer may have a file open while the store is opened or closed.
         if self._parts is not None and isinstance(command, ColdOpen | ColdClose):
             self._parts.finish()
+
         match command:
             case ColdWrite():
-                self._write(command, started)
+                self._write(command, started_at)
             case ColdTrim(request_id, capacity_bytes, before):
-                self._write(ColdWrite(request_id, (), capacity_bytes), started, before)
+                empty_write = ColdWrite(request_id, (), capacity_bytes)
+                self._write(empty_write, started_at, drop_before=before)
             case ColdRead():
-                self._read(command, started)
+                self._read(command, started_at)
             case ColdProbe(request_id, is_routine=True):
-                self._finish(request_id, self._gone or self._store.probe_in_use(), started)
+                failure = self._directory_failure or self._store.probe_in_use()
+                self._send_outcome(request_id, failure, started_at)
             case ColdProbe(request_id, _, commits):
-                self._probe(request_id, range(*commits), started)
+                self._probe(request_id, range(*commits), started_at)
             case ColdSpeedTest(request_id, is_sustained):
-                self._start_speed_test(request_id, SUSTAINED if is_sustained else BRIEF, started)
+                effort = SUSTAINED if is_sustained else BRIEF
+                self._start_speed_test(request_id, effort, started_at)
             case ColdOpen():
-                self._open(command, started)
+                self._open(command, started_at)
             case ColdClose():
-                self._close(command, started)
+                self._close(command, started_at)
             case ColdFault() | ColdStop() | ColdKill():
                 raise ValueError(f"{type(command).__name__} is unexpected here")
             case _:
                 assert_never(command)
 
-    def _pass_on(self, command: ColdPartCommand, started: float) -> None:
+    def _check_store(self) -> Failure | None:
+        """Return why the store cannot be used, or None if it is open and its directory is there."""
+        if self._directory_failure is not None:
+            return self._directory_failure
+        return self._store.check_open()
+
+    def _pass_to_part_workers(self, command: ColdPartCommand, started_at: float) -> None:
+        """Hand a command about the files of large values to their threads, or fail it."""
+        failure = self._check_store()
+
+        # A client's connection arrives on a separate socket. Take it even if the command will
+        # fail, or the next command would get the wrong connection.
         connection = None
-        failure = self._gone or self._store.check_open()
         if isinstance(command, ColdMovePart) and command.descriptor >= 0:
             assert self._connections is not None
-            if descriptors := recv_fds(self._connections, 1, 1)[1]:
+            _, descriptors, _, _ = recv_fds(self._connections, bufsize=1, maxfds=1)
+            if descriptors:
                 connection = socket(fileno=descriptors[0])
             else:
                 failure = Failure(FailureKind.SHED, "the cold process has too many open files")
+
         if failure is None:
-            self._part_workers().carry_out(command, connection)
+            self._get_part_workers().carry_out(command, connection)
             return
-        self._finish(command.request_id, failure, started)
+
+        self._send_outcome(command.request_id, failure, started_at)
         if connection is not None:
             connection.close()
 
-    def _pass_to_ledger(self, command: ColdLedgerCommand, started: float) -> None:
+    def _pass_to_ledger(self, command: ColdLedgerCommand, started_at: float) -> None:
         """Run a write or read of the SQLite database on its thread, or fail it if that is busy.
 
         The thread can be busy only after a timeout, because the node otherwise waits for each
         answer before it sends the next such command.
         """
-        failure = self._gone or self._store.check_open()
-        if failure or (self._ledger_work and not self._ledger_work.done()):
-            self._finish(command.request_id, failure or _LEDGER_HANGS, started)
+        failure = self._check_store()
+        is_thread_busy = self._ledger_work is not None and not self._ledger_work.done()
+        if failure is None and is_thread_busy:
+            failure = _LEDGER_HANGS
+        if failure is not None:
+            self._send_outcome(command.request_id, failure, started_at)
             return
-        work: Callable[[Faults], object]
-        if isinstance(command, ColdCommit):
-            work = partial(
-                self._store.commit, commit := Commit.decode(command.data, command.values)
-            )
-            if commit.is_new:
-                self._store.close_ledger()
-        else:
-            work = partial(self._store.load, cbor2.loads(command.slots))
 
-        def answer(faults: Faults) -> ColdAnswer:
-            if isinstance(result := work(faults), Failure):
-                return ColdFailed(command.request_id, result, monotonic() - started)
+        operation: Callable[[Faults], object]
+        if isinstance(command, ColdCommit):
+            commit = Commit.decode(command.data, command.values)
+            if commit.is_new:  # this thread reads from the old ledger, so it must close it
+                self._store.close_ledger()
+            operation = partial(self._store.commit, commit)
+        else:
+            operation = partial(self._store.load, cbor2.loads(command.slots))
+
+        def run_operation(faults: Faults) -> ColdAnswer:
+            result = operation(faults)
+            if isinstance(result, Failure):
+                return ColdFailed(command.request_id, result, monotonic() - started_at)
             return ColdLedgerDone(command.request_id, cbor2.dumps(result))
 
-        self._ledger_work = self._ledger_thread.submit(answer, self._part_workers().faults)
+        self._ledger_work = self._ledger_thread.submit(
+            run_operation, self._get_part_workers().faults
+        )
         self._ledger_work.add_done_callback(lambda done: self._send_unless_gone(done.result()))
 
-    def _start_speed_test(self, request_id: int, effort: Effort, started: float) -> None:
+    def _start_speed_test(self, request_id: int, effort: Effort, started_at: float) -> None:
         """Run a speed test on a thread of its own, so that no other command waits for it."""
-        if failure := self._gone or self._store.check_open():
-            self._finish(request_id, failure, started)
+        failure = self._check_store()
+        if failure is not None:
+            self._send_outcome(request_id, failure, started_at)
             return
 
-        def answer(faults: Faults) -> ColdAnswer:
+        def run_test(faults: Faults) -> ColdAnswer:
             try:
                 writing, reading = run_speed_test(self._directory, faults, effort)
             except OSError as error:
-                return ColdFailed(request_id, from_oserror(error), monotonic() - started)
+                return ColdFailed(request_id, from_oserror(error), monotonic() - started_at)
             return ColdSpeedTested(request_id, writing, reading)
 
-        self._speed_test = self._speed_test_thread.submit(answer, self._part_workers().faults)
+        self._speed_test = self._speed_test_thread.submit(run_test, self._get_part_workers().faults)
         self._speed_test.add_done_callback(lambda done: self._send_unless_gone(done.result()))
 
-    def _await(self, work: Future[ColdAnswer] | None) -> None:
+    def _wait_for_thread(self, work: Future[ColdAnswer] | None) -> None:
         """Wait for another thread's work, while still accepting the end of an injected fault."""
-        while work and not wait([work], NAP_S).done:
+        while work and not wait([work], FAULT_CHECK_S).done:
             self._receive_faults()
 
     def _send_unless_gone(self, answer: ColdAnswer) -> None:
         with suppress(EOFError):  # the main thread notices it, too
             self._send(answer)
 
-    def _part_workers(self) -> PartWorkers:
+    def _get_part_workers(self) -> PartWorkers:
+        """Return the threads that handle the files of large values, starting them on first use."""
         if self._parts is None:
             self._parts = PartWorkers(
                 self._directory,
                 send=self._send_unless_gone,
-                signs_of_life=lambda: self._reporter.reports,
+                signs_of_life=lambda: self._activity_reporter.reports,
                 operations=self._operations,
             )
             self._parts.faults.follow(self._faults)
         return self._parts
 
-    def _write(self, command: ColdWrite, started: float, before: int = 0) -> None:
-        failure = self._gone or self._store.write(command.blocks, command.capacity_bytes)
-        if before and failure is None:
-            failure = self._store.drop_before(before)
-        took_s = monotonic() - started
-        if failure is not None:
+    def _write(self, command: ColdWrite, started_at: float, drop_before: int = 0) -> None:
+        """Append blocks to the log, drop any blocks numbered below ``drop_before``, and answer."""
+        store = self._store
+        failure = self._directory_failure
+        if failure is None:
+            failure = store.write(command.blocks, command.capacity_bytes)
+        if failure is None and drop_before > 0:
+            failure = store.drop_before(drop_before)
+
+        took_s = monotonic() - started_at
+        if failure is None:
+            self._send(ColdWritten(command.request_id, store.oldest, store.size_bytes, took_s))
+        else:
             self._send(ColdFailed(command.request_id, failure, took_s))
-            return
-        oldest = self._store.oldest
-        size_bytes = self._store.size_bytes
-        self._send(ColdWritten(command.request_id, oldest, size_bytes, took_s))
 
-    def _read(self, command: ColdRead, started: float) -> None:
-        distinct = tuple(dict.fromkeys(command.numbers))
-        found = self._gone or self._store.read(distinct, command.heads)
-        took_s = monotonic() - started
-        if isinstance(found, Failure):
-            self._send(ColdFailed(command.request_id, found, took_s))
+    def _read(self, command: ColdRead, started_at: float) -> None:
+        """Read the requested blocks, each only once, and answer with the wanted entries of them."""
+        distinct_numbers = tuple(dict.fromkeys(command.numbers))
+        result = self._directory_failure or self._store.read(distinct_numbers, command.heads)
+        took_s = monotonic() - started_at
+        if isinstance(result, Failure):
+            self._send(ColdFailed(command.request_id, result, took_s))
             return
-        blocks, damaged = found
-        by_number = dict(zip(distinct, blocks, strict=True))
-        wanted = map(by_number.get, command.numbers)
-        excerpts = self._packer.cut(wanted, command.ordinals, command.heads)
-        self._send(ColdBlocks(command.request_id, excerpts, took_s, damaged))
 
-    def _probe(self, request_id: int, commits: range, started: float) -> None:
-        self._await(self._ledger_work)
+        blocks, first_damage = result
+        blocks_by_number = dict(zip(distinct_numbers, blocks, strict=True))
+        requested_blocks = [blocks_by_number[number] for number in command.numbers]
+        excerpts = self._packer.cut(requested_blocks, command.ordinals, command.heads)
+        self._send(ColdBlocks(command.request_id, excerpts, took_s, first_damage))
+
+    def _probe(self, request_id: int, commits: range, started_at: float) -> None:
+        """Test whether a failed disk works again, reopening the store if necessary, and answer.
+
+        The ledger survives a reopening only if the number of its last commit is in ``commits``.
+        """
+        self._wait_for_thread(self._ledger_work)
         store = self._store
         failure = store.probe(commits)
-        self._next_check = 0.0
-        if failure is not None and failure.kind is FailureKind.NO_SPACE:
-            self._gauge.note_full(started)
-        if failure is not None:
-            self._finish(request_id, failure, started)
-        else:
-            self._send(ColdDone(request_id, store.probed_s, not store.size_bytes, store.has_ledger))
+        self._next_check_at = 0.0  # check the directory again at once
 
-    def _open(self, command: ColdOpen, started: float) -> None:
-        self._await(self._ledger_work)
-        if not command.wipe and (self._store.marker_bytes or self._store.has_ledger):
-            self._send(ColdOpening(self._store.marker_bytes))
-        opened = self._store.open(wipe=command.wipe, process=command.process)
-        self._gone = None
-        if isinstance(opened, Failure):
-            self._finish(command.request_id, opened, started)
+        if failure is None:
+            is_log_empty = store.size_bytes == 0
+            self._send(ColdDone(request_id, store.probed_s, is_log_empty, store.has_ledger))
             return
-        if opened.note:
-            self._send(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
-        log = self._store.oldest, self._store.size_bytes
-        ledger = cbor2.dumps(opened.ledger) if opened.ledger else b""
-        self._send(ColdOpened(command.request_id, opened.marker, opened.index, *log, ledger))
 
-    def _close(self, command: ColdClose, started: float) -> None:
-        self._await(self._ledger_work)
-        self._await(self._speed_test)  # it has a file open, and the disk may be unmounted next
+        if failure.kind is FailureKind.NO_SPACE:
+            self._space_gauge.note_full(started_at)
+        self._send_outcome(request_id, failure, started_at)
+
+    def _open(self, command: ColdOpen, started_at: float) -> None:
+        """Open the store, and tell the node what has survived on the disk."""
+        self._wait_for_thread(self._ledger_work)
         store = self._store
-        had_bytes = self._store.size_bytes
-        failure = store.close(command.marker, command.index)
-        if failure is not None or store.size_bytes == had_bytes:
-            self._finish(command.request_id, failure, started)
-        else:
-            took_s = monotonic() - started
-            self._send(ColdWritten(command.request_id, store.oldest, store.size_bytes, took_s))
+        if not command.wipe and (store.marker_bytes > 0 or store.has_ledger):
+            self._send(ColdOpening(store.marker_bytes))  # restoring may take a while
 
-    def _finish(self, request_id: int, failure: Failure | None, started: float) -> None:
-        took_s = monotonic() - started
-        done = ColdDone(request_id, took_s)
-        self._send(ColdFailed(request_id, failure, took_s) if failure else done)
+        opened = store.open(wipe=command.wipe, process=command.process)
+        self._directory_failure = None
+        if isinstance(opened, Failure):
+            self._send_outcome(command.request_id, opened, started_at)
+            return
+
+        if opened.note is not None:
+            self._send(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
+        encoded_ledger = cbor2.dumps(opened.ledger) if opened.ledger else b""
+        self._send(
+            ColdOpened(
+                command.request_id,
+                opened.marker,
+                opened.index,
+                store.oldest,
+                store.size_bytes,
+                encoded_ledger,
+            )
+        )
+
+    def _close(self, command: ColdClose, started_at: float) -> None:
+        """Close the store, and tell the node if blocks were evicted to make room for the marker."""
+        self._wait_for_thread(self._ledger_work)
+        # A speed test has a file open, and the disk may be unmounted next.
+        self._wait_for_thread(self._speed_test)
+
+        store = self._store
+        size_before_bytes = store.size_bytes
+        failure = store.close(command.marker, command.index)
+
+        has_evicted = store.size_bytes != size_before_bytes
+        if failure is None and has_evicted:
+            took_s = monotonic() - started_at
+            self._send(ColdWritten(command.request_id, store.oldest, store.size_bytes, took_s))
+        else:
+            self._send_outcome(command.request_id, failure, started_at)
+
+    def _send_outcome(self, request_id: int, failure: Failure | None, started_at: float) -> None:
+        """Answer a command with its failure, or with a plain success if there is none."""
+        took_s = monotonic() - started_at
+        if failure is None:
+            self._send(ColdDone(request_id, took_s))
+        else:
+            self._send(ColdFailed(request_id, failure, took_s))
 
     def _send(self, message: Message) -> None:
+        """Send a message to the node, from any thread; EOFError if the node is gone."""
         self._unanswered.discard(getattr(message, "request_id", UNASKED))
         try:
-            with self._sending:
-                send(self._socket, deque(encode(message)))
+            with self._send_lock:
+                send(self._command_socket, deque(encode(message)))
         except ConnectionError as error:
             raise EOFError from error
 
     # --- the directory --------------------------------------------------------------------------
 
     def _check_directory(self) -> None:
-        """Notice a directory that was unmounted or moved away: writes to it would be lost."""
+        """Every CHECK_S, tell the node if the store's directory was unmounted or moved away.
+
+        Writes to such a directory would be lost. Other periodic checks run here too.
+        """
         now = monotonic()
-        if now < self._next_check:
+        if now < self._next_check_at:
             return
-        self._next_check = now + CHECK_S
+        self._next_check_at = now + CHECK_S
+
         if self._parts is not None:
             self._parts.idle.expire(now)
-        was_gone, self._gone = self._gone, self._store.check()
-        if self._gone is not None and was_gone is None:
-            self._send(ColdNote("error", "cold_store_gone", (("error", self._gone.detail),)))
-            self._send(ColdFailed(UNASKED, self._gone, 0.0))
-        if self._store.check_open() is None:
-            self._gauge.poll()
+
+        was_already_reported = self._directory_failure is not None
+        failure = self._store.check()
+        self._directory_failure = failure
+        if failure is not None and not was_already_reported:
+            self._send(ColdNote("error", "cold_store_gone", (("error", failure.detail),)))
+            self._send(ColdFailed(UNASKED, failure, 0.0))
+
+        is_store_open = self._store.check_open() is None
+        if is_store_open:
+            self._space_gauge.poll()
             self._check_ledger()
 
     def _check_ledger(self) -> None:
@@ -405,10 +493,10 @@ class ColdWorker:
 
         An idle node writes nothing, so it would not notice that otherwise.
         """
-        was_gone = self._ledger_gone
-        self._ledger_gone = self._store.check_ledger()
-        if self._ledger_gone is not None and was_gone is None:
-            self._send(ColdFailed(UNASKED, self._ledger_gone, 0.0))
+        previous_failure = self._ledger_failure
+        self._ledger_failure = self._store.check_ledger()
+        if self._ledger_failure is not None and previous_failure is None:
+            self._send(ColdFailed(UNASKED, self._ledger_failure, 0.0))
 
 
 def _plan_of(fault: ColdFault) -> FaultPlan | None:

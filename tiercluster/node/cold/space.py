@@ -16,7 +16,7 @@ REST_FACTOR = 20  # times the CPU time of a measurement, before the next
 # may take all that is freed.
 FULL_EVERY_S = 30.0
 
-_LOGS = "-wal", "-shm"  # SQLite's; the store does not count them, so they are no room for it
+_SQLITE_LOG_SUFFIXES = "-wal", "-shm"  # the store cannot use their space for values
 
 
 class SpaceGauge:
@@ -33,7 +33,7 @@ class SpaceGauge:
         self._report = report
         self._thread: threading.Thread | None = None
         self._free_bytes: int | None = None  # at the last measurement
-        self._full_due = 0.0  # when `note_full` may next cause a measurement
+        self._next_forced_at = 0.0  # when `note_full` may next cause a measurement
 
     def poll(self) -> None:
         """Start a background measurement if the free space has changed by over 1 / CHANGE_SHARE.
@@ -42,10 +42,11 @@ class SpaceGauge:
         """
         if self._thread is not None and self._thread.is_alive():
             return
-        with suppress(OSError, RuntimeError):  # the disk is sick, or the system has no more threads
-            free_bytes = self._free()
-            before = self._free_bytes
-            if before is None or abs(free_bytes - before) > before // CHANGE_SHARE:
+
+        with suppress(OSError, RuntimeError):  # the disk is failing, or no thread can be started
+            free_bytes = self._read_free_bytes()
+            last_bytes = self._free_bytes
+            if last_bytes is None or abs(free_bytes - last_bytes) > last_bytes // CHANGE_SHARE:
                 self._thread = threading.Thread(target=self._measure, name="gauge", daemon=True)
                 self._thread.start()
 
@@ -58,32 +59,39 @@ class SpaceGauge:
         2. Another program takes what was freed, before the next `poll`.
         3. The free space is zero, as before. The tier would stay out, and never evict again.
         """
-        if now >= self._full_due:
-            self._full_due = now + FULL_EVERY_S
+        if now >= self._next_forced_at:
+            self._next_forced_at = now + FULL_EVERY_S
             self._free_bytes = None
 
     def _measure(self) -> None:
-        identity = os.path.join(self._directory, NAME)
-        is_ours = os.path.exists(identity)
+        """Add up the store's files and the free space, and report the sum. Runs in a thread."""
+        # Without the identity file, the directory may be the bare mount point, on another disk.
+        identity_path = os.path.join(self._directory, NAME)
+        was_mounted = os.path.exists(identity_path)
+
         with suppress(OSError):
-            before = self._free()
-            size_bytes = sum(self._sizes())
-            after = self._free()
-            # Without that file, this may be the bare mount point, on another disk.
-            if is_ours and os.path.exists(identity):
-                self._free_bytes = after
-                # Files come and go meanwhile. Too low a figure would evict, and that is final.
-                self._report(size_bytes + max(before, after))
+            free_before = self._read_free_bytes()
+            used_bytes = sum(self._file_sizes())
+            free_after = self._read_free_bytes()
+            if was_mounted and os.path.exists(identity_path):
+                self._free_bytes = free_after
+                # Files come and go meanwhile. Prefer the higher figure, because one that is too
+                # low would cause evictions, which cannot be undone.
+                self._report(used_bytes + max(free_before, free_after))
+
+        # No new measurement starts while this thread lives, so the pause limits their CPU use.
         time.sleep(REST_FACTOR * time.thread_time())
 
-    def _free(self) -> int:
-        found = os.statvfs(self._directory)
-        if not found.f_blocks:
+    def _read_free_bytes(self) -> int:
+        file_system = os.statvfs(self._directory)
+        if not file_system.f_blocks:
             raise OSError("the file system does not tell its size")
-        return found.f_bavail * found.f_frsize
+        return file_system.f_bavail * file_system.f_frsize
 
-    def _sizes(self) -> Iterator[int]:
+    def _file_sizes(self) -> Iterator[int]:
+        """Yield the size of each of the store's files, except SQLite's logs."""
         with os.scandir(self._directory) as files:
             for file in files:
-                with suppress(FileNotFoundError):
-                    yield 0 if file.name.endswith(_LOGS) else file.stat().st_size
+                if not file.name.endswith(_SQLITE_LOG_SUFFIXES):
+                    with suppress(FileNotFoundError):
+                        yield file.stat().st_size

@@ -66,12 +66,13 @@ class DelayReporter:
         threading.Thread(target=self._run, name="delays", daemon=True).start()
 
     def _run(self) -> None:
+        """Sample the disk whenever it has work, and report each period in which work waited."""
         while True:
             self._operations.wait_for_any()
-            before = disk_traffic(self._directory)
+            traffic_before = disk_traffic(self._directory)
             waited_s = self._sample_one_period()
             if waited_s > 0:
-                traffic = disk_traffic(self._directory).since(before)
+                traffic = disk_traffic(self._directory).since(traffic_before)
                 timing = DiskTiming(waited_s, traffic.operations, traffic.moved_bytes)
                 self._send(ColdDelayed(timing))
 
@@ -80,10 +81,12 @@ class DelayReporter:
         ends_at = monotonic() + PERIOD_S
         waited_s = 0.0
         while monotonic() < ends_at and self._operations.wait_for_any(ends_at - monotonic()):
-            earlier = self._operations.under_way()
+            operations_before = self._operations.under_way()
             time.sleep(SAMPLE_S)
-            lasting = earlier & self._operations.under_way()
-            if any(not is_thread_runnable(operation.thread_id) for operation in lasting):
+            lasting_operations = operations_before & self._operations.under_way()
+
+            # A thread that is runnable is computing or waiting for a CPU, not for the disk.
+            if any(not is_thread_runnable(operation.thread_id) for operation in lasting_operations):
                 waited_s += SAMPLE_S
         return waited_s
 
@@ -111,21 +114,22 @@ def run_speed_test(
 
 def _time_steps(directory: str, steps: Iterator[int], limit_s: float) -> DiskTiming:
     """Carry out steps of I/O, each of which yields its bytes. Skip those after the time limit."""
-    before = disk_traffic(directory)
-    began = monotonic()
+    traffic_before = disk_traffic(directory)
+    started_at = monotonic()
     moved_bytes = 0
     for step_bytes in steps:
         moved_bytes += step_bytes
-        if monotonic() - began > limit_s:
+        if monotonic() - started_at > limit_s:
             break
 
-    took_s = monotonic() - began
-    traffic = disk_traffic(directory).since(before)
+    took_s = monotonic() - started_at
+    traffic = disk_traffic(directory).since(traffic_before)
     # Some file systems, such as tmpfs and NFS, do not count their traffic.
     return DiskTiming(took_s, traffic.operations, max(traffic.moved_bytes, moved_bytes))
 
 
 def _write_in_steps(fd: int, rounds: int, faults: Faults) -> Iterator[int]:
+    """Write and sync the speed test's file ``rounds`` times, yielding the bytes of each write."""
     for _ in range(rounds):
         offset = 0
         for size_bytes in TEST_WRITES:
@@ -138,6 +142,7 @@ def _write_in_steps(fd: int, rounds: int, faults: Faults) -> Iterator[int]:
 
 
 def _read_in_steps(fd: int, rounds: int, faults: Faults) -> Iterator[int]:
+    """Read the speed test's file ``rounds`` times from the disk, yielding each read's size."""
     stop_readahead(fd)
     for _ in range(rounds):
         drop_cached(fd)

@@ -149,7 +149,7 @@ def test_the_store_of_another_member_is_left_as_it_is(tmp_path: Path, faults: Fa
 @pytest.mark.parametrize("content", [b"", b"\0\0\n", b"n" * MAX_MEMBER_BYTES + b"\n"])
 def test_a_damaged_id_keeps_no_member_from_its_disk(tmp_path: Path, content: bytes) -> None:
     (tmp_path / MEMBER).write_bytes(content)
-    assert check_member(tmp_path, "n1") == ""
+    assert check_member(tmp_path, "n1") is None
 
 
 # --- A disk behind a bind mount -------------------------------------------------------------------

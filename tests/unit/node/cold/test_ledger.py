@@ -213,7 +213,7 @@ def test_only_a_marker_that_stays_unreadable_on_a_working_disk_is_set_aside(
     store: ColdStore, monkeypatch: pytest.MonkeyPatch, is_lasting: bool
 ) -> None:
     store.close(("p1", 1), b"index")
-    monkeypatch.setattr(marker, "_read", failing := Mock(side_effect=OSError(errno.EIO, "")))
+    monkeypatch.setattr(marker, "_read_up_to", failing := Mock(side_effect=OSError(errno.EIO, "")))
     with monkeypatch.context() as whole_disk:
         whole_disk.setattr(os, "pread", failing)
         assert {store.open(wipe=False).kind for _ in range(3)} == {FailureKind.IO_ERROR}

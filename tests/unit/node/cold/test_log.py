@@ -211,7 +211,7 @@ def test_a_python_without_nonblocking_reads_finds_the_same_blocks(
 ) -> None:
     monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
     log.append([(1, b"one"), (2, b"two")], ROOM)
-    assert log.read([2, 1]) == ([b"two", b"one"], "")
+    assert log.read([2, 1]) == ([b"two", b"one"], None)
 
 
 def test_a_log_that_was_trimmed_to_nothing_goes_on(log: BlockLog) -> None:
