@@ -82,7 +82,7 @@ def _drops_at_once(original: Any) -> Any:
     def order_copies(self: Any, held: Any, placement: Any, states: Any) -> Any:
         if not self._is_surplus(held.part, placement):
             return original(self, held, placement, states)
-        self._table.remove(held)
+        self.table.remove(held)
         return True
 
     return order_copies

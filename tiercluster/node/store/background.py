@@ -117,29 +117,37 @@ class BackgroundBudget:
         self._add_wait(min(now - asked_at, MAX_DELAY_S) + size_bytes / BYTES_PER_S, now)
 
     def _add_wait(self, wait_s: float, now: float) -> None:
+        """Add the time that a client has waited to the measured load."""
         wait_s = min(wait_s, LOAD_S)
         self._load.add(wait_s, now)
         self._lasting_load.add(wait_s, now)
         self.waits_until = min(max(self.waits_until, now - BURST_S) + wait_s, now + LOAD_S)
 
     def has_clients(self, now: float) -> bool:
+        """Return whether a client has made a request in the last QUIET_S."""
         return now < self.waits_until + QUIET_S
 
     def share(self, now: float) -> float:
         """Return the share of the time that background work may take, from MIN_SHARE to 1."""
         if self._is_stop_waiting or not self.has_clients(now):
             return 1.0
+
         # Rests grow with the square of the load, so the share is flat near BUSY_LOAD. With a share
         # that fell in a straight line, copies would crowd out a client:
         # 1. They slow the client a little, so it sends fewer requests.
         # 2. The lower load multiplies the share, which slows the client further.
         load = max(self._load.at(now), self._lasting_load.at(now))
-        return 1 / (1 + (1 / MIN_SHARE - 1) * min(load / BUSY_LOAD, 1.0) ** 2)
+        relative_load = min(load / BUSY_LOAD, 1.0)
+        max_rest_per_work = 1 / MIN_SHARE - 1
+        rest_per_work = max_rest_per_work * relative_load**2
+        return 1 / (1 + rest_per_work)
 
     def rest_s(self, throttle: Throttle, work_s: float, now: float) -> float:
         """Return how long a kind of background work must pause after working for ``work_s``."""
-        others = sum([other.use(now) for other in self._throttles if other is not throttle])
-        return work_s * (1 + others) * (1 / self.share(now) - 1)
+        other_active_throttles = sum(
+            [other.use(now) for other in self._throttles if other is not throttle]
+        )
+        return work_s * (1 + other_active_throttles) * (1 / self.share(now) - 1)
 
 
 class Throttle:

@@ -31,8 +31,9 @@ MAX_MS = 2**32 - 1
 
 _INCR = Kind.INCR
 _IDEMPOTENCY_KEY = Struct(f">{CLIENT_ID_BYTES}sQI")
-_COUNTED = COUNTED << 56
-_BY_KEY = BY_KEY << 56
+_REQUEST_ID_BITS = 56  # the flags are above these
+_COUNTED = COUNTED << _REQUEST_ID_BITS
+_BY_KEY = BY_KEY << _REQUEST_ID_BITS
 
 
 def idempotency_key_of(origin: Origin, now: float) -> bytes:
@@ -41,22 +42,27 @@ def idempotency_key_of(origin: Origin, now: float) -> bytes:
     All attempts of a SET use the id of the first request, however the keys are split among owners.
     Other writes get an idempotency key only if they are never split.
     """
-    if origin.prior or (len(origin.keys) > 1 and origin.kind is Kind.STORE):
-        rid = (origin.prior or origin.rid) | _BY_KEY
+    if not origin.client:
+        return NO_IDEMPOTENCY_KEY
+
+    # The flags share one integer with the request id. `prior` is the id of a first attempt.
+    if origin.prior:
+        flagged_id = origin.prior | _BY_KEY
     elif len(origin.keys) == 1:
-        rid = origin.rid | (_COUNTED if origin.kind is _INCR else 0)
+        flagged_id = origin.rid | _COUNTED if origin.kind is _INCR else origin.rid
+    elif len(origin.keys) > 1 and origin.kind is Kind.STORE:
+        flagged_id = origin.rid | _BY_KEY
     else:
         return NO_IDEMPOTENCY_KEY
-    left_ms = min(max(int((origin.kept_until - now) * 1000), 0), MAX_MS)
-    return (
-        _IDEMPOTENCY_KEY.pack(origin.client, rid, left_ms) if origin.client else NO_IDEMPOTENCY_KEY
-    )
+
+    remaining_ms = min(max(int((origin.kept_until - now) * 1000), 0), MAX_MS)
+    return _IDEMPOTENCY_KEY.pack(origin.client, flagged_id, remaining_ms)
 
 
 def read_idempotency_key(idempotency_key: bytes) -> tuple[bytes, int, float, bool]:
     """Decode the client, the request id, the seconds left, and whether the write was an INCR."""
-    client, rid, left_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
-    return client, rid & ~_COUNTED, left_ms / 1000, bool(rid & _COUNTED)
+    client, flagged_id, remaining_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
+    return client, flagged_id & ~_COUNTED, remaining_ms / 1000, bool(flagged_id & _COUNTED)
 
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
@@ -64,16 +70,19 @@ def sets_in(message: Replicate) -> Iterator[SetKeys]:
 
     The replica remembers them, so that it can deduplicate a retry key by key (flag BY_KEY).
     """
+    # Consecutive operations with the same idempotency key belong to one request.
+    idempotency_keys = iter_unpack(f"{IDEMPOTENCY_KEY_BYTES}s", message.idempotency_keys)
     end = 0
-    for (idempotency_key,), run in groupby(
-        iter_unpack(f"{IDEMPOTENCY_KEY_BYTES}s", message.idempotency_keys)
-    ):
-        client, rid, left_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
-        start, end = end, end + len(list(run))
-        if rid & _BY_KEY:
+    for (idempotency_key,), operations in groupby(idempotency_keys):
+        start = end
+        end += len(list(operations))
+
+        client, flagged_id, remaining_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
+        if flagged_id & _BY_KEY:
+            request_id = flagged_id ^ _BY_KEY
             keys = message.keys[start:end]
             versions = message.versions[start:end]
-            yield SetKeys(client, rid ^ _BY_KEY, left_ms / 1000, keys, versions)
+            yield SetKeys(client, request_id, remaining_ms / 1000, keys, versions)
 
 
 # --- Changes --------------------------------------------------------------------------------------
@@ -91,6 +100,7 @@ class Batch(NamedTuple):
 
     @staticmethod
     def of(record: Record, slot: int, expires: float) -> Batch:
+        """Return a batch of one entry."""
         key, version, flags, value = record
         return Batch((slot,), (key,), (version,), (flags,), (expires,), (value,))
 
@@ -99,10 +109,11 @@ class Batch(NamedTuple):
         if len(self.keys) <= most:
             return (self,)
         starts = range(0, len(self.keys), most)
-        return [Batch._make([column[at : at + most] for column in self]) for at in starts]
+        return [Batch._make([column[start : start + most] for column in self]) for start in starts]
 
     def select(self, indices: Sequence[int]) -> Batch:
-        return Batch._make([[column[at] for at in indices] for column in self])
+        """Return a batch of the entries at these positions."""
+        return Batch._make([[column[index] for index in indices] for column in self])
 
 
 class Replication(Protocol):
@@ -113,9 +124,11 @@ class Replication(Protocol):
     """
 
     @property
-    def is_on(self) -> bool: ...  # some node has replicas of our slots
+    def is_on(self) -> bool:
+        """Whether some other node has replicas of this node's slots."""
 
-    def put_all(self, batch: Batch, idempotency_key: bytes) -> None: ...
+    def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
+        """Replicate the new entries of one write."""
 
     def drop(
         self,
@@ -123,14 +136,21 @@ class Replication(Protocol):
         key: bytes,
         was_there: bool = False,
         idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
-    ) -> None: ...
+    ) -> None:
+        """Replicate the removal of a key."""
 
-    def touch(self, slot: int, key: bytes, version: int, expires: float) -> None: ...
+    def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
+        """Replicate an entry's new expiry."""
 
-    def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None: ...
-    # Whether a replica can store an entry that this node cannot.
-    def can_keep(self, slot: int, needs_disk: bool) -> bool: ...
+    def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
+        """Replicate a prefix delete in these slots."""
+
+    def can_keep(self, slot: int, needs_disk: bool) -> bool:
+        """Return whether a replica can store an entry that this node cannot."""
+
     @property
-    def is_pressed(self) -> bool: ...  # some replica holds up writes
-    # The combined `Pressure` flags of these slots' replicas.
-    def pressure(self, slots: Sequence[int]) -> int: ...
+    def is_pressed(self) -> bool:
+        """Whether some replica is holding up writes."""
+
+    def pressure(self, slots: Sequence[int]) -> int:
+        """Return the combined `Pressure` flags of these slots' replicas."""

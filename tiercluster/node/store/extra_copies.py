@@ -27,6 +27,8 @@ from tiercluster.operations.parts import Part
 TURN_COPIES = 2048  # rows, and parts, that one turn passes over; and the rest of the last slot
 MAX_YIELDING = 4096  # rows that one commit gives up
 
+_LOWEST_BAND = 0
+
 
 class ExtraCopies:
     """Discards the copies held for absent members or disks, when this disk is nearly full.
@@ -64,62 +66,83 @@ class ExtraCopies:
         """
         if not self._slots or self._store.is_sealed:
             return
-        self._drop_parts(needed_bytes)
+        self._remove_extra_parts(needed_bytes)
         if self._store.ledger_index.is_open:
-            self._choose_rows(needed_bytes)
+            self._choose_extra_rows(needed_bytes)
 
-    def _shortfall(self, needed_bytes: int) -> Callable[[int], int]:
-        """Return a function that gives the bytes to free before extra copies may stay on the disk.
+    def _make_shortfall_function(self, needed_bytes: int) -> Callable[[int], int]:
+        """Return a function that says how many bytes to free before extra copies may stay.
 
-        Its argument is the copies' band. Copies of a higher band may displace more other values,
-        and so need less freed.
+        Its argument is the copies' band (their worth, on a logarithmic scale). Copies of a higher
+        band may displace more other values, and so need less space freed.
         """
         budget = self._store.budget
         ledger = self._store.ledger_index
-        leaving = filter(None, map(ledger.worths.get, ledger.yielding))
-        needed_bytes += budget.margin_bytes - budget.room_of_rows(sum(map(bytes_in, leaving)))
-        return cache(lambda band: needed_bytes - budget.extra_room(band))
 
-    def _drop_parts(self, needed_bytes: int) -> None:
+        # The rows that were already chosen will free their space with the next commit.
+        chosen_worths = [ledger.worths.get(row_id) for row_id in ledger.yielding]
+        chosen_bytes = sum(bytes_in(worth) for worth in chosen_worths if worth)
+        wanted_bytes = needed_bytes + (budget.margin_bytes - budget.room_of_rows(chosen_bytes))
+
+        @cache
+        def shortfall(band: int) -> int:
+            return wanted_bytes - budget.extra_room(band)
+
+        return shortfall
+
+    def _remove_extra_parts(self, needed_bytes: int) -> None:
+        """Remove parts held for absent nodes, until the disk has room for ``needed_bytes`` more."""
         table = self._store.parts
-        shortfall = self._shortfall(needed_bytes)
-        chosen = []
+        shortfall = self._make_shortfall_function(needed_bytes)
+        victims = []
         freed_bytes = 0
+
         for _ in range(min(len(table.extra), TURN_COPIES)):
-            if freed_bytes >= shortfall(0):
+            if freed_bytes >= shortfall(_LOWEST_BAND):
                 break
+
+            # Rotate the queue, so that the next call continues with other parts.
             held = next(iter(table.extra))
             table.extra.move_to_end(held)
-            may_go = held.is_stored and not held.is_short
-            must_go = freed_bytes < shortfall(table.values[held.part.id].band)
-            if may_go and must_go and self.includes(held.part):
-                chosen.append(held)
-                freed_bytes += room_for(held.part)
-        for held in chosen:
-            table.remove(held)
-        self._on_parts_gone([held.part.id for held in chosen])
 
-    def _choose_rows(self, needed_bytes: int) -> None:
+            is_replicated = held.is_stored and not held.is_short
+            is_space_needed = freed_bytes < shortfall(table.values[held.part.id].band)
+            if is_replicated and is_space_needed and self.includes(held.part):
+                victims.append(held)
+                freed_bytes += room_for(held.part)
+
+        for held in victims:
+            table.remove(held)
+        self._on_parts_gone([held.part.id for held in victims])
+
+    def _choose_extra_rows(self, needed_bytes: int) -> None:
         """Pick persistent entries held for absent nodes, for the next ledger commit to evict.
 
         The manifests of large values are skipped, because they free little space.
         """
         ledger = self._store.ledger_index
-        shortfall = self._shortfall(needed_bytes)
+        shortfall = self._make_shortfall_function(needed_bytes)
         freed_bytes = 0
-        passed = 0
+        skipped_rows = 0
+
         for _ in range(len(self._slots)):
-            if freed_bytes >= shortfall(0) or passed >= TURN_COPIES:
+            if freed_bytes >= shortfall(_LOWEST_BAND) or skipped_rows >= TURN_COPIES:
                 break
+
+            # Rotate the queue, so that the next call continues with other slots.
+            slot = self._slots[0]
             self._slots.rotate(-1)
-            slot = self._slots[-1]
-            for id, worth in ledger.worths.rows_in(slot):
-                may_go = not (id & MANIFEST_BIT or id in ledger.pending or id in ledger.yielding)
-                has_place = len(ledger.yielding) < MAX_YIELDING
-                if may_go and has_place and freed_bytes < shortfall(band_in(worth)):
-                    ledger.yielding[id] = ledger.commit
-                    freed_bytes += self._store.budget.room_of_rows(bytes_in(worth))
-                    # A read can find the row gone before the commit is reported.
-                    self._store.completeness.note_partly_stored((slot,))
-                else:
-                    passed += 1
+
+            for row_id, worth in ledger.worths.rows_in(slot):
+                is_exempt = (
+                    row_id & MANIFEST_BIT or row_id in ledger.pending or row_id in ledger.yielding
+                )
+                is_commit_full = len(ledger.yielding) >= MAX_YIELDING
+                if is_exempt or is_commit_full or freed_bytes >= shortfall(band_in(worth)):
+                    skipped_rows += 1
+                    continue
+
+                ledger.yielding[row_id] = ledger.commit
+                freed_bytes += self._store.budget.room_of_rows(bytes_in(worth))
+                # A read can find the row gone before the commit is reported.
+                self._store.completeness.note_partly_stored((slot,))

@@ -24,6 +24,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tasks import Steps, Task
 from tiercluster.node.store.background import Throttle, work_of
 from tiercluster.node.store.entries.entry_store import EntryStore
+from tiercluster.node.store.parts.collector import Entry
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.operations.parts import Part, manifest_in
@@ -45,7 +46,7 @@ PAUSE_FACTOR = 10  # times the length of a pass, if that is longer
 PAGE = 128  # parts or keys that are asked about at once
 TURN_ROWS = 2048  # looked at in one turn, and the rest of their slot
 
-_LACKS = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
+_STATES_WITHOUT_PART = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -62,16 +63,16 @@ class Losses(Job):
         self._missing = self.store.missing
         self._completeness = self.store.completeness
         self._task = Task()
-        self._due = 0.0
-        self._unreachable = 0  # values, as of the last pass
+        self._next_pass_at = 0.0
+        self._unreachable_count = 0  # values, as of the last pass
         self._lost_ids: set[bytes] = set()  # of the large values that this pass has counted
-        self._absent: dict[str, LastCopies] = {}  # the newest report about each member
+        self._absence_reports: dict[str, LastCopies] = {}  # the newest report about each member
 
     def counters(self) -> Counters:
         lost = self._missing.lost
         return (
             ("costly_values_lost", lost.total() - lost[Loss.UNACCOUNTED]),
-            ("values_unreachable", self._unreachable),
+            ("values_unreachable", self._unreachable_count),
         )
 
     @property
@@ -79,19 +80,22 @@ class Losses(Job):
         return not self._task.is_idle
 
     def tick(self, now: float) -> None:
+        """Continue the search for lost copies, or start a new pass if one is due."""
         missing = self._missing
         if self._completeness.unaccounted:
-            self._count_slots()
-        if missing.slots and self._is_drained:  # a drain reports what it leaves behind
+            self._account_for_slots()
+        if missing.slots and self._is_drained:  # a drain itself reports what it leaves behind
             missing.forget_slots(missing.slots)
+
+        is_anything_missing = missing.slots or missing.evicted or missing.parts
         if not self._task.is_idle:
             self._task.tick(now)
-        elif not (missing.slots or missing.evicted or missing.parts):
-            self._unreachable = 0
+        elif not is_anything_missing:
+            self._unreachable_count = 0
             missing.forget_excused()
-            self._due = now + PAUSE_S
-        elif now >= self._due:
-            self._task.start(self._pass(now), now)
+            self._next_pass_at = now + PAUSE_S
+        elif now >= self._next_pass_at:
+            self._task.start(self._run_pass(now), now)
 
     @property
     def _is_running(self) -> bool:
@@ -105,73 +109,101 @@ class Losses(Job):
 
     @property
     def _is_anybody_away(self) -> bool:
-        return any(map(_is_away, self.view.map.present))
+        return any(_is_away(member) for member in self.view.map.present)
 
     @property
     def _may_have_rows(self) -> bool:
+        """Whether the cluster may have persistent entries, and any disk to keep them on."""
         tier_map = self.view.map
         disks = (member.tier(Tier.COLD) for member in tier_map.present)
         return tier_map.has_ledgers and any(disk.admin is not AdminState.OUT for disk in disks)
 
-    def _pass(self, began: float) -> Steps[None]:
+    def _run_pass(self, began_at: float) -> Steps[None]:
+        """Check once for each missing row and part whether another member still has it."""
         missing = self._missing
         self._lost_ids.clear()
-        rows = yield from self._judge_rows()
-        keys = yield from self._in_pages([*missing.evicted], self._judge_evicted)
-        ids = yield from self._in_pages([*missing.parts], self._judge_parts)
-        self._unreachable = rows + keys + ids if self._is_anybody_away else 0
-        self._due = self._task.now + max(PAUSE_S, PAUSE_FACTOR * (self._task.now - began))
+
+        unreachable = yield from self._check_rows()
+        unreachable += yield from self._check_in_pages(
+            list(missing.evicted), self._check_evicted_keys
+        )
+        unreachable += yield from self._check_in_pages(list(missing.parts), self._check_parts)
+        self._unreachable_count = unreachable if self._is_anybody_away else 0
+
+        duration_s = self._task.now - began_at
+        self._next_pass_at = self._task.now + max(PAUSE_S, PAUSE_FACTOR * duration_s)
 
     def _rest(self, work_s: float) -> Steps[None]:
+        """Charge this much work to the background budget, and wait until more is allowed."""
         self.throttle.spend(work_s, self._task.now)
         yield [self._task.next_tick]
         yield from self._task.until(lambda: self.throttle.allows(self._task.now))
 
-    def _in_pages(
-        self, items: list[T], judge: Callable[[list[T]], Steps[set[bytes]]]
+    def _check_in_pages(
+        self, items: list[T], check_page: Callable[[list[T]], Steps[set[bytes]]]
     ) -> Steps[int]:
         """Check possibly lost items in batches, and count those that are only unreachable for now.
 
-        The function ``judge`` checks one batch, and returns the keys or ids of such items.
+        The function ``check_page`` checks one batch, and returns the keys or ids of such items.
         """
         unreachable = set[bytes]()
-        for first in range(0, len(items), PAGE):
+        for start in range(0, len(items), PAGE):
             if not self._is_running:
                 break
-            page = items[first : first + PAGE]
-            unreachable |= yield from judge(page)
+            page = items[start : start + PAGE]
+            unreachable |= yield from check_page(page)
             yield from self._rest(work_of(entries=len(page)))
         return len(unreachable)
 
     # --- slots ------------------------------------------------------------------------------------
 
-    def _count_slots(self) -> None:
-        """Count the slots without a source, unless this disk or an absent one may restore them."""
-        slots = self._completeness.unaccounted.difference(self.store.ledger_index.restoring)
+    def _account_for_slots(self) -> None:
+        """Handle the slots whose persistent entries no running member has.
+
+        If a disk that is away may still have such a slot, prepare a report that says so. Otherwise
+        count the slot as lost.
+        """
+        ledger = self.store.ledger_index
+        slots = self._completeness.unaccounted.difference(ledger.restoring)
         self._completeness.account_for(slots)
         if not (slots and self._may_have_rows):
             return
-        here = slots.intersection(self.store.ledger_index.suspended) - set(self.store.kept)
-        if here:  # they have moved away while this disk was out
-            self._absent[self.view.node] = self._report(self.view.node, Whereabouts.AWAY)
-        absent = list(_absent_holders(self.view.map, slots - here))
-        for node in sorted(set[str]().union(*absent)):
-            self._absent[node] = self._report(node, Whereabouts.AWAY)
-        if lost := absent.count(set()):
-            self._missing.lost[Loss.UNACCOUNTED] += lost
+
+        # These slots have moved away while this node's own disk was out of service.
+        slots_on_own_disk = slots.intersection(ledger.suspended) - set(self.store.kept)
+        if slots_on_own_disk:
+            own_id = self.view.node
+            self._absence_reports[own_id] = self._make_report(own_id, Whereabouts.AWAY)
+
+        holders_per_slot = list(_absent_holders(self.view.map, slots - slots_on_own_disk))
+        absent_members = {node for holders in holders_per_slot for node in holders}
+        for node in sorted(absent_members):
+            self._absence_reports[node] = self._make_report(node, Whereabouts.AWAY)
+
+        lost_slot_count = sum(1 for holders in holders_per_slot if not holders)
+        if lost_slot_count:
+            self._missing.lost[Loss.UNACCOUNTED] += lost_slot_count
 
     def last_copies(self) -> Iterator[LastCopies]:
-        """Yield the reports about absent members, and about this one once it has returned."""
-        yield from self._absent.values()
+        """Yield reports for the tier map about members whose disks may have the last copies.
+
+        These are about absent members, and about this one once it has returned.
+        """
+        yield from self._absence_reports.values()
+
         me = self.view.me
         if not (me and me.keeps_last_copies and me.has_tier and self._is_running):
             return
-        if self._may_have_rows and not self.store.ledger_index.has_kept_rows:
-            yield self._report(me.id, Whereabouts.GONE)
-        elif not (_is_away(me) or me.visits or self.store.ledger_index.suspended):
-            yield self._report(me.id, Whereabouts.BACK)
 
-    def _report(self, node: str, whereabouts: Whereabouts) -> LastCopies:
+        ledger = self.store.ledger_index
+        has_lost_rows = self._may_have_rows and not ledger.has_kept_rows
+        is_still_restoring = _is_away(me) or me.visits or ledger.suspended
+        if has_lost_rows:
+            yield self._make_report(me.id, Whereabouts.GONE)
+        elif not is_still_restoring:
+            yield self._make_report(me.id, Whereabouts.BACK)
+
+    def _make_report(self, node: str, whereabouts: Whereabouts) -> LastCopies:
         view = self.view
         return LastCopies(
             id="", by=view.node, node=node, whereabouts=whereabouts, known=view.version
@@ -179,95 +211,127 @@ class Losses(Job):
 
     # --- rows -------------------------------------------------------------------------------------
 
-    def _judge_rows(self) -> Steps[int]:
-        """Count the persistent entries still missing after a resync as lost, if no member is away.
+    def _check_rows(self) -> Steps[int]:
+        """Count the persistent entries that a backfill has not brought back as lost.
 
         Returns:
-            The number of rows that are only unreachable, because an absent member may have them.
+            The number of entries that are only unreachable, because an absent member may have them.
         """
         missing = self._missing
-        unreachable = 0
-        searched = 0
+        unreachable_count = 0
+        rows_since_rest = 0
         for slot in list(missing.slots):
             if slot not in missing.slots or not self._is_backfilled(slot):
                 continue
-            causes, rows = missing.rows_in(slot, self._task.now)
-            if causes and self._is_anybody_away:
-                unreachable += causes.total()
+
+            counts_by_cause, examined_rows = missing.rows_in(slot, self._task.now)
+            if counts_by_cause and self._is_anybody_away:
+                unreachable_count += counts_by_cause.total()
             else:
-                missing.lose_rows(slot, causes)
-            if (searched := searched + rows) >= TURN_ROWS:
-                yield from self._rest(work_of(checks=searched))
-                searched = 0
-        return unreachable
+                missing.lose_rows(slot, counts_by_cause)
+
+            rows_since_rest += examined_rows
+            if rows_since_rest >= TURN_ROWS:
+                yield from self._rest(work_of(checks=rows_since_rest))
+                rows_since_rest = 0
+        return unreachable_count
 
     def _is_backfilled(self, slot: int) -> bool:
+        """Return whether this node has received all rows of the slot that other members have."""
         is_complete = slot not in self._completeness.incomplete
         has_all_rows = is_complete and not self.store.ledger_index.displaced
         return has_all_rows and self._is_running and self.files.is_readable
 
-    def _judge_evicted(self, keys: list[bytes]) -> Steps[set[bytes]]:
-        # During a move, a copy on another member proves nothing:
+    def _check_evicted_keys(self, keys: list[bytes]) -> Steps[set[bytes]]:
+        """Ask the owners for keys that this node had to evict, and count the absent ones as lost.
+
+        Returns:
+            The keys for which no owner gave a definite answer.
+        """
+        # While slots are moving, a copy on another member proves nothing:
         # 1. This node joins, and evicts x for a later copy. The old owner still has x.
         # 2. The move ends, and the old owner gives up the slot.
         tier_map = self.view.map
-        if tier_map.old_ring or any(m.is_backfilling or m.is_leaving for m in tier_map.up):
+        if tier_map.old_ring or any(
+            member.is_backfilling or member.is_leaving for member in tier_map.up
+        ):
             return set()
-        evicted = self._missing.evicted
+
+        expiries_by_key = self._missing.evicted
         entries = yield from self.parts.collector.inspect(keys, heads=True)
         for key, entry in entries.items():
-            if evicted.pop(key) > self._task.now and entry is None:
+            expires = expiries_by_key.pop(key)
+            if entry is None and expires > self._task.now:
                 self._missing.lose(Loss.EVICTED)
         return set(keys).difference(entries)
 
     # --- parts ------------------------------------------------------------------------------------
 
-    def _judge_parts(self, parts: list[Part]) -> Steps[set[bytes]]:
+    def _check_parts(self, parts: list[Part]) -> Steps[set[bytes]]:
         """Ask the members for parts that this node has lost, and count the values now lost.
 
         The result has the ids of the large values whose fate is still unknown. A member that
         wrongly reports a copy runs this check itself, once it finds that copy missing.
         """
-        missing = self._missing.parts
-        placement = self.files.placement
-        asked = [(node, part) for part in parts for node in placement.members(part)]
-        states = yield from self.parts.replicator.find(asked, placement)
-        found = {part for (_, part), state in states.items() if state == PartState.STORED}
-        lacking = [part for part in parts if part not in found]
-        nowhere = yield from self.parts.collector.nowhere(lacking, _LACKS)
-        entries = yield from self.parts.collector.inspect(part.key for part in lacking)
-        for part in parts:
-            if part in found or (part.key in entries and self._is_moot(part, entries[part.key])):
-                del missing[part]
-            elif part in nowhere and part.key in entries:
-                self._lose(part.id, missing.pop(part))
-        return {part.id for part in parts if part in missing}
+        missing_parts = self._missing.parts
+        collector = self.parts.collector
 
-    def _is_moot(self, part: Part, entry: tuple[int, bytes] | None) -> bool:
-        """Return whether a missing part need not be reported as a loss.
+        # First ask the members that should have each part, and then all others.
+        placement = self.files.placement
+        questions = [(node, part) for part in parts for node in placement.members(part)]
+        states = yield from self.parts.replicator.find(questions, placement)
+        stored_elsewhere = {
+            part for (_, part), state in states.items() if state == PartState.STORED
+        }
+        not_found = [part for part in parts if part not in stored_elsewhere]
+        found_nowhere = yield from collector.nowhere(not_found, _STATES_WITHOUT_PART)
+
+        # A missing part is a loss only if its key still refers to its value.
+        entries = yield from collector.inspect(part.key for part in not_found)
+        for part in parts:
+            if part in stored_elsewhere:
+                del missing_parts[part]
+            elif part.key not in entries:
+                continue  # the key's owner gave no definite answer
+            elif self._is_no_longer_needed(part, entries[part.key]):
+                del missing_parts[part]
+            elif part in found_nowhere:
+                self._record_lost_value(part.id, missing_parts.pop(part))
+
+        return {part.id for part in parts if part in missing_parts}
+
+    def _is_no_longer_needed(self, part: Part, entry: Entry) -> bool:
+        """Return whether a missing part need not be reported as a loss, given its key's entry.
 
         That is so if its large value was overwritten or deleted, or is already known to be gone.
         """
-        if self._missing.parts[part] is Loss.EVICTED:  # that itself ends the value
-            return False
-        manifest = manifest_in(entry[1], entry[0]) if entry else None
-        return manifest is None or manifest.id != part.id or self.store.parts.has_ended(part.id)
+        if self._missing.parts[part] is Loss.EVICTED:
+            return False  # the eviction itself is what ends the value
 
-    def _lose(self, id: bytes, cause: Loss) -> None:
-        if id not in self._lost_ids:
-            self._lost_ids.add(id)
+        manifest = manifest_in(entry.value, entry.flags) if entry else None
+        was_replaced_or_deleted = manifest is None or manifest.id != part.id
+        return was_replaced_or_deleted or self.store.parts.has_ended(part.id)
+
+    def _record_lost_value(self, value_id: bytes, cause: Loss) -> None:
+        """Count a large value as lost, at most once in a pass, and have its parts removed."""
+        if value_id not in self._lost_ids:
+            self._lost_ids.add(value_id)
             self._missing.lose(cause)
-            self.parts.collector.end(id, "large_values_lost")
+            self.parts.collector.end(value_id, "large_values_lost")
 
 
 def _absent_holders(tier_map: TierMap, slots: Iterable[int]) -> Iterator[set[str]]:
     """Yield for each slot the absent members that would hold it if they were back."""
     ring = ring_of(tier_map)
-    absent = {m.id for m in tier_map.present if m.may_keep_last_copies}
-    staying = {m.id for m in tier_map.serving if has_working_disk(m)} - absent
-    tables = {node: ring.best(frozenset({node, *staying}), tier_map.copies) for node in absent}
+    absent = {member.id for member in tier_map.present if member.may_keep_last_copies}
+    staying = {member.id for member in tier_map.serving if has_working_disk(member)} - absent
+
+    # For each absent member, the holders of all slots if that member alone returned.
+    holders_if_back = {
+        node: ring.best(frozenset({node, *staying}), tier_map.copies) for node in absent
+    }
     for slot in slots:
-        yield {node for node in absent if node in tables[node][slot]}
+        yield {node for node in absent if node in holders_if_back[node][slot]}
 
 
 def _is_away(member: Member) -> bool:

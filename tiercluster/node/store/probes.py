@@ -1,4 +1,4 @@
-"""Probes: write, read back, verify and delete an entry through a tier's own path.
+"""Health probes, which test a tier by writing, reading back, verifying and deleting an entry.
 
 `Probes` decide whether a tier that is out may return, `RoutineProbes` whether one in use has
 failed, and `ReadOnlyProber` whether a disk that took no writes takes them again.
@@ -42,7 +42,7 @@ _WRONG = Failure(FailureKind.CORRUPT, "the probe read back different data")
 
 PAUSE_S = 0.1  # between the probes of a tier in doubt
 
-_HAVE_STRATEGY = TRIPS_AT_ONCE | {FailureKind.NO_SPACE, FailureKind.READ_ONLY}
+_FAILURES_WITH_RECOVERY = TRIPS_AT_ONCE | {FailureKind.NO_SPACE, FailureKind.READ_ONLY}
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -71,49 +71,53 @@ class Probes:
         self._deadline_s = self.settings.cold.deadline_s
 
     def probe(self, tier: Tier, now: float) -> None:
+        """Probe a tier if its circuit breaker allows that now, or else report when to ask again."""
         tier_index = TierIndex(TIERS.index(tier))
-        local = self.store.tier_health.tiers[tier_index]
-        breaker = local.breaker
-        if local.is_closing:  # a probe would open its files again, and might hang there
+        health = self.store.tier_health.tiers[tier_index]
+        if health.is_closing:  # a probe would open the tier's files again, and might hang there
             self.outbox.control(ProbeDenied(tier, CLOSING_S))
             return
-        if breaker.is_probing(now):
+
+        breaker = health.breaker
+        if breaker.is_probing(now):  # the result of that probe will answer this request too
             return
+
         probe_id = breaker.try_probe(now)
         if probe_id is not None or breaker.allows(now):
-            self._begin(tier_index, probe_id, now)
+            self._start_probe(tier_index, probe_id, now)
         else:
             self.outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
 
-    def _begin(self, tier_index: TierIndex, probe_id: int | None, now: float) -> None:
-        """Start a probe of a tier. Its breaker gives the ``probe_id``; None if that is closed."""
-        if tier_index == COLD:
-            self.before_probe()
-            self.cold_queue.submit(
-                partial(ColdProbe, commits=self.ledger_writer.commits_on_disk),
-                lambda outcome, at: self._cold_probed(probe_id, outcome, at),
-                now,
-                self._deadline_s + SYNC_S,
-            )
-        else:
-            self._end(tier_index, probe_id, probe_memory(self.store, tier_index), 0.0, now)
+    def _start_probe(self, tier_index: TierIndex, probe_id: int | None, now: float) -> None:
+        """Start a probe of a tier. ``probe_id`` comes from its breaker; None if that is closed."""
+        if tier_index != COLD:
+            failure = probe_memory(self.store, tier_index)
+            self._finish_probe(tier_index, probe_id, failure, took_s=0.0, now=now)
+            return
 
-    def _cold_probed(self, probe_id: int | None, outcome: ColdResult, now: float) -> None:
+        self.before_probe()
+        command = partial(ColdProbe, commits=self.ledger_writer.commits_on_disk)
+        on_result = partial(self._handle_cold_result, probe_id)
+        self.cold_queue.submit(command, on_result, now, self._deadline_s + SYNC_S)
+
+    def _handle_cold_result(self, probe_id: int | None, outcome: ColdResult, now: float) -> None:
+        """Finish a probe of the disk with the answer of the disk process."""
         match outcome:
             case ColdDone(_, took_s, is_empty, has_ledger):
-                is_emptied = self._note_losses(is_empty, has_ledger)
+                is_emptied = self._forget_lost_data(is_empty, has_ledger)
                 failure = self._failure_of_speed(took_s)
                 if failure is None:
                     self.recovery.write_succeeded(COLD)
-                self._end(COLD, probe_id, failure, took_s, now, is_emptied)
+                self._finish_probe(COLD, probe_id, failure, took_s, now, is_emptied=is_emptied)
+
             case Failure():
-                log = self.store.log
-                budget = self.store.budget
-                if outcome.kind is FailureKind.NO_SPACE and log.has_leftovers:
-                    trim(self.store, self.cold_queue, budget.log_bytes, now)
-                self._end(COLD, probe_id, outcome, self._deadline_s, now)
+                # Files that the log no longer needs may be what fills the disk.
+                if outcome.kind is FailureKind.NO_SPACE and self.store.log.has_leftovers:
+                    trim(self.store, self.cold_queue, self.store.budget.log_bytes, now)
+                self._finish_probe(COLD, probe_id, outcome, took_s=self._deadline_s, now=now)
+
             case _:
-                self._end(COLD, probe_id, _BUSY, 0.0, now)
+                self._finish_probe(COLD, probe_id, _BUSY, took_s=0.0, now=now)
 
     def _failure_of_speed(self, took_s: float) -> Failure | None:
         """Return a failure if a disk has answered a probe correctly, but is too slow to return."""
@@ -122,7 +126,7 @@ class Probes:
         is_out = not self.store.tier_health.tiers[COLD].is_readable
         return _STILL_SLOW if is_out and self.slow_disk.must_stay_out else None
 
-    def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
+    def _forget_lost_data(self, is_empty: bool, has_ledger: bool) -> bool:
         """Forget the data that a probe found missing after a disk swap or a disk process restart.
 
         Returns:
@@ -131,15 +135,18 @@ class Probes:
         has_lost_log = is_empty and self.store.budget.log_bytes > 0
         had_ledger = any(self.ledger_writer.commits_on_disk)
         has_lost_index = is_empty and self.found_empty(has_ledger)
-        if has_ledger:
+
+        if has_ledger:  # the persistent entries have survived
             if has_lost_log:
                 self.store.abandon_log()
             return False
-        if is_emptied := has_lost_index or has_lost_log or had_ledger:
-            self.store.abandon(COLD)
-        return is_emptied
 
-    def _end(
+        has_lost_everything = has_lost_index or has_lost_log or had_ledger
+        if has_lost_everything:
+            self.store.abandon(COLD)
+        return has_lost_everything
+
+    def _finish_probe(
         self,
         tier_index: TierIndex,
         probe_id: int | None,
@@ -148,19 +155,23 @@ class Probes:
         now: float,
         is_emptied: bool = False,
     ) -> None:
-        local = self.store.tier_health.tiers[tier_index]
+        """Report a probe's result to the tier's circuit breaker and to the control worker."""
+        health = self.store.tier_health.tiers[tier_index]
         if failure is not None and failure.counts:
-            local.doubt()
+            health.doubt()
         if probe_id is not None:
-            local.breaker.probe_result(probe_id, failure is None, now)
-        if tier_index == COLD and local.closed_generation is not None:
+            has_succeeded = failure is None
+            health.breaker.probe_result(probe_id, has_succeeded, now)
+
+        if tier_index == COLD and health.closed_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
             self.cold_queue.close_store(now)
+
         self.outbox.control(Probed(TIERS[tier_index], failure, took_s, is_emptied))
 
 
 @dataclass(slots=True)
-class _Watch:
+class _ProbeRecord:
     """The schedule and results of a tier's health probes since it was last considered healthy.
 
     A failed operation that makes the tier suspect counts as the first failed probe.
@@ -194,7 +205,7 @@ class RoutineProbes(Job):
         self._tier_health = self.store.tier_health
         self._limits = self.settings.hot, self.settings.warm, self.settings.cold
         self._interval_s = self.settings.recovery.routine_probe_s
-        self._watches: dict[TierIndex, _Watch] = {}  # of the tiers in use
+        self._records: dict[TierIndex, _ProbeRecord] = {}  # of the tiers in use
         self._has_doubts = False  # about some tier, at the last tick
 
     @property
@@ -203,71 +214,89 @@ class RoutineProbes(Job):
 
     def stop(self) -> None:
         """Reset the probing of all tiers, so that the results of running probes are ignored."""
-        self._watches.clear()
+        self._records.clear()
 
     def tick(self, now: float) -> None:
+        """Start a probe of each tier in service whose next probe is due."""
         for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
-            is_doubted = tier.take_doubt()
+            has_operation_failed = tier.take_doubt()
             if not tier.is_readable:
-                self._watches.pop(tier_index, None)
+                self._records.pop(tier_index, None)
                 continue
-            watch = self._watches.get(tier_index) or self._trust(tier_index, now)
-            if is_doubted and not watch.failures:
-                watch.probes = 1
-                watch.failures = 1
-                watch.due = now + PAUSE_S
-            if now >= watch.due and not watch.is_probing:
-                self._begin(tier_index, watch, now)
-        self._has_doubts = any(watch.failures for watch in self._watches.values())
 
-    def _trust(self, tier_index: TierIndex, now: float) -> _Watch:
-        self._watches[tier_index] = watch = _Watch(now + self._interval_s)
-        return watch
+            record = self._records.get(tier_index)
+            if record is None:
+                record = self._reset_record(tier_index, now)
 
-    def _begin(self, tier_index: TierIndex, watch: _Watch, now: float) -> None:
-        watch.is_probing = True
-        end = partial(self._end, tier_index, watch)
+            if has_operation_failed and not record.failures:  # count it as the first failed probe
+                record.probes = 1
+                record.failures = 1
+                record.due = now + PAUSE_S
+            if now >= record.due and not record.is_probing:
+                self._start_probe(tier_index, record, now)
+
+        self._has_doubts = any(record.failures for record in self._records.values())
+
+    def _reset_record(self, tier_index: TierIndex, now: float) -> _ProbeRecord:
+        """Consider a tier healthy: forget its failed probes, and schedule the next routine one."""
+        record = _ProbeRecord(due=now + self._interval_s)
+        self._records[tier_index] = record
+        return record
+
+    def _start_probe(self, tier_index: TierIndex, record: _ProbeRecord, now: float) -> None:
+        """Probe a tier. The disk answers later, and a tier in memory at once."""
+        record.is_probing = True
+        on_result = partial(self._finish_probe, tier_index, record)
         if tier_index == COLD:
-            probe = partial(ColdProbe, is_routine=True)
-            self.cold_queue.submit(probe, end, now, inf)
+            command = partial(ColdProbe, is_routine=True)
+            self.cold_queue.submit(command, on_result, now, inf)
         else:
-            end(probe_memory(self.store, tier_index), now)
+            on_result(probe_memory(self.store, tier_index), now)
 
-    def _end(
-        self, tier_index: TierIndex, watch: _Watch, outcome: ColdResult | None, now: float
+    def _finish_probe(
+        self, tier_index: TierIndex, record: _ProbeRecord, outcome: ColdResult | None, now: float
     ) -> None:
+        """Count a probe's result, and take the tier out of service if too many have failed."""
         tier = self._tier_health.tiers[tier_index]
         limits = self._limits[tier_index]
-        if self._watches.get(tier_index) is not watch or not tier.is_readable:
+        is_outdated = self._records.get(tier_index) is not record
+        if is_outdated or not tier.is_readable:
             return
-        watch.is_probing = False
-        watch.due = now + PAUSE_S
-        watch.probes += 1
+
+        record.is_probing = False
+        record.due = now + PAUSE_S
+        record.probes += 1
+
         if not isinstance(outcome, Failure):
             self.recovery.succeeded(tier_index, is_write=True, now=now)
-        elif self._is_evidence(tier_index, outcome, now):
+        elif self._handle_failed_probe(tier_index, outcome, now):
             tier.count_error(outcome, now)
-            watch.failures += 1
-            if watch.failures >= max(limits.trip_failures, limits.trip_rate * watch.probes):
-                detail = f"{outcome.detail}; {watch.failures} of {watch.probes} probes failed"
+            record.failures += 1
+            if record.failures >= max(limits.trip_failures, limits.trip_rate * record.probes):
+                detail = f"{outcome.detail}; {record.failures} of {record.probes} probes failed"
                 self._tier_health.trip(tier_index, Failure(outcome.kind, detail), now)
-        if watch.failures < limits.trip_rate * watch.probes:
-            self._trust(tier_index, now)
 
-    def _is_evidence(self, tier_index: TierIndex, failure: Failure, now: float) -> bool:
+        is_healthy = record.failures < limits.trip_rate * record.probes
+        if is_healthy:
+            self._reset_record(tier_index, now)
+
+    def _handle_failed_probe(self, tier_index: TierIndex, failure: Failure, now: float) -> bool:
         """Handle a failed probe, and return whether it counts toward failing the tier over.
 
         A full or read-only disk starts the same recovery as after a failed write, such as shrinking
         the tier. A read-only error does not count once the tier is in read-only mode.
         """
-        if failure.kind in _HAVE_STRATEGY:
+        if failure.kind in _FAILURES_WITH_RECOVERY:
             strategy = self.recovery.failed(
                 tier_index, failure, now, FailedOperation(is_write=True)
             )
-            if tier_index == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
+            if tier_index == COLD and strategy is Strategy.REALLOCATE:
+                # Usually the next write shrinks the log, but an idle node may never have one.
                 trim(self.store, self.cold_queue, self.store.budget.log_room, now)
-        is_degraded = self._tier_health.tiers[tier_index].is_read_only
-        return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
+
+        is_read_only = self._tier_health.tiers[tier_index].is_read_only
+        is_expected = is_read_only and failure.kind is FailureKind.READ_ONLY
+        return failure.counts and not is_expected
 
 
 class ReadOnlyProber(Job):
@@ -286,40 +315,45 @@ class ReadOnlyProber(Job):
         self._queue = queue
         self._recovery = recovery
         self._interval_s = settings.recovery.probe_interval_s
-        self._is_proven = False
+        self._was_read_tested = False
         self._is_waiting = False
-        self._probe_at: float | None = None  # None: nothing to watch
+        self._probe_at: float | None = None  # None: the tier is not read-only
 
     def tick(self, now: float) -> None:
-        local = self._store.tier_health.tiers[COLD]
-        if not local.is_read_only or not local.is_readable:
+        """While the disk is read-only, test it with one read, and then with regular writes."""
+        health = self._store.tier_health.tiers[COLD]
+        if not health.is_read_only or not health.is_readable:
             self._probe_at = None
             return
-        if self._probe_at is None:
-            self._is_proven = False
+
+        if self._probe_at is None:  # the disk has just become read-only
+            self._was_read_tested = False
             self._probe_at = now + self._interval_s
         if self._is_waiting:
             return
-        if not self._is_proven:
-            self._submit(lambda request_id: ColdRead(request_id, ()), self._read, now)
+
+        if not self._was_read_tested:
+            self._submit(lambda request_id: ColdRead(request_id, ()), self._handle_test_read, now)
         elif now >= self._probe_at:
             self._probe_at = now + self._interval_s
-            self._submit(partial(ColdProbe, is_routine=True), self._probed, now)
+            self._submit(partial(ColdProbe, is_routine=True), self._handle_test_write, now)
 
     def _submit(self, command: Callable[[int], ColdCommand], finish: Finish, now: float) -> None:
         self._is_waiting = True
         self._queue.submit(command, finish, now, inf)
 
-    def _read(self, outcome: ColdResult, now: float) -> None:
+    def _handle_test_read(self, outcome: ColdResult, now: float) -> None:
+        """Report whether the disk can be read. If it was only busy, the test is repeated."""
         self._is_waiting = False
         failure = outcome if isinstance(outcome, Failure) else None
         is_busy = failure is not None and failure.kind is FailureKind.SHED
         if self._probe_at is None or is_busy:
             return
-        self._is_proven = True
+        self._was_read_tested = True
         self._recovery.reads_are_proven(COLD, failure, now)
 
-    def _probed(self, outcome: ColdResult, now: float) -> None:
+    def _handle_test_write(self, outcome: ColdResult, now: float) -> None:
+        """End the read-only mode if the test write has succeeded."""
         self._is_waiting = False
         if isinstance(outcome, ColdDone) and self._probe_at is not None:
             self._recovery.write_succeeded(COLD)
@@ -333,21 +367,39 @@ def probe_memory(store: EntryStore, tier_index: TierIndex) -> Failure | None:
 
 
 def _probe_hot(tier: HotTier) -> Failure | None:
-    if failure := tier.check_write((PROBE_VALUE,)):
+    """Store a test entry in the hot tier, and read it back. Return the failure, if any."""
+    failure = tier.check_write((PROBE_VALUE,))
+    if failure:
         return failure
-    row = tier.put(0, PROBE_KEY, 1, 0, NEVER, PROBE_VALUE, stamp=(0, 0))
-    found = tier.read(tier.entry(row))
-    tier.drop(row)
-    if isinstance(found, Failure):
-        return found
-    return None if found == PROBE_VALUE else _WRONG
+
+    position = tier.put(
+        position=0,
+        key=PROBE_KEY,
+        version=1,
+        flags=0,
+        expires=NEVER,
+        value=PROBE_VALUE,
+        stamp=(0, 0),
+    )
+    value = tier.read(tier.entry(position))
+    tier.drop(position)
+
+    if isinstance(value, Failure):
+        return value
+    return None if value == PROBE_VALUE else _WRONG
 
 
 def _probe_warm(tier: WarmTier, packer: Packer) -> Failure | None:
-    record = Record(PROBE_KEY, 1, 0, PROBE_VALUE)
+    """Compress and decompress a test entry as the warm tier does. Return the failure, if any."""
+    record = Record(PROBE_KEY, version=1, flags=0, value=PROBE_VALUE)
     failure = tier.faults.on_write()
     block = packer.pack([record])
-    plain = failure or tier.faults.on_read() or packer.unpack(block)
-    if isinstance(plain, Failure):
-        return plain
-    return None if record_at(plain, 0) == record else _WRONG
+    if failure is None:
+        failure = tier.faults.on_read()
+    if failure is not None:
+        return failure
+
+    unpacked = packer.unpack(block)
+    if isinstance(unpacked, Failure):
+        return unpacked
+    return None if record_at(unpacked, 0) == record else _WRONG

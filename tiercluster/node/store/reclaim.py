@@ -40,12 +40,15 @@ class Reclaimer(Job):
 
     def __post_init__(self) -> None:
         self._task = Task()
-        self._wanted = self._begun = self._ended = 0  # the numbers of rounds
+        # Rounds are numbered from 1. These are the last that was requested, begun and ended.
+        self._wanted_round = 0
+        self._begun_round = 0
+        self._ended_round = 0
         self._asked_at = -inf
 
     @property
     def is_busy(self) -> bool:
-        return not self._task.is_idle or self._wanted > self._begun
+        return not self._task.is_idle or self._wanted_round > self._begun_round
 
     def poll(self, cursor: int, now: float) -> Count:
         """Answer a client that asks to free disk space, or polls whether that has finished.
@@ -53,51 +56,67 @@ class Reclaimer(Job):
         Cursor 0 requests a new round of cleanup. The answer has the cursor with which to poll
         again, or 0 once the round is done.
         """
-        number = cursor if 0 < cursor <= self._begun else self._begun + 1
         self._asked_at = now
-        if number <= self._ended:
+        next_round = self._begun_round + 1
+        is_known_round = 0 < cursor <= self._begun_round
+        awaited_round = cursor if is_known_round else next_round
+        if awaited_round <= self._ended_round:
             return Count(0, 0)
-        if self._task.is_idle or number > self._begun:
-            self._wanted = self._begun + 1
-        return Count(0, number)
+
+        # If the task is idle, the awaited round was given up, and a new one must replace it.
+        if awaited_round == next_round or self._task.is_idle:
+            self._wanted_round = next_round
+        return Count(0, awaited_round)
 
     def tick(self, now: float) -> None:
+        """Start or continue a round of cleanup, or give it up if no client is asking any more."""
         if not self.is_busy:
             return
         if now > self._asked_at + ABANDONED_S or self.store.is_sealed:
             self._give_up()
         elif self._task.is_idle:
-            self._begun += 1
-            self._task.start(self._round(self._begun), now)
+            self._begun_round += 1
+            self._task.start(self._run_round(self._begun_round), now)
         else:
             self._task.tick(now)
 
     def _give_up(self) -> None:
         self._task.cancel()
-        self._wanted = 0
+        self._wanted_round = 0
         self.second_chance.compact(0)
 
-    def _round(self, number: int) -> Steps[None]:
+    def _run_round(self, number: int) -> Steps[None]:
+        """Free the disk space of everything that has been deleted so far."""
         store = self.store
+        wait_until = self._task.until
+
+        # Wait until the current prefix deletes have been carried out.
         tombstones = set(store.clears)
-        yield from self._task.until(
-            lambda: not store.is_loading and tombstones.isdisjoint(store.clears)
-        )
+        yield from wait_until(lambda: not store.is_loading and tombstones.isdisjoint(store.clears))
+
+        # Delete the files of dead large values.
         yield from self.parts.collector.check_all()
-        ended = set(store.parts.ended)
-        yield from self._task.until(lambda: self.parts.are_removed(ended))
-        yield from self._task.until(lambda: not store.packed.unreleased)
+        dead_values = set(store.parts.ended)
+        yield from wait_until(lambda: self.parts.are_removed(dead_values))
+
+        # Shrink the log of ordinary entries.
+        yield from wait_until(lambda: not store.packed.unreleased)
         yield from self._compact_log()
+
+        # Shrink the database of persistent entries.
         self.ledger_writer.shrink()
-        yield from self._task.until(lambda: not self.ledger_writer.is_shrinking)
-        self._ended = number
+        yield from wait_until(lambda: not self.ledger_writer.is_shrinking)
+        self._ended_round = number
 
     def _compact_log(self) -> Steps[None]:
+        """Rewrite the log's live entries and delete its old files, if enough of it is dead."""
         log = self.store.log
         budget = self.store.budget
-        if DEAD_SHARE * (budget.log_bytes - budget.live_log_bytes) <= budget.log_bytes:
+        dead_bytes = budget.log_bytes - budget.live_log_bytes
+        if DEAD_SHARE * dead_bytes <= budget.log_bytes:
             return
-        yield from self._drop_dead_files()  # so the entries that are moved begin a new file
+
+        yield from self._drop_dead_files()  # so that the entries that are moved begin a new file
         self.second_chance.compact(log.end)
         yield from self._task.until(lambda: not self.second_chance.is_compacting)
         yield from self._drop_dead_files()

@@ -71,28 +71,37 @@ class _Scrub(Job):
         self._queue = queue
         self._files = files
         self._task = Task()
-        self._due = -inf  # of the next command, unless the scrub hurries
+        self._next_command_at = -inf  # of the next command, unless the scrub hurries
 
     @property
     def _may_read(self) -> bool:
         return self._files.is_readable and not self._files.is_starting()
 
     def _is_due(self) -> bool:
+        """Return whether the next command may be sent to the disk now."""
         now = self._task.now
-        return (now >= self._due or self.is_busy) and self._may_read and self._throttle.allows(now)
+        return (
+            (now >= self._next_command_at or self.is_busy)
+            and self._may_read
+            and self._throttle.allows(now)
+        )
 
-    def _ask(self, command: Callable[[int], ColdCommand]) -> Steps[ColdResult]:
-        """Send a command to the cold process, and return its outcome."""
+    def _run_command(self, command: Callable[[int], ColdCommand]) -> Steps[ColdResult]:
+        """Send a command to the disk process, and return its outcome.
 
-        def call(done: Done, now: float) -> bool:
+        If it fails for any reason but corrupt data, pause before returning.
+        """
+
+        def submit(done: Done, now: float) -> bool:
             self._queue.submit(command, done, now, DIRECTORY_S)
             return True
 
         outcome: ColdResult
-        (outcome,) = yield [call]
+        (outcome,) = yield [submit]
+
         if isinstance(outcome, Failure) and outcome.kind is not FailureKind.CORRUPT:
-            again_at = self._task.now + PAGE_S
-            yield from self._task.until(lambda: self._task.now >= again_at)
+            resume_at = self._task.now + PAGE_S
+            yield from self._task.until(lambda: self._task.now >= resume_at)
         return outcome
 
 
@@ -109,27 +118,34 @@ class LightScrub(_Scrub):
     def tick(self, now: float) -> None:
         if not self._task.is_idle:
             self._task.tick(now)
-        elif self._files.needs_check or (self._parts.held and now >= self._due):
-            self._task.start(self._lap(), now)
+        elif self._files.needs_check or (self._parts.held and now >= self._next_command_at):
+            self._task.start(self._run_lap(), now)
 
-    def _lap(self) -> Steps[None]:
+    def _run_lap(self) -> Steps[None]:
+        """Check once that the file of every part exists, a page of parts at a time."""
         self._is_lap_hurried = self._files.take_needs_check()
-        parts = [*self._parts.held.values()]
-        pages = ceil(len(parts) / PAGE_PARTS)
-        for first in range(pages):
+        parts = list(self._parts.held.values())
+        page_count = ceil(len(parts) / PAGE_PARTS)
+
+        for page_number in range(page_count):
             yield from self._task.until(self._is_due)
-            # Each page has parts of all ages, so the first one meets a cleaner of old files.
-            yield from self._check(parts[first::pages])
-            self._due = self._task.now + PAGE_S
+            # Each page has parts of all ages. So if another program deletes old files, the very
+            # first page reveals that.
+            yield from self._check_files(parts[page_number::page_count])
+            self._next_command_at = self._task.now + PAGE_S
+
         self._is_lap_hurried = False
 
-    def _check(self, page: list[HeldPart]) -> Steps[None]:
-        stored = [held for held in page if held.is_stored]
-        self._throttle.spend(work_of(checks=len(stored)), self._task.now)
-        packed = cbor2.dumps([held.part.pack() for held in stored])
-        outcome = yield from self._ask(partial(ColdCheckParts, parts=packed))
+    def _check_files(self, page: list[HeldPart]) -> Steps[None]:
+        """Have the disk process check these parts, and drop those with a missing or short file."""
+        stored_parts = [held for held in page if held.is_stored]
+        self._throttle.spend(work_of(checks=len(stored_parts)), self._task.now)
+
+        encoded_parts = cbor2.dumps([held.part.pack() for held in stored_parts])
+        outcome = yield from self._run_command(partial(ColdCheckParts, parts=encoded_parts))
         if isinstance(outcome, ColdPartDone) and self._may_read:
-            self._files.give_up(compress(stored, outcome.data))
+            # The answer has one byte for each part, which is nonzero if its file is damaged.
+            self._files.give_up(compress(stored_parts, outcome.data))
 
 
 class DeepScrub(_Scrub):
@@ -154,9 +170,9 @@ class DeepScrub(_Scrub):
         self._wall = wall
         self._is_trusted = is_trusted
         self._tier = store.tier_health.tiers[COLD]
-        self._lap_at = now + FIRST_LAP_S
+        self._next_lap_at = now + FIRST_LAP_S
         self._first_slot: int | None = None
-        self._damaged = 0  # the copies that were found damaged, as of the last tick
+        self._damaged_count = 0  # the copies that were found damaged, as of the last tick
         self._hurried_until = 0  # in terms of `read_bytes`
         self.read_bytes = 0
 
@@ -173,68 +189,83 @@ class DeepScrub(_Scrub):
         return is_ready and super()._is_due()
 
     def tick(self, now: float) -> None:
-        damaged = self._parts.counts["parts_lost"] + self._store.ledger_index.counts["rows_damaged"]
-        if damaged > self._damaged:
-            self._damaged = damaged
+        """Continue or start a lap over the disk. After new damage, read on without pauses."""
+        lost_parts = self._parts.counts["parts_lost"]
+        damaged_rows = self._store.ledger_index.counts["rows_damaged"]
+        if lost_parts + damaged_rows > self._damaged_count:
+            self._damaged_count = lost_parts + damaged_rows
             self._hurried_until = self.read_bytes + HURRIED_BYTES
-            self._lap_at = now
+            self._next_lap_at = now
+
         if not self._task.is_idle:
             self._task.tick(now)
-        elif now >= self._lap_at:
-            self._lap_at = now + DAY_S
-            self._task.start(self._lap(now), now)
+        elif now >= self._next_lap_at:
+            self._next_lap_at = now + DAY_S
+            self._task.start(self._run_lap(now), now)
         else:
             self._hurried_until = 0
 
-    def _lap(self, now: float) -> Steps[None]:
-        # The wall clock takes the place of a saved position. It moves on more slowly than a lap, so
-        # a node that restarts every day begins within what its last process has covered.
+    def _run_lap(self, now: float) -> Steps[None]:
+        """Verify every part and every persistent entry on the disk once, slot by slot."""
+        # No position is saved across restarts, so the wall clock picks the first slot. That choice
+        # advances more slowly than a lap, so a node that restarts every day skips no slots.
         if self._first_slot is None:
-            self._first_slot = int(self._wall.stamp(now).wall / ROTATION_S * SLOTS) % SLOTS
-        yield from self._task.until(self._is_due)
-        by_slot = yield from self._parts_by_slot()
-        for slot in *range(self._first_slot, SLOTS), *range(self._first_slot):
-            for held in by_slot.pop(slot, ()):
-                yield from self._read_part(held)
-            key_hashes = ALL_KEY_HASHES
-            while key_hashes and slot in self._store.ledger_index.index.leaves:
-                key_hashes = yield from self._read_rows(slot, key_hashes)
+            wall_time = self._wall.stamp(now).wall
+            self._first_slot = int(wall_time / ROTATION_S * SLOTS) % SLOTS
 
-    def _count(self, size_bytes: int, work_s: float) -> None:
+        yield from self._task.until(self._is_due)
+        parts_by_slot = yield from self._parts_by_slot()
+
+        for offset in range(SLOTS):
+            slot = (self._first_slot + offset) % SLOTS
+            for held in parts_by_slot.pop(slot, ()):
+                yield from self._verify_part(held)
+
+            remaining_hashes = ALL_KEY_HASHES
+            while remaining_hashes and slot in self._store.ledger_index.index.leaves:
+                remaining_hashes = yield from self._verify_rows(slot, remaining_hashes)
+
+    def _count_read(self, size_bytes: int, work_s: float) -> None:
         """Count a read, and delay the next to keep to the scrub's pace and the node's budget."""
         ranking = self._store.budget.ranking
-        total_bytes = ranking.rows.total + ranking.parts.total  # before compression, as those read
+        total_bytes = ranking.rows.total + ranking.parts.total  # uncompressed, like `size_bytes`
         bytes_per_s = max(total_bytes / LAP_S, MIN_BYTES_PER_S)
+
+        # Ticks are coarse, so a read that began late may make up for that, by at most PAGE_S.
         now = self._task.now
-        # Ticks are coarse, so the scrub may catch up a little.
-        since = min(max(self._due, now - PAGE_S), now)
-        self._due = since + size_bytes / bytes_per_s
+        scheduled_at = min(max(self._next_command_at, now - PAGE_S), now)
+        self._next_command_at = scheduled_at + size_bytes / bytes_per_s
+
         self.read_bytes += size_bytes
         self._throttle.spend(work_s, now)
 
     # --- parts ------------------------------------------------------------------------------------
 
     def _parts_by_slot(self) -> Steps[dict[int, list[HeldPart]]]:
+        """Group all parts by slot, letting other work run between pages."""
         parts = [*self._parts.held.values()]
         by_slot = defaultdict[int, list[HeldPart]](list)
-        for first in range(0, len(parts), PAGE_PARTS):
-            if first:
+        for start in range(0, len(parts), PAGE_PARTS):
+            if start > 0:
                 yield [self._task.next_tick]
-            for held in parts[first : first + PAGE_PARTS]:
+            for held in parts[start : start + PAGE_PARTS]:
                 by_slot[slot_of_part(held.part)].append(held)
         return by_slot
 
-    def _read_part(self, held: HeldPart) -> Steps[None]:
+    def _verify_part(self, held: HeldPart) -> Steps[None]:
+        """Read a part's file to verify its checksums, and drop the part if it is corrupt."""
         part = held.part
-        step = bytes_of(RELAYED_PIECES)
-        for start in range(0, part.size_bytes, step):
+        chunk_bytes = bytes_of(RELAYED_PIECES)
+        for start in range(0, part.size_bytes, chunk_bytes):
             yield from self._task.until(self._is_due)
             if not (held.is_stored and held in self._parts):
                 return
-            end = min(start + step, part.size_bytes)
-            order = partial(ColdMovePart, part=part.pack(), start=start, end=end, is_scrub=True)
-            outcome = yield from self._ask(order)
-            self._count(end - start, work_of(entries=1, part_bytes=end - start))
+
+            end = min(start + chunk_bytes, part.size_bytes)
+            command = partial(ColdMovePart, part=part.pack(), start=start, end=end, is_scrub=True)
+            outcome = yield from self._run_command(command)
+            self._count_read(end - start, work_of(entries=1, part_bytes=end - start))
+
             is_damaged = isinstance(outcome, Failure) and outcome.kind is FailureKind.CORRUPT
             if is_damaged and self._may_read:
                 self._tier.doubt()
@@ -242,46 +273,57 @@ class DeepScrub(_Scrub):
 
     # --- rows -------------------------------------------------------------------------------------
 
-    def _read_rows(self, slot: int, key_hashes: range) -> Steps[range]:
+    def _verify_rows(self, slot: int, key_hashes: range) -> Steps[range]:
         """Verify the first page of rows in a range of key hashes. Return the rest of the range."""
         yield from self._task.until(self._is_due)
         ledger = self._store.ledger_index
-        lifetime = ledger.lifetime
-        page, rest = self._page(slot, key_hashes)
+        lifetime = ledger.lifetime  # changes if the ledger is discarded meanwhile
+        page, remaining_hashes = self._choose_page(slot, key_hashes)
         read = partial(ColdRead, numbers=tuple(page), ordinals=(0,) * len(page))
-        for heads in True, False:  # the ledger stores a row's head apart from its block
-            outcome = yield from self._ask(partial(read, heads=heads))
+
+        # The ledger stores a row's head (its key and version) apart from the rest, so read both.
+        for only_heads in (True, False):
+            outcome = yield from self._run_command(partial(read, heads=only_heads))
             if not (isinstance(outcome, ColdBlocks) and self._may_read):
                 break
-            size_bytes = sum(map(len, filter(None, outcome.blocks)))
-            self._count(0 if heads else size_bytes, work_of(size_bytes, len(page)))
+
+            size_bytes = sum(len(block) for block in outcome.blocks if block)
+            counted_bytes = 0 if only_heads else size_bytes
+            self._count_read(counted_bytes, work_of(size_bytes, len(page)))
+
             if outcome.damaged:
                 self._tier.doubt()
-            elif ledger.is_evicting:  # the commit's answer will name the rows that are absent
-                continue
+            elif ledger.is_evicting:
+                continue  # absent rows may just have been evicted, which the commit will report
+
             for (key_hash, address), block in zip(page.values(), outcome.blocks, strict=True):
                 if block is None and lifetime == ledger.lifetime:
                     self._store.discard_damaged(slot, address, range(key_hash, key_hash + 1))
-        return rest
+        return remaining_hashes
 
-    def _page(self, slot: int, key_hashes: range) -> tuple[dict[int, tuple[int, int]], range]:
+    def _choose_page(
+        self, slot: int, key_hashes: range
+    ) -> tuple[dict[int, tuple[int, int]], range]:
         """Choose the next live rows to verify.
 
         Returns:
             The key hash and address of each, by block number; and the range of hashes after them.
         """
         ledger = self._store.ledger_index
+        limits = step_of(is_small=True)  # keep it small, as the reads of clients queue behind it
         page: dict[int, tuple[int, int]] = {}
         page_bytes = 0
-        step = step_of(is_small=True)  # the reads of clients queue behind it
+
         rows = ledger.rows(slot, key_hashes, with_copied=True)
-        for seen, (key_hash, address, expires) in enumerate(rows):
-            if (
-                seen >= step.entries or page_bytes >= step.size_bytes
-            ) and key_hash > key_hashes.start:
+        for seen_count, (key_hash, address, expires) in enumerate(rows):
+            is_page_full = seen_count >= limits.entries or page_bytes >= limits.size_bytes
+            has_advanced = key_hash > key_hashes.start  # or the next page would be the same
+            if is_page_full and has_advanced:
                 return page, ALL_KEY_HASHES[key_hash:]
-            _, number, size_bytes = ledger.locate(address)
-            if number and expires > self._task.now:
-                page[number] = key_hash, address
+
+            _, block_number, size_bytes = ledger.locate(address)
+            is_on_disk = block_number != 0
+            if is_on_disk and expires > self._task.now:
+                page[block_number] = key_hash, address
                 page_bytes += size_bytes
         return page, range(0)

@@ -17,7 +17,7 @@ docs/design/eviction.md.
 from __future__ import annotations
 
 from collections import Counter
-from itertools import chain, permutations, takewhile
+from itertools import chain, permutations
 
 from tiercluster.cluster.large.placement import counts_as_copy
 from tiercluster.cluster.protocol.messages import Evicts
@@ -42,40 +42,52 @@ class SecondCopies:
     def __init__(self, view: MapView) -> None:
         self._view = view
         self._away_since: dict[str, float] = {}
-        self._moved: set[int] = set()  # the slots whose holders are all about to change
+        self._moving_slots: set[int] = set()  # the slots whose holders are all about to change
         self.parked: set[int] = set()  # the slots of members that are stopping with their disks
         self.extra: set[int] = set()  # the slots in which copies on this node are extra
-        self._handing_back: set[tuple[str, int]] = set()
+        self._slots_to_hand_back: set[tuple[str, int]] = set()
         self._ring = Ring(())
         self._filling_first: dict[str, set[int]] = {}
         self._is_degraded = False  # some member counts as no copy, or is still arriving
 
     def use_map(self, now: float) -> None:
+        """Work out from a new tier map which members are away, and which slots are affected."""
         tier_map = self._view.map
-        before = self._away_since
+
+        # A member that returns still counts as away until its backfill has ended.
+        was_away_since = self._away_since
         self._away_since = {
-            member.id: before.get(member.id, now)
+            member.id: was_away_since.get(member.id, now)
             for member in tier_map.members
-            if _is_away(member) or (member.is_backfilling and member.id in before)
+            if _is_away(member) or (member.is_backfilling and member.id in was_away_since)
         }
-        self._ring = ring_of(tier_map)
-        self._filling_first = _filling_first(tier_map)
         self._is_degraded = not all(
-            counts_as_copy(m) and m.is_placed and m.serves for m in tier_map.present
+            counts_as_copy(member) and member.is_placed and member.serves
+            for member in tier_map.present
         )
-        self.extra = self._extra_slots()
-        stopping = {member.id for member in tier_map.members if stops_with_disk(member)}
-        table = holders(tier_map) if stopping else ()
-        self.parked = {slot for slot, nodes in enumerate(table) if stopping.intersection(nodes)}
-        self._handing_back = _handing_back(tier_map)
-        self._moved = set()
-        if tier_map.old_ring:
-            serving = serving_nodes(tier_map)
-            copies = tier_map.copies
-            present = self._ring.best(serving, copies)
-            future = Ring(tier_map.new_ring).best(serving | backfilling_nodes(tier_map), copies)
-            pairs = enumerate(zip(present, future, strict=True))
-            self._moved = {slot for slot, (was, will) in pairs if set(was).isdisjoint(will)}
+
+        self._ring = ring_of(tier_map)
+        self._filling_first = _find_slots_filling_first(tier_map)
+        self.extra = self._extra_slots()  # uses the two results above
+        self.parked = _find_parked_slots(tier_map)
+        self._slots_to_hand_back = _find_slots_to_hand_back(tier_map)
+        self._moving_slots = self._find_moving_slots()
+
+    def _find_moving_slots(self) -> set[int]:
+        """Return the slots that a running rebalance will take from all their present holders."""
+        tier_map = self._view.map
+        if not tier_map.old_ring:
+            return set()
+
+        serving = serving_nodes(tier_map)
+        future_members = serving | backfilling_nodes(tier_map)
+        present_holders = self._ring.best(serving, tier_map.copies)
+        future_holders = Ring(tier_map.new_ring).best(future_members, tier_map.copies)
+        return {
+            slot
+            for slot, holders_now in enumerate(present_holders)
+            if set(holders_now).isdisjoint(future_holders[slot])
+        }
 
     def _extra_slots(self) -> set[int]:
         """Return the slots that this node would store only in place of an unavailable node.
@@ -87,27 +99,34 @@ class SecondCopies:
         tier_map = self._view.map
         me = self._view.me
         members = [member for member in tier_map.present if member.has_usable]
-        sound = {member.id: member for member in members if _is_sound(member)}
-        if me is None or tier_map.copies == 1 or len(sound) == len(members):
+        healthy = {member.id: member for member in members if _is_healthy(member)}
+        if me is None or tier_map.copies == 1 or len(healthy) == len(members):
             return set()
-        among = {member.id for member in members}
-        drained = {m.id for m in members if m.tier(Tier.COLD).admin is not AdminState.IN}
-        usual = self._ring.best(among, tier_map.copies, drained)
-        future = Ring(tier_map.new_ring).best(among, tier_map.copies, drained)
 
-        def keeps(node: str, slot: int) -> bool:
-            if node not in sound or node not in future[slot]:
+        # The holders of each slot without any faults, before and after a running rebalance.
+        member_ids = {member.id for member in members}
+        drained_ids = {
+            member.id for member in members if member.tier(Tier.COLD).admin is not AdminState.IN
+        }
+        usual_holders = self._ring.best(member_ids, tier_map.copies, drained_ids)
+        future_holders = Ring(tier_map.new_ring).best(member_ids, tier_map.copies, drained_ids)
+
+        def will_keep(node: str, slot: int) -> bool:
+            """Return whether this usual holder can be relied on to keep the slot's values."""
+            if node not in healthy or node not in future_holders[slot]:
                 return False
-            return sound[node].weight >= me.weight or slot not in self.filled_first(node)
+            return healthy[node].weight >= me.weight or slot not in self.filled_first(node)
 
-        short = {
-            nodes for nodes in set(usual) if me.id not in nodes and not sound.keys() >= set(nodes)
+        degraded_groups = {
+            group
+            for group in set(usual_holders)
+            if me.id not in group and any(node not in healthy for node in group)
         }
         return {
             slot
-            for slot, nodes in enumerate(usual)
-            if nodes in short and me.id not in future[slot]
-            if any(keeps(node, slot) for node in nodes)
+            for slot, group in enumerate(usual_holders)
+            if group in degraded_groups and me.id not in future_holders[slot]
+            if any(will_keep(node, slot) for node in group)
         }
 
     def expected(self, now: float) -> set[str]:
@@ -140,21 +159,36 @@ class SecondCopies:
             now: The monotonic time.
             is_volatile: No returning member would bring the value back.
         """
-        usual = self._usually_evicts(node, slot, now)
-        is_safe_elsewhere = slot in self.parked or (node, slot) in self._handing_back
-        return min(usual, Evicts.CHEAP) if is_safe_elsewhere and not is_volatile else usual
+        usual_limit = self._usually_evicts(node, slot, now)
+
+        # A value that a returning member will bring back must not evict a valuable one.
+        will_come_back = slot in self.parked or (node, slot) in self._slots_to_hand_back
+        if will_come_back and not is_volatile:
+            return min(usual_limit, Evicts.CHEAP)
+        return usual_limit
 
     def _usually_evicts(self, node: str, slot: int, now: float) -> Evicts:
+        """Return what a copy may evict on ``node``, if no returning member has the value too."""
         member = self._view.members.get(node)
-        is_arriving = member is not None and member.is_backfilling
-        is_returning = is_arriving and not is_new(self._view, node)
-        if is_returning or self._view.map.copies == 1 or slot in self._moved:
+        is_backfilling = member is not None and member.is_backfilling
+        is_returning = is_backfilling and not is_new(self._view, node)
+
+        # A copy that moves the value, instead of duplicating it, evicts as a write would.
+        is_move = is_returning or self._view.map.copies == 1 or slot in self._moving_slots
+        if is_move:
             return Evicts.LESSER if slot in self.filled_first(node) else Evicts.ALWAYS
-        if is_arriving:
+        if is_backfilling:
             return Evicts.LESSER
-        expected = self.expected(now)
-        ahead = takewhile(node.__ne__, self._ring.preference(slot)) if expected else ()
-        return Evicts.LESSER if expected.isdisjoint(ahead) else Evicts.NEVER
+
+        # A node that only stands in for a member that will soon be back evicts nothing.
+        expected_members = self.expected(now)
+        if expected_members:
+            for preferred_node in self._ring.preference(slot):
+                if preferred_node == node:
+                    break
+                if preferred_node in expected_members:
+                    return Evicts.NEVER
+        return Evicts.LESSER
 
 
 def stops_with_disk(member: Member | None) -> bool:
@@ -170,45 +204,61 @@ def is_new(view: MapView, node: str) -> bool:
     return member is not None and is_newcomer(view.map, member)
 
 
-def _handing_back(tier_map: TierMap) -> set[tuple[str, int]]:
+def _find_parked_slots(tier_map: TierMap) -> set[int]:
+    """Return the slots of the members that are stopping, and will return with their disks."""
+    stopping = {member.id for member in tier_map.members if stops_with_disk(member)}
+    if not stopping:
+        return set()
+    return {slot for slot, nodes in enumerate(holders(tier_map)) if stopping.intersection(nodes)}
+
+
+def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
     """Return the (node, slot) pairs in which a node substitutes for a returning member."""
     ring = ring_of(tier_map)
     returning = {
-        m.id for m in tier_map.members if m.is_backfilling and not is_newcomer(tier_map, m)
+        member.id
+        for member in tier_map.members
+        if member.is_backfilling and not is_newcomer(tier_map, member)
     }
     if not returning:
         return set()
+
     serving = serving_nodes(tier_map)
-    present = ring.best(serving, tier_map.copies, tier_map.unplaced)
-    future = ring.best(serving | returning, tier_map.copies, tier_map.unplaced)
+    present_holders = ring.best(serving, tier_map.copies, tier_map.unplaced)
+    future_holders = ring.best(serving | returning, tier_map.copies, tier_map.unplaced)
     return {
         (node, slot)
-        for slot, nodes in enumerate(present)
-        if nodes != future[slot]
+        for slot, nodes in enumerate(present_holders)
+        if nodes != future_holders[slot]
         for node in nodes
-        if node not in future[slot]
+        if node not in future_holders[slot]
     }
 
 
-def _filling_first(tier_map: TierMap) -> dict[str, set[int]]:
+def _find_slots_filling_first(tier_map: TierMap) -> dict[str, set[int]]:
     """Return, by member, the slots in which its disk fills before a larger replica's does.
 
     The result applies to the placement after any running rebalance has finished.
     """
-    weights = {m.id: m.weight for m in tier_map.members if has_working_disk(m)}
-    if len(set(weights.values())) <= 1:
+    weights = {member.id: member.weight for member in tier_map.members if has_working_disk(member)}
+    are_disks_equal = len(set(weights.values())) <= 1
+    if are_disks_equal:
         return {}
-    table = Ring(tier_map.new_ring).best(weights, tier_map.copies)
-    loads = {node: slots / weights[node] for node, slots in Counter(chain(*table)).items()}
-    found: dict[str, set[int]] = {}
-    for slot, nodes in enumerate(table):
+
+    holders_by_slot = Ring(tier_map.new_ring).best(weights, tier_map.copies)
+    slot_counts = Counter(chain.from_iterable(holders_by_slot))
+    slots_per_weight = {node: count / weights[node] for node, count in slot_counts.items()}
+
+    slots_by_node: dict[str, set[int]] = {}
+    for slot, nodes in enumerate(holders_by_slot):
         for node, other in permutations(nodes, 2):
-            if weights[node] < weights[other] and loads[node] > FULLER * loads[other]:
-                found.setdefault(node, set()).add(slot)
-    return found
+            is_smaller = weights[node] < weights[other]
+            if is_smaller and slots_per_weight[node] > FULLER * slots_per_weight[other]:
+                slots_by_node.setdefault(node, set()).add(slot)
+    return slots_by_node
 
 
-def _is_sound(member: Member) -> bool:
+def _is_healthy(member: Member) -> bool:
     """Whether the member's disk has the values of its slots, as far as the map tells."""
     is_behind = member.out_of_sync or member.catching_up
     return counts_as_copy(member) and member.is_placed and member.serves and not is_behind

@@ -1,4 +1,4 @@
-"""Estimates the bytes of entries in slots, from which `View.repair` tells what is left to copy.
+"""Estimates how many bytes a node has in some slots, to report how much a repair has yet to copy.
 
 No node knows what it lacks. But keys are spread evenly, so an incomplete slot will grow to about
 the size of a complete one.
@@ -21,13 +21,15 @@ def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
     """Return about how many bytes of keys and values the node has in these slots."""
     if not slots:
         return 0
-    sample = slots[:: len(slots) // SAMPLED_SLOTS + 1]
-    size_bytes = _bytes_only_in_hot(store, sample)
-    for index in store.packed.index, store.ledger_index.index:
-        size_bytes += sum(
-            [_bytes_in(index.leaves[slot]) for slot in sample if slot in index.leaves]
+
+    stride = len(slots) // SAMPLED_SLOTS + 1
+    sampled_slots = slots[::stride]
+    sampled_bytes = _bytes_only_in_hot(store, sampled_slots)
+    for index in (store.packed.index, store.ledger_index.index):
+        sampled_bytes += sum(
+            [_bytes_in_leaves(index.leaves[slot]) for slot in sampled_slots if slot in index.leaves]
         )
-    return round(size_bytes * len(slots) / len(sample))
+    return round(sampled_bytes * len(slots) / len(sampled_slots))
 
 
 def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
@@ -36,16 +38,25 @@ def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
     Memory overhead is not counted, nor are entries that are also in the ledger. The first key of
     each slot is taken as representative of the slot.
     """
-    hot = store.hot.policy
-    count = 0
+    entry_count = 0
     for slot in slots:
         keys = store.directory.positions[slot]
-        if keys and not store.ledger_index.find(next(iter(keys)), slot):
-            count += len(keys)
-    return count * (hot.size_bytes / max(hot.count, 1) - OVERHEAD_BYTES)
+        if not keys:
+            continue
+        first_key = next(iter(keys))
+        if store.ledger_index.find(first_key, slot) is None:
+            entry_count += len(keys)
+
+    hot = store.hot.policy
+    average_bytes = hot.size_bytes / max(hot.count, 1) - OVERHEAD_BYTES
+    return entry_count * average_bytes
 
 
-def _bytes_in(leaves: Sequence[Leaf]) -> float:
-    count = sum([len(leaf.sizes) for leaf in leaves])
-    sizes = [SIZES[size] for leaf in leaves for size in leaf.sizes[:: count // SAMPLED_ENTRIES + 1]]
-    return count * fmean(sizes) if sizes else 0.0
+def _bytes_in_leaves(leaves: Sequence[Leaf]) -> float:
+    """Estimate the bytes of the entries in these leaves of an index, from a sample of them."""
+    entry_count = sum([len(leaf.sizes) for leaf in leaves])
+    stride = entry_count // SAMPLED_ENTRIES + 1
+    sampled_sizes = [SIZES[size_class] for leaf in leaves for size_class in leaf.sizes[::stride]]
+    if not sampled_sizes:
+        return 0.0
+    return entry_count * fmean(sampled_sizes)

@@ -96,6 +96,7 @@ class _Investigation:
 
     @property
     def verdict(self) -> _Verdict:
+        """What the latest speed test says about this disk, compared with those of its peers."""
         if self.tests == 0:
             return _Verdict.UNTESTED
         if self.slow_result is None:
@@ -114,6 +115,7 @@ class _Investigation:
         return slow_tests >= MIN_SLOW_TESTS and now >= self.slow_since + SUSTAIN_S
 
     def record_result(self, slowness: Slowness, now: float) -> None:
+        """Record the result of a speed test, and schedule the next."""
         if max(slowness.writing, slowness.reading) > MAX_SLOWNESS:
             self.slow_tests += 1
             self.slow_result = slowness
@@ -143,11 +145,13 @@ class _Investigation:
         self.peers = {node: slowness for node, slowness in self.peers.items() if node in nodes}
 
     def _clear_disk(self, now: float) -> None:
+        """End the current run of slow tests."""
         self.slow_tests = 0
         self.slow_result = None
         self.slow_since = now
 
     def _schedule_next_test(self, now: float) -> None:
+        """Count a finished test, and set the time of the next. The pauses grow with each test."""
         self.tests += 1
         pause_s = min(max(self.tests * PAUSE_PER_TEST_S, MIN_PAUSE_S), MAX_PAUSE_S)
         self.next_test_at = now + pause_s
@@ -206,6 +210,7 @@ class SlowDisk(Job):
         return SlownessReply(_combine(recent, min))
 
     def tick(self, now: float) -> None:
+        """Start or end an investigation of the disk's speed, and run a test if one is due."""
         if not self._speed.is_lagging(now):
             self._lagging_since = None
         elif self._lagging_since is None:
@@ -245,6 +250,7 @@ class SlowDisk(Job):
         return None
 
     def _report_speed_tests(self, investigation: _Investigation, me: Member) -> SlowDiskReport:
+        """Build the report about a disk whose tests were slow, with why it stays in service."""
         match investigation.verdict:
             case _Verdict.FAR_SLOWER:
                 reason = self._why_needed(me)
@@ -259,6 +265,7 @@ class SlowDisk(Job):
         )
 
     def _needs_investigation(self) -> bool:
+        """Return whether the disk is suspected to be slow, and the cluster could do without it."""
         me = self._view.me
         if me is None:
             return False
@@ -284,6 +291,7 @@ class SlowDisk(Job):
     # --- speed tests ----------------------------------------------------------------------------
 
     def _start_test(self, now: float) -> None:
+        """Start a speed test. During an investigation, also ask the peers for their results."""
         self._is_testing = True
         self._is_peer_waiting = False
 
@@ -298,6 +306,7 @@ class SlowDisk(Job):
             self._ask_peers(self._investigation, now)
 
     def _test_ended(self, outcome: ColdResult, now: float) -> None:
+        """Record the outcome of a speed test. If the disk was slow, ask the peers again."""
         self._is_testing = False
         investigation = self._investigation
 
@@ -320,19 +329,25 @@ class SlowDisk(Job):
         me = self._view.me
         if me is None:
             return
-        others = [m for m in self._view.map.up if m.id != me.id and has_working_disk(m)]
-        others.sort(key=lambda member: member.machine == me.machine)  # these may share our disk
-        asked = [member.id for member in others[:MAX_PEERS]]
 
-        investigation.forget_peers_except(asked)
-        for node in asked:
-            record_reply = partial(investigation.record_reply, node)
+        candidates = [
+            member
+            for member in self._view.map.up
+            if member.id != me.id and has_working_disk(member)
+        ]
+        # Members on this machine may share our disk, so they come last.
+        candidates.sort(key=lambda member: member.machine == me.machine)
+        peer_ids = [member.id for member in candidates[:MAX_PEERS]]
+
+        investigation.forget_peers_except(peer_ids)
+        for node in peer_ids:
+            on_reply = partial(investigation.record_reply, node)
             self._peers.send(
                 node,
                 Kind.PEER_SLOWNESS,
                 SlownessQuery(),
                 b"",
-                record_reply,
+                on_reply,
                 now,
                 min_timeout_s=PEER_TIMEOUT_S,
             )

@@ -21,18 +21,25 @@ WORTH_BITS = 17  # below a row's number, in `worths.py`
 CHECKED_BYTES = 8192  # the version of a value this large is in memory, for `replication/check.py`
 PAGE_PARTS = 1024
 
-Removed = Sequence[tuple[int, int, bytes]]  # the id, the word and the key of each row
+Removed = Sequence[tuple[int, int, bytes]]  # the id, the key hash and the key of each row
 PartRow = tuple[bytes, float, int, float, int, float]  # see `PartTable.row_of`
 PartPages = Sequence[bytes]  # see `in_pages`
 
 
 def in_pages(rows: Iterator[PartRow]) -> PartPages:
-    """Compress the rows of parts a page at a time, because a start holds several copies of all."""
-    pages = ([first, *islice(rows, PAGE_PARTS - 1)] for first in rows)
-    return [zlib.compress(cbor2.dumps(page), zlib.Z_BEST_SPEED) for page in pages]
+    """Encode and compress the records of parts, a page at a time.
+
+    This saves memory, because a starting node holds several copies of all records.
+    """
+    pages = []
+    for first_row in rows:
+        page = [first_row, *islice(rows, PAGE_PARTS - 1)]
+        pages.append(zlib.compress(cbor2.dumps(page), zlib.Z_BEST_SPEED))
+    return pages
 
 
 def rows_in(pages: PartPages) -> Iterable[PartRow]:
+    """Decode the records that `in_pages` has compressed, one page at a time."""
     return chain.from_iterable(cbor2.loads(zlib.decompress(page)) for page in pages)
 
 
@@ -119,7 +126,8 @@ class Commit(NamedTuple):
 
     def encode(self) -> tuple[bytes, tuple[bytes, ...]]:
         """Return the CBOR, and beside it the values of the new rows, so that none is copied."""
-        data = cbor2.dumps((self._replace(puts=()), [put[:-1] for put in self.puts]))
+        rows_without_values = [put[:-1] for put in self.puts]  # the value is the last field
+        data = cbor2.dumps((self._replace(puts=()), rows_without_values))
         return data, tuple(put.value for put in self.puts)
 
     @classmethod

@@ -1,10 +1,10 @@
-"""The in-memory index of the ledger, and uncommitted changes.
+"""The in-memory index of the ledger, the SQLite database of a node's persistent entries (rows).
 
     new --> pending, in memory --a commit--> on disk --changed, expired or evicted--> gone
 
 The ledger is the home of a persistent entry, and part of the cold tier. Hot may have a *copy*,
 which is dropped instead of being demoted. While the ledger takes nothing, persistent entries move
-through the tiers like others, and their keys are *displaced* until `LedgerWriter` brings them home.
+through the tiers like others, and their keys are *displaced* until `LedgerWriter` adds their rows.
 
 Invariant I8: no answer shows a change while a valid ledger still has the value before it. So a row
 leaves the index only after the disk has removed it, or by a change that makes its key *dirty*
@@ -70,6 +70,7 @@ def address_of(id: int) -> int:
 
 
 def id_at(address: int) -> int:
+    """Convert an address back to a row id. This is the inverse of `address_of`."""
     return -address // MAX_ENTRIES
 
 
@@ -101,6 +102,7 @@ class Rows:
         return slot in self.unloaded or self.index.find(key, slot) is not None
 
     def may_have_any(self, key_hashes: range, slots: Iterable[int]) -> bool:
+        """Return whether any of these slots may have a row in this range of key hashes."""
         return any(
             slot in self.unloaded or any(self.index.entries(slot, key_hashes)) for slot in slots
         )
@@ -152,38 +154,61 @@ class LedgerTable:
     def __init__(self, budget: DiskBudget, hashes: KeyHashes) -> None:
         self._budget = budget
         self._hashes = hashes
-        self.is_used = self.is_open = self.is_evicting = self.has_kept_rows = False
-        self.commit = 1
+
+        self.is_used = False
+        self.is_open = False
+        self.is_evicting = False
+        self.has_kept_rows = False
         self.lifetime = 0
-        self.last_row = self.last_sent = self.hidden_in = 0
-        self.durable = self.awaited = 0
+
+        # Row numbers start above 0.
+        self.last_row = 0
+        self.last_sent = 0
+
+        # Commit numbers start at 1, so 0 comes before every commit.
+        self.commit = 1
+        self.durable = 0
+        self.awaited = 0
+        self.hidden_in = 0
         self.resumed_in = 0
+
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
-        self.displaced: dict[bytes, int] = {}  # with the hits of each
+        self.displaced: dict[bytes, int] = {}
         self.too_large: dict[bytes, int] = {}
         self.former: Rows | None = None
         self.missing = Missing(budget, hashes)
         self.counts = Counter[str]()
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
-        self._rows = Rows(PackedIndex(_all_numbers(), self._hashes))
+    def _reset(self) -> None:
+        """Start with an empty index and no queued changes. The class documents the attributes."""
+        self._rows = Rows(PackedIndex(_make_full_range_counter(), self._hashes))
         self.index = self._rows.index
-        self.unloaded = self._rows.unloaded
+        self.worths = RowWorths(self._budget.ranking)
+        self.versions: dict[int, int] = {}  # of the large rows, by id
+        self._copies = defaultdict[int, dict[int, bytes]](dict)  # keys in hot, by slot and row id
+        self._copy_count = 0
+
+        # Changes that wait for the next commit.
         self.pending: dict[int, Put] = {}
         self.expiries: dict[int, tuple[int, float | None]] = {}
         self.gaps: dict[int, int] = {}
         self.yielding: dict[int, int] = {}
-        self.deferred = defaultdict[int, dict[bytes, float | None]](dict)
+        self.read: dict[int, tuple[int, float]] = {}
+
+        # The progress of loading the index after a restart.
+        self.unloaded = self._rows.unloaded
         self.wanted: set[int] = set()
+        self.deferred = defaultdict[int, dict[bytes, float | None]](dict)
+        self._deferred_count = 0
+        self._adopted_row_count = 0
+
+        # Rows that are hidden because this node may have missed writes.
         self.suspended: dict[int, Suspension] = {}
         self.restoring = OrderedDict[int, None]()
-        self.read: dict[int, tuple[int, float]] = {}
-        self.worths = RowWorths(self._budget.ranking)
-        self.versions: dict[int, int] = {}  # of the large rows, by id
-        self._copies = defaultdict[int, dict[int, bytes]](dict)  # by slot and id, the key
-        self._copy_count = self._deferred_count = self._found_count = 0
+
+        # An empty ledger takes no space, and has nothing to evict.
         self._budget.note_ledger(0)
         self._budget.add_pending(-self.pending_bytes)
         self._budget.ranking.note_lowest_row(LAST)
@@ -207,15 +232,20 @@ class LedgerTable:
             shift_s: Added to the ledger's times, it gives this process's monotonic times.
         """
         self.is_used = True
-        self._found_count = count
+        self._adopted_row_count = count
         self.index.adopt({}, shift_s)
-        self.commit = found.commit + 1
-        self._budget.note_ledger(found.size_bytes)
-        self.last_row = self.last_sent = found.last_row
-        self.durable = found.commit
-        self.hidden_in = self.awaited = 0  # its commits have other numbers
-        self.resumed_in = 0
         self.unloaded.update(range(SLOTS))
+
+        # Continue the earlier process's numbering, in which our own commit numbers mean nothing.
+        self.last_row = found.last_row
+        self.last_sent = found.last_row
+        self.commit = found.commit + 1
+        self.durable = found.commit
+        self.hidden_in = 0
+        self.awaited = 0
+        self.resumed_in = 0
+
+        self._budget.note_ledger(found.size_bytes)
         self._budget.restored()
         self._budget.ranking.resume(*found.ranking)
         self._budget.ranking.note_lowest_row(Rank(*found.lowest))
@@ -233,31 +263,48 @@ class LedgerTable:
         expiries: Mapping[int, float | None],
         deferred: Mapping[bytes, float | None],
     ) -> None:
-        """Queue the changes that an earlier process has saved as `MissedChanges`."""
+        """Queue the changes that an earlier process could not commit, and saved as `MissedChanges`.
+
+        Args:
+            gaps: The slots whose rows are to be marked as possibly outdated.
+            expiries: By row id, a new expiry, or None to delete the row.
+            deferred: The same by key, for slots whose index was not loaded.
+        """
         self.gaps = dict.fromkeys(gaps, self.commit)
-        self.expiries = {id: (self.commit, expires) for id, expires in expiries.items()}
+        self.expiries = {row_id: (self.commit, expires) for row_id, expires in expiries.items()}
+
         for key, expires in deferred.items():
             if expires is None:
                 self.forget(key, slot_of(key))
             else:
                 self.retime(key, slot_of(key), expires + self.index.shift_s)
-        self.dirty = {}  # the missed changes have made these changes durable
+
+        # The saved file has already made these changes durable, so no answer has to wait for them.
+        self.dirty = {}
 
     def abandon(self) -> None:
         """Discard the ledger's entries, because its disk was emptied or is no longer trusted."""
-        if self.is_used:
-            for copies in self._copies.values():
-                for id, key in copies.items():
-                    self.displace(key)
-                    self.worths.remove(id)
-            self.has_kept_rows = False
-            self.missing.note_given_up(self.index, self.worths)
-            self._rows.left_bytes = self._budget.ledger_bytes
-            self.former = self.former or self._rows
-            self.is_open = False
-            self.lifetime = self.lifetime + 1
-            self.hidden_in = self.commit
-            self._begin()
+        if not self.is_used:
+            return
+
+        # Entries that are also in the hot tier survive, and will be written to the next ledger.
+        for copies in self._copies.values():
+            for row_id, key in copies.items():
+                self.displace(key)
+                self.worths.remove(row_id)
+
+        self.has_kept_rows = False
+        self.missing.note_given_up(self.index, self.worths)
+
+        # The disk may still have the old rows, so remember them until the cluster distrusts them.
+        self._rows.left_bytes = self._budget.ledger_bytes
+        if self.former is None:
+            self.former = self._rows
+
+        self.is_open = False
+        self.lifetime += 1
+        self.hidden_in = self.commit
+        self._reset()
 
     def renumber_rows(self) -> None:
         """Give out row numbers from the start again. Call this only after `abandon`."""
@@ -288,7 +335,7 @@ class LedgerTable:
     @property
     def row_count(self) -> int:
         """The number of rows, which is an estimate while the index is being loaded."""
-        return self.index.count + ceil(self._found_count * len(self.unloaded) / SLOTS)
+        return self.index.count + ceil(self._adopted_row_count * len(self.unloaded) / SLOTS)
 
     @property
     def count(self) -> int:
@@ -305,8 +352,8 @@ class LedgerTable:
 
     def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
         """Return the id and the expiry of the key's row, or None if it has no row."""
-        found = self.index.find(key, slot)
-        return (slot << ROW_BITS | found[0], found[1]) if found else None
+        index_entry = self.index.find(key, slot)
+        return (slot << ROW_BITS | index_entry[0], index_entry[1]) if index_entry else None
 
     def may_have(self, key: bytes, slot: int) -> bool:
         """Return whether a write of the key may replace a row, even an expired one."""
@@ -320,12 +367,16 @@ class LedgerTable:
         Rows that have a copy in hot are skipped unless ``with_copied`` is set.
         """
         for key_hash, number, expires in self.index.entries(slot, key_hashes):
-            id = slot << ROW_BITS | number
-            if with_copied or not self.is_copied(id):
-                yield key_hash, address_of(id), expires
+            row_id = slot << ROW_BITS | number
+            if with_copied or not self.is_copied(row_id):
+                yield key_hash, address_of(row_id), expires
 
     def manifests_and(self, namespace: range, slot: int, key_hashes: range) -> Iterator[Picked]:
-        """Search a range of a slot's key hashes for manifests, and for the rows of a namespace."""
+        """Search a range of a slot's key hashes for manifests, and for the rows of a namespace.
+
+        Each result covers one leaf of the index, and has the key hash, address and expiry of each
+        row.
+        """
         for picked in self.index.pick(slot, key_hashes, MANIFEST_BIT, namespace):
             rows = (
                 (key_hash, address_of(slot << ROW_BITS | number), expires)
@@ -342,19 +393,24 @@ class LedgerTable:
 
         Unlike `PackedEntries.locate`, this never returns GONE: only a read can tell that.
         """
-        id = id_at(address)
-        return COLD, 0 if id in self.pending else -id, 1 << _SMALLEST_BITS + 2 * (id & _SIZE_MASK)
+        row_id = id_at(address)
+        serial = 0 if row_id in self.pending else -row_id
+        size_class = row_id & _SIZE_MASK
+        max_bytes = 1 << (_SMALLEST_BITS + 2 * size_class)
+        return COLD, serial, max_bytes
 
     def pending_record(self, address: int) -> Record:
-        return Record(*self.pending[id_at(address)][-4:])
+        """Return the entry at this address, which must be waiting in memory for its commit."""
+        put = self.pending[id_at(address)]
+        return Record(put.key, put.version, put.flags, put.value)
 
     def worth(self, key: bytes, slot: int) -> int:
         """Return a persistent entry's size, computing cost and hits, packed in 16 bits; 0 if none.
 
         Entries that are hidden as possibly outdated count too.
         """
-        found = self.find(key, slot)
-        return self.worths.get(found[0]) if found else 0
+        row = self.find(key, slot)
+        return self.worths.get(row[0]) if row else 0
 
     def note_hits(self, key: bytes, slot: int, hits: int, is_read: bool = False) -> None:
         """Update the hit count and the eviction priority of the key's row.
@@ -365,33 +421,40 @@ class LedgerTable:
             hits: How often the entry is known to have been read, on any node.
             is_read: There was a read that this node has not counted yet.
         """
-        id, _ = self.find(key, slot) or (0, 0.0)
-        before = self.worths.get(id)
-        known = hits_in(before) if before else self.displaced.get(key, 0)
-        worth = with_hits(before, max(hits, known + 1 if is_read else known))
-        if not before and key in self.displaced:
-            self.displaced[key] = hits_in(worth)
-        if not before or (worth == before and not is_read):
-            return
-        self.worths.change(id, worth)
-        priority = self._priority(key, self._hashes.hash_of(key), worth)
-        if put := self.pending.get(id):
-            self.pending[id] = put._replace(worth=worth, priority=priority)
-        if id & ROW_MASK <= self.last_sent and (id in self.read or len(self.read) < MAX_READ):
-            self.read[id] = worth, priority
+        row_id, _ = self.find(key, slot) or (0, 0.0)
+        old_worth = self.worths.get(row_id)  # packs size, cost and hits; 0 if there is no row
+        known_hits = hits_in(old_worth) if old_worth else self.displaced.get(key, 0)
+        if is_read:
+            known_hits += 1
+        new_worth = with_hits(old_worth, max(hits, known_hits))
 
-    def _priority(self, key: bytes, key_hash: int, worth: int) -> float:
+        if not old_worth:
+            if key in self.displaced:  # keep the count until the entry gets its row
+                self.displaced[key] = hits_in(new_worth)
+            return
+        if new_worth == old_worth and not is_read:
+            return
+
+        self.worths.change(row_id, new_worth)
+        priority = self._compute_priority(key, self._hashes.hash_of(key), new_worth)
+        put = self.pending.get(row_id)
+        if put:
+            self.pending[row_id] = put._replace(worth=new_worth, priority=priority)
+
+        may_be_on_disk = row_id & ROW_MASK <= self.last_sent
+        if may_be_on_disk and (row_id in self.read or len(self.read) < MAX_READ):
+            self.read[row_id] = new_worth, priority
+
+    def _compute_priority(self, key: bytes, key_hash: int, worth: int) -> float:
         """Return the eviction priority for a row that is written or read now."""
-        return (
-            TOKEN_PRIORITY
-            if is_token(key)
-            else self._budget.ranking.clock + gain_in(worth, key_hash)
-        )
+        if is_token(key):
+            return TOKEN_PRIORITY
+        return self._budget.ranking.clock + gain_in(worth, key_hash)
 
     # --- new entries ------------------------------------------------------------------------------
 
     def keep(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
-        """Queue a persistent entry for writing to the ledger, unless it is there.
+        """Queue a persistent entry for writing to the ledger, unless it is already there.
 
         Returns:
             Whether the entry can be read from the ledger. If not, a tier must hold it.
@@ -402,45 +465,72 @@ class LedgerTable:
             if len(self.too_large) < MAX_TOO_LARGE:
                 self.too_large[record.key] = slot
             return False
-        id, row_expiry = self.find(record.key, slot) or (0, UNCHECKED)
-        if row_expiry == UNCHECKED:
-            is_taken = self.is_open and slot not in self.unloaded
+
+        row_id, row_expiry = self.find(record.key, slot) or (None, UNCHECKED)
+        if row_expiry == UNCHECKED:  # the key has no row, or only a possibly outdated one
+            accepts_rows = self.is_open and slot not in self.unloaded
             has_room = self.pending_bytes < MAX_PENDING_BYTES
-            if id:
+            if row_id is not None:
                 self.forget(record.key, slot)
-            id = self._add(record, slot, expires) if is_taken and has_room else 0
-        if id and is_in_hot:
-            if id not in self._copies[slot]:
+            row_id = self._add_row(record, slot, expires) if accepts_rows and has_room else None
+
+        if row_id is not None and is_in_hot:
+            if row_id not in self._copies[slot]:
                 self._copy_count += 1
-            self._copies[slot][id] = record.key
-        elif not (id and self.is_open):
+            self._copies[slot][row_id] = record.key
+            return True
+
+        if row_id is None or not self.is_open:
             self.displace(record.key)
             return False
         return True
 
-    def _add(self, record: Record, slot: int, expires: float) -> int:
+    def _add_row(self, record: Record, slot: int, expires: float) -> int:
+        """Add a new row to the index, queue it for the next commit, and return its id."""
         key, version, flags, value = record
         size_bytes = len(key) + len(value)
-        size = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
-        kind = MANIFEST_BIT if is_manifest(value, flags) else 0
-        self.last_row = number = (self.last_row | MANIFEST_BIT | _SIZE_MASK) + 1 | kind | size
-        id = slot << ROW_BITS | number
+
+        # The low bits of a row's number give its size class, and say whether it is a manifest.
+        size_class = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
+        manifest_bit = MANIFEST_BIT if is_manifest(value, flags) else 0
+        next_serial = (self.last_row | MANIFEST_BIT | _SIZE_MASK) + 1
+        self.last_row = number = next_serial | manifest_bit | size_class
+        row_id = slot << ROW_BITS | number
+
         worth = worth_of(record)
-        budget = self._budget
         self.index.put(key, slot, number, expires, size_bytes)
-        self.worths.add(id, worth)
+        self.worths.add(row_id, worth)
         if self.missing.slots:  # a displaced entry may have outlived its old row
             self.missing.note_changed(key, slot)
+
+        # Rank the row for eviction.
+        budget = self._budget
         key_hash, check = self._hashes.hash_and_check(key)
-        row = id, key_hash, check, size_of(size_bytes), expires - self.index.shift_s
         stamp = budget.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, budget.limit)
-        if (priority := self._priority(key, key_hash, worth)) < TOKEN_PRIORITY:
+        priority = self._compute_priority(key, key_hash, worth)
+        if priority < TOKEN_PRIORITY:
             budget.ranking.note_newest(priority)
-        self.pending[id] = Put(*row, worth, stamp, priority, *record)
+
+        ledger_expiry = expires - self.index.shift_s
+        # Hot path: this runs for every persistent write, and keywords would be slower.
+        self.pending[row_id] = Put(
+            row_id,
+            key_hash,
+            check,
+            size_of(size_bytes),
+            ledger_expiry,
+            worth,
+            stamp,
+            priority,
+            key,
+            version,
+            flags,
+            value,
+        )
         budget.add_pending(size_bytes + PUT_BYTES)
         if len(value) >= CHECKED_BYTES:
-            self.versions[id] = version
-        return id
+            self.versions[row_id] = version
+        return row_id
 
     def take_too_large(self) -> dict[bytes, int]:
         """Return and forget the keys that were too large to persist, each with its slot."""
@@ -451,21 +541,24 @@ class LedgerTable:
         """Remember that a persistent entry is not in the ledger yet, so it is written later."""
         if len(self.displaced) < MAX_DISPLACED:
             self.displaced.setdefault(key, 0)
-        else:
-            self.counts["not_persisted"] += 0 if key in self.displaced else 1
+        elif key not in self.displaced:
+            self.counts["not_persisted"] += 1
 
     def copy_left(self, key: bytes, slot: int) -> None:
         """Record that a persistent entry has left the hot tier, and is now only in the ledger."""
-        if found := self.find(key, slot):
-            self._drop_copy(found[0])
+        row = self.find(key, slot)
+        if row is not None:
+            row_id, _ = row
+            self._drop_copy(row_id)
 
     def forget_copies(self, slots: Iterable[int]) -> None:
         """Forget which rows of these slots have copies in hot, as the copies are now unreadable."""
         for slot in self._copies.keys() & slots:
             self._copy_count -= len(self._copies.pop(slot))
 
-    def _drop_copy(self, id: int) -> bytes:
-        key = self._copies[id >> ROW_BITS].pop(id, b"")
+    def _drop_copy(self, row_id: int) -> bytes:
+        """Forget that a row has a copy in hot. Return its key, or empty bytes if it had no copy."""
+        key = self._copies[row_id >> ROW_BITS].pop(row_id, b"")
         if key:
             self._copy_count -= 1
         return key
@@ -476,11 +569,12 @@ class LedgerTable:
         """Return the commit that makes the changes of these keys or selectors durable, or 0."""
         if not (self.dirty or self.cleared):
             return 0
-        dues = [self.dirty.get(key, 0) for key in keys]
-        for selector, due in self.cleared.items():
+
+        commits = [self.dirty.get(key, 0) for key in keys]
+        for selector, commit in self.cleared.items():
             if selector in keys or any(selects(selector, key) for key in keys):
-                dues.append(due)
-        return max(dues, default=0)
+                commits.append(commit)
+        return max(commits, default=0)
 
     @property
     def last_due(self) -> int:
@@ -493,53 +587,75 @@ class LedgerTable:
         if self.missing.slots:
             self.missing.note_changed(key, slot)
         if self.unloaded or self.former:
-            self._change_unseen(key, slot, None)
-        if (number := self.index.remove(key, slot)) and self._release(slot << ROW_BITS | number):
-            self._make_dirty(key)
+            self._note_unindexed_change(key, slot, None)
+
+        number = self.index.remove(key, slot)
+        if number:
+            may_be_on_disk = self._release_row(slot << ROW_BITS | number)
+            if may_be_on_disk:
+                self._make_dirty(key)
 
     def _make_dirty(self, key: bytes) -> None:
-        if not is_bookkeeping(key):  # or the report of a hit could void the ledger
+        """Make answers about the key wait for the next commit."""
+        # Bookkeeping keys are exempt, or merely reporting a hit could void the ledger.
+        if not is_bookkeeping(key):
             self.dirty[key] = self.commit
 
-    def _release(self, id: int) -> bool:
+    def _release_row(self, row_id: int) -> bool:
         """Queue the deletion of a row that has left the index. Return whether it may be on disk."""
-        self._drop_copy(id)
-        self._drop_pending(id)
-        self.versions.pop(id, None)
-        self.worths.remove(id)
-        if is_sent := id & ROW_MASK <= self.last_sent:
-            self.expiries[id] = self.commit, None
-        return is_sent
+        self._drop_copy(row_id)
+        self._drop_pending(row_id)
+        self.versions.pop(row_id, None)
+        self.worths.remove(row_id)
 
-    def _drop_pending(self, id: int) -> None:
-        if put := self.pending.pop(id, None):
+        may_be_on_disk = row_id & ROW_MASK <= self.last_sent
+        if may_be_on_disk:
+            self.expiries[row_id] = self.commit, None
+        return may_be_on_disk
+
+    def _drop_pending(self, row_id: int) -> None:
+        """Take a row out of the queue for the next commit, if it is there, and free its memory."""
+        put = self.pending.pop(row_id, None)
+        if put:
             self._budget.add_pending(-(len(put.key) + len(put.value) + PUT_BYTES))
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
-        """Give the key's row a new expiry. A hidden row stays hidden."""
+        """Give the key's row a new expiry. A row hidden as possibly outdated stays hidden."""
         if self.unloaded or self.former:
-            self._change_unseen(key, slot, expires)
-        id, before = self.find(key, slot) or (0, UNCHECKED)
-        if before != UNCHECKED:
-            self.index.put(key, slot, id & ROW_MASK, expires)
-            if self._write_expiry(id, expires):
+            self._note_unindexed_change(key, slot, expires)
+
+        row = self.find(key, slot)
+        if row is None:
+            return
+        row_id, old_expiry = row
+
+        is_visible = old_expiry != UNCHECKED
+        if is_visible:
+            self.index.put(key, slot, row_id & ROW_MASK, expires)
+            may_be_on_disk = self._queue_expiry(row_id, expires)
+            if may_be_on_disk:
                 self._make_dirty(key)
-        elif id and slot in self.suspended:
+        elif slot in self.suspended:
+            # The row must not be restored later with its old expiry.
             self.suspended[slot].changed.add_key(self._hashes.fingerprint_of(key))
             self._make_dirty(key)
-        elif id in self.expiries or (id and slot in self.gaps):  # hidden, but not yet on the disk
+        elif row_id in self.expiries or slot in self.gaps:
+            # The row is hidden in memory, but not yet on the disk.
             self._make_dirty(key)
 
-    def _write_expiry(self, id: int, expires: float) -> bool:
+    def _queue_expiry(self, row_id: int, expires: float) -> bool:
         """Queue a row's new expiry for a commit. Return whether the disk may have the row."""
-        expires -= self.index.shift_s
-        if put := self.pending.get(id):
-            self.pending[id] = put._replace(expires=expires)
-        if is_sent := id & ROW_MASK <= self.last_sent:
-            self.expiries[id] = self.commit, expires
-        return is_sent
+        ledger_expiry = expires - self.index.shift_s
+        put = self.pending.get(row_id)
+        if put:
+            self.pending[row_id] = put._replace(expires=ledger_expiry)
 
-    def _change_unseen(self, key: bytes, slot: int, expires: float | None) -> None:
+        may_be_on_disk = row_id & ROW_MASK <= self.last_sent
+        if may_be_on_disk:
+            self.expiries[row_id] = self.commit, ledger_expiry
+        return may_be_on_disk
+
+    def _note_unindexed_change(self, key: bytes, slot: int, expires: float | None) -> None:
         """Record a change to a key that may be on the disk without being in the in-memory index.
 
         That is possible while its slot's index is not loaded, or after the ledger was discarded.
@@ -549,8 +665,11 @@ class LedgerTable:
             changes = self.deferred[slot]
             if key not in changes:
                 self._deferred_count += 1
-            changes[key] = None if changes.get(key, 0.0) is None else expires
-        if slot in self.unloaded or (self.former and self.former.may_have(key, slot)):
+                changes[key] = expires
+            elif changes[key] is not None:  # a new expiry must not undo an earlier write or delete
+                changes[key] = expires
+            self._make_dirty(key)
+        elif self.former and self.former.may_have(key, slot):
             self._make_dirty(key)
 
     @property
@@ -576,28 +695,38 @@ class LedgerTable:
         """
         prefix = prefix_of(selector)
         self.missing.note_cleared(prefix, slots)
+
+        # If the disk may have matching rows, answers about them must wait for the commit.
         key_hashes = self._hashes.hash_range_of(prefix)
-        cuts = list[Cut]()
-        if any(rows and rows.may_have_any(key_hashes, slots) for rows in (self._rows, self.former)):
+        ledgers = [rows for rows in (self._rows, self.former) if rows is not None]
+        if any(rows.may_have_any(key_hashes, slots) for rows in ledgers):
             self.cleared[selector] = self.commit
+
         if not is_whole:
-            return cuts
+            return []
+
+        cuts: list[Cut] = []
         for slot in self.index.leaves.keys() & slots:
-            if leaves := self.index.cut(slot, key_hashes):
-                copied = {id for id, key in self._copies[slot].items() if key.startswith(prefix)}
-                cuts += [Cut(slot, leaf, copied) for leaf in leaves]
-                for id in copied:
-                    self._drop_copy(id)
+            leaves = self.index.cut(slot, key_hashes)
+            if not leaves:
+                continue
+            copied_ids = {
+                row_id for row_id, key in self._copies[slot].items() if key.startswith(prefix)
+            }
+            cuts += [Cut(slot, leaf, copied_ids) for leaf in leaves]
+            for row_id in copied_ids:
+                self._drop_copy(row_id)
         return cuts
 
     def release(self, cut: Cut, now: float) -> int:
         """Delete rows of a cleared namespace. Return how many were live and not in the hot tier."""
-        count = 0
+        live_count = 0
         for location, expires in zip(cut.leaf.locations, cut.leaf.expiries, strict=True):
-            self._release(id := cut.slot << ROW_BITS | location & ROW_MASK)
-            if id not in cut.copied and expires + self.index.shift_s > now:
-                count += 1
-        return count
+            row_id = cut.slot << ROW_BITS | location & ROW_MASK
+            self._release_row(row_id)
+            if row_id not in cut.copied and expires + self.index.shift_s > now:
+                live_count += 1
+        return live_count
 
     def discard(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
         """Hide the row at an address, searching this range of key hashes, and have it deleted.
@@ -605,60 +734,85 @@ class LedgerTable:
         Returns:
             Whether an entry is lost: False if there is no such row, or hot has a copy.
         """
-        id = id_at(address)
-        if not self.index.hide(slot, id & ROW_MASK, key_hashes):
+        row_id = id_at(address)
+        was_found = self.index.hide(slot, row_id & ROW_MASK, key_hashes)
+        if not was_found:
             return False
-        self._write_expiry(id, UNCHECKED)
+
+        self._queue_expiry(row_id, UNCHECKED)
         self.hidden_in = self.commit
-        self.versions.pop(id, None)
-        if key := self._drop_copy(id):
-            self.displace(key)
-        return not key
+        self.versions.pop(row_id, None)
+
+        key_in_hot = self._drop_copy(row_id)
+        if key_in_hot:
+            self.displace(key_in_hot)  # the copy in hot will get a new row
+            return False
+        return True
 
     def discard_damaged(self, slot: int, address: int, key_hashes: range) -> bool:
         """Discard an unreadable row, and count it as damaged unless it was deleted meanwhile.
 
         The arguments and the result are as for `discard`.
         """
-        row = self.index.entry_at(slot, id_at(address) & ROW_MASK, key_hashes)
+        row_id = id_at(address)
+        row = self.index.entry_at(slot, row_id & ROW_MASK, key_hashes)
         if row is None:
             return False
+
         self.counts["rows_damaged"] += 1
-        leaf, at = row
-        if not self.is_copied(id_at(address)):
-            self._note_missing(slot, leaf, at, leaf.expiries[at], Loss.DAMAGED)
+        leaf, position = row
+        if not self.is_copied(row_id):
+            self._note_missing(slot, leaf, position, leaf.expiries[position], Loss.DAMAGED)
         return self.discard(slot, address, key_hashes)
 
-    def _note_missing(self, slot: int, leaf: Leaf, at: int, expires: float, cause: Loss) -> None:
+    def _note_missing(
+        self, slot: int, leaf: Leaf, position: int, expires: float, cause: Loss
+    ) -> None:
         """Record a discarded entry as a possible data loss, to be checked against other nodes.
 
-        The entry is at position ``at`` of the index section ``leaf``. ``expires`` is on the
+        The entry is at ``position`` in ``leaf``, a section of the index. ``expires`` is on the
         ledger's own clock.
         """
-        worth = self.worths.get(slot << ROW_BITS | leaf.locations[at] & ROW_MASK)
-        self.missing.note_row(slot, leaf.key_hashes[at], worth, expires + self.index.shift_s, cause)
+        row_id = slot << ROW_BITS | leaf.locations[position] & ROW_MASK
+        worth = self.worths.get(row_id)
+        monotonic_expiry = expires + self.index.shift_s
+        self.missing.note_row(slot, leaf.key_hashes[position], worth, monotonic_expiry, cause)
 
     def doubt(self, slots: Iterable[int]) -> set[int]:
         """Hide the rows of these slots as possibly outdated. Return the slots that may have any."""
-        doubted = (self.index.leaves.keys() | self.unloaded | self.suspended.keys()) & set(slots)
-        if not doubted:
-            return doubted
-        self.forget_copies(doubted)
-        # The gap and these changes may be in one commit, where the changes would count as later.
-        for id, put in list(self.pending.items()):
-            if id >> ROW_BITS in doubted:
-                self.forget(put.key, id >> ROW_BITS)
-                self._release(id)  # if a prefix delete has cut it from the index
-        for id, (_, expires) in list(self.expiries.items()):
-            if id >> ROW_BITS in doubted and expires is not None:
-                del self.expiries[id]
-        for slot in doubted:
+        slots_with_rows = self.index.leaves.keys() | self.unloaded | self.suspended.keys()
+        doubted_slots = slots_with_rows & set(slots)
+        if not doubted_slots:
+            return doubted_slots
+
+        self.forget_copies(doubted_slots)
+        self._cancel_queued_changes(doubted_slots)
+
+        for slot in doubted_slots:
             self.suspended.pop(slot, None)
             self.restoring.pop(slot, None)
             self.index.doubt(slot)
-            self.gaps[slot] = self.hidden_in = self.commit
+            self.gaps[slot] = self.commit
+            self.hidden_in = self.commit
             self._deferred_count -= len(self.deferred.pop(slot, ()))
-        return doubted
+        return doubted_slots
+
+    def _cancel_queued_changes(self, slots: set[int]) -> None:
+        """Cancel the uncommitted new rows and new expiries of slots that are being hidden.
+
+        These changes could end up in the commit that hides the slots. The disk would then treat
+        them as newer than the hiding, and their rows as current.
+        """
+        for row_id, put in list(self.pending.items()):
+            slot = row_id >> ROW_BITS
+            if slot in slots:
+                self.forget(put.key, slot)
+                self._release_row(row_id)  # in case a prefix delete has cut it from the index
+
+        for row_id, (_, expires) in list(self.expiries.items()):
+            is_deletion = expires is None
+            if row_id >> ROW_BITS in slots and not is_deletion:
+                del self.expiries[row_id]
 
     def note_awaited(self, commit: int) -> None:
         """Record that another node delays its answers until this commit is on the disk."""
@@ -670,12 +824,14 @@ class LedgerTable:
 
     def confirm(self, slot: int, key_hashes: range, expiries: dict[int, float]) -> None:
         """Unhide the rows that the slot's owner says are current. Expiries are by address."""
-        by_id = {id_at(address): expires for address, expires in expiries.items()}
-        self.index.confirm(
-            slot, key_hashes, {id & ROW_MASK: expires for id, expires in by_id.items()}
-        )
-        for id, expires in by_id.items():
-            self._write_expiry(id, expires)
+        expiries_by_id = {id_at(address): expires for address, expires in expiries.items()}
+        expiries_by_number = {
+            row_id & ROW_MASK: expires for row_id, expires in expiries_by_id.items()
+        }
+        self.index.confirm(slot, key_hashes, expiries_by_number)
+
+        for row_id, expires in expiries_by_id.items():
+            self._queue_expiry(row_id, expires)
 
     # --- suspended rows ---------------------------------------------------------------------------
 
@@ -686,17 +842,21 @@ class LedgerTable:
         """
         # The rows of a cleared namespace leave the index before they leave the disk.
         may_have_rows = slot in self.index.leaves or slot in self.unloaded or changed.prefixes
-        # An empty slot is restored like any other, which shows that it has lost nothing.
-        if not (may_have_rows or (self.is_used and self.is_open)):
+        # Even an empty slot is suspended, because restoring it shows that it has lost nothing.
+        is_ledger_active = self.is_used and self.is_open
+        if not (may_have_rows or is_ledger_active):
             return
+
         suspension = self.suspended.setdefault(slot, Suspension(baseline))
         suspension.note(changed)
         self.has_kept_rows = True
         self.restoring.pop(slot, None)
-        self.forget_copies((slot,))
-        self._hide(slot)
 
-    def _hide(self, slot: int) -> None:
+        self.forget_copies((slot,))
+        self._hide_suspended(slot)
+
+    def _hide_suspended(self, slot: int) -> None:
+        """Hide the rows of a suspended slot, and save their expiries for when they are restored."""
         self.suspended[slot].remember(self.index.leaves.get(slot, ()))
         self.index.doubt(slot)
 
@@ -726,13 +886,15 @@ class LedgerTable:
         """
         suspension = self.suspended[slot]
         leaves = self.index.leaves.get(slot, ())
-        deleted = {id_at(address) & ROW_MASK for address in ended}
-        unverified = {id_at(address) & ROW_MASK for address in doubtful}
-        for leaf, at, expires in suspension.unchanged(leaves, deleted):
-            if leaf.locations[at] & ROW_MASK in unverified:
-                self._note_missing(slot, leaf, at, expires, Loss.UNVERIFIED)
+        deleted_numbers = {id_at(address) & ROW_MASK for address in ended}
+        doubtful_numbers = {id_at(address) & ROW_MASK for address in doubtful}
+
+        for leaf, position, expires in suspension.unchanged(leaves, deleted_numbers):
+            if leaf.locations[position] & ROW_MASK in doubtful_numbers:
+                self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
             else:
-                leaf.expiries[at] = expires
+                leaf.expiries[position] = expires  # a real expiry makes the row visible again
+
         del self.restoring[slot]
         self._delete_unchecked(slot)
 
@@ -741,12 +903,16 @@ class LedgerTable:
 
         Slots whose restoration is already scheduled are left alone.
         """
-        given_up = (self.suspended.keys() & slots) - self.restoring.keys()
-        self.doubt(given_up & self.unloaded)
-        for slot in given_up - self.unloaded:
-            if (suspension := self.suspended[slot]).is_refused:
-                for row in suspension.unchanged(self.index.leaves.get(slot, ())):
-                    self._note_missing(slot, *row, Loss.UNVERIFIED)
+        abandoned_slots = (self.suspended.keys() & slots) - self.restoring.keys()
+        self.doubt(abandoned_slots & self.unloaded)
+
+        for slot in abandoned_slots - self.unloaded:
+            suspension = self.suspended[slot]
+            if suspension.is_refused:
+                # The owner is missing entries, so these rows may have been the last copies.
+                leaves = self.index.leaves.get(slot, ())
+                for leaf, position, expires in suspension.unchanged(leaves):
+                    self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
                     self.has_kept_rows = False
             self._delete_unchecked(slot)
 
@@ -759,7 +925,7 @@ class LedgerTable:
         self.resumed_in = self.commit
         for key_hash, number in self.index.unchecked(slot):
             self.index.pop(slot, key_hash, number)
-            self._release(slot << ROW_BITS | number)
+            self._release_row(slot << ROW_BITS | number)
             self.hidden_in = self.commit
 
     # --- the disk's answers -----------------------------------------------------------------------
@@ -773,15 +939,19 @@ class LedgerTable:
         slot = rows.slot
         self.unloaded.remove(slot)
         self.wanted.discard(slot)
+
         self.index.load(slot, rows.columns)
         self.versions.update(rows.versions)
         self.worths.load(slot, rows.worths)
-        for id in rows.replaced:
-            self._release(id)
+        for row_id in rows.replaced:
+            self._release_row(row_id)
+
+        # The slot may have been hidden as possibly outdated before it was loaded.
         if slot in self.gaps:
             self.index.doubt(slot)
         if slot in self.suspended:
-            self._hide(slot)
+            self._hide_suspended(slot)
+
         for key, expires in self.deferred.pop(slot, {}).items():
             self._deferred_count -= 1
             if expires is None:
@@ -790,26 +960,39 @@ class LedgerTable:
                 self.retime(key, slot, expires)
 
     def unload(self) -> list[SlotRows]:
-        """Drop the pending rows, and return the index as `loaded` takes it in the next process."""
+        """Drop the uncommitted rows, and export the index for the next process (see `loaded`)."""
         for put in list(self.pending.values()):
             self.forget(put.key, put.id >> ROW_BITS)
-        versions = defaultdict[int, dict[int, int]](dict)
-        for id, version in self.versions.items():
-            versions[id >> ROW_BITS][id] = version
+
+        versions_by_slot = defaultdict[int, dict[int, int]](dict)
+        for row_id, version in self.versions.items():
+            versions_by_slot[row_id >> ROW_BITS][row_id] = version
+
         return [
-            SlotRows(slot, self._columns(slot), versions[slot], (), self.worths.column(slot))
+            SlotRows(
+                slot=slot,
+                columns=self._serialize_index(slot),
+                versions=versions_by_slot[slot],
+                replaced=(),
+                worths=self.worths.column(slot),
+            )
             for slot in range(SLOTS)
             if slot not in self.unloaded
         ]
 
-    def _columns(self, slot: int) -> list[bytes]:
+    def _serialize_index(self, slot: int) -> list[bytes]:
+        """Return a slot's index as one byte string for each column, joined across all leaves."""
         leaves = [
             replace(leaf, expiries=leaf.expiries[:]) for leaf in self.index.leaves.get(slot, ())
         ]
-        if slot in self.suspended:  # the header hides these rows again
-            for leaf, at, expires in self.suspended[slot].unchanged(leaves):
-                leaf.expiries[at] = expires
-        return [*map(b"".join, zip(*[leaf.columns for leaf in leaves], strict=True))]
+
+        # Save suspended rows with their real expiries. The ledger's header will hide them again.
+        if slot in self.suspended:
+            for leaf, position, expires in self.suspended[slot].unchanged(leaves):
+                leaf.expiries[position] = expires
+
+        columns_by_leaf = [leaf.columns for leaf in leaves]
+        return [b"".join(column) for column in zip(*columns_by_leaf, strict=True)]
 
     def next_puts(self, max_bytes: int, max_rows: int) -> list[Put]:
         """Return the pending rows for the next commit, and mark them as sent.
@@ -817,18 +1000,23 @@ class LedgerTable:
         These are the oldest rows up to the limits, but at least one, and all rows that an earlier
         commit may have written.
         """
-        puts = list[Put]()
+        puts: list[Put] = []
+        remaining_bytes = max_bytes
         for put in self.pending.values():
-            if (max_bytes <= 0 or len(puts) >= max_rows) and put.id & ROW_MASK > self.last_sent:
-                self.last_sent = max(self.last_sent, puts[-1].id & ROW_MASK if puts else 0)
+            is_full = remaining_bytes <= 0 or len(puts) >= max_rows
+            if is_full and put.id & ROW_MASK > self.last_sent:  # this row has never been sent
+                if puts:
+                    self.last_sent = max(self.last_sent, puts[-1].id & ROW_MASK)
                 return puts
+
             puts.append(put)
-            max_bytes -= len(put.key) + len(put.value) + PUT_BYTES
+            remaining_bytes -= len(put.key) + len(put.value) + PUT_BYTES
+
         self.last_sent = self.last_row
         return puts
 
     def sent(self, reads: int, *, may_evict: bool) -> None:
-        """Record that a commit has left, with the first ``reads`` items of ``read``."""
+        """Record that a commit was sent, which included the first ``reads`` items of ``read``."""
         self.commit += 1
         self.read = dict(islice(self.read.items(), reads, None))
         self.is_evicting = may_evict
@@ -840,13 +1028,25 @@ class LedgerTable:
     def committed(self, number: int) -> None:
         """Forget the pending changes that the commit sent last has made durable."""
         self.durable = number
-        for id in [id for id in self.pending if id & ROW_MASK <= self.last_sent]:
-            self._drop_pending(id)
-        self.dirty = {key: due for key, due in self.dirty.items() if due > number}
-        self.cleared = {prefix: due for prefix, due in self.cleared.items() if due > number}
-        self.expiries = {id: change for id, change in self.expiries.items() if change[0] > number}
-        self.gaps = {slot: due for slot, due in self.gaps.items() if due > number}
-        self.yielding = {id: due for id, due in self.yielding.items() if due > number}
+
+        written_ids = [row_id for row_id in self.pending if row_id & ROW_MASK <= self.last_sent]
+        for row_id in written_ids:
+            self._drop_pending(row_id)
+
+        # Keep only the changes that wait for a later commit.
+        self.dirty = {key: commit for key, commit in self.dirty.items() if commit > number}
+        self.cleared = {
+            prefix: commit for prefix, commit in self.cleared.items() if commit > number
+        }
+        self.expiries = {
+            row_id: (commit, expires)
+            for row_id, (commit, expires) in self.expiries.items()
+            if commit > number
+        }
+        self.gaps = {slot: commit for slot, commit in self.gaps.items() if commit > number}
+        self.yielding = {
+            row_id: commit for row_id, commit in self.yielding.items() if commit > number
+        }
 
     def removed(self, id: int, key_hash: int) -> tuple[float, bytes]:
         """Remove from the index a row that the disk has evicted or swept.
@@ -857,10 +1057,12 @@ class LedgerTable:
         """
         self.versions.pop(id, None)
         self.worths.remove(id)
-        return self.index.pop(id >> ROW_BITS, key_hash, id & ROW_MASK), self._drop_copy(id)
+        expires = self.index.pop(id >> ROW_BITS, key_hash, id & ROW_MASK)
+        key_in_hot = self._drop_copy(id)
+        return expires, key_in_hot
 
 
-def _all_numbers() -> Numbers:
+def _make_full_range_counter() -> Numbers:
     """Return a block counter set to its maximum, so that a `PackedIndex` can store row numbers.
 
     The index infers the high bits of an address from its counter. With this one, it returns each

@@ -1,10 +1,10 @@
-"""Finds persistent metadata entries whose values no longer exist, and lets them expire.
+"""Finds orphans, persistent entries that describe values which are gone, and lets them expire.
 
     a manifest            --its value's first part is gone------------> an orphan
     a catalog's record    --its result is absent, or not persistent---> an orphan
 
 Nobody is told when a value is evicted or lost, and these rows are too small to be evicted soon. So
-their owner goes round its ledger, a page at a time and for ever. Only sure answers count.
+their owner keeps scanning its ledger, a page at a time. Only definite answers count.
 
 An orphan is *retired*, not deleted: it leaves the ledger on all holders, and stays for a while as
 an ordinary entry of the same version. See docs/design/large-values.md#removal.
@@ -72,29 +72,34 @@ class Orphans(Job):
     def __post_init__(self) -> None:
         self._task = Task()
         self._is_reading = False
-        # The slot and word at which the next page begins. If each process began at the first slot,
-        # the later ones would never have their turn on a node that is restarted often.
-        self._position = xxh32_intdigest(self.view.process_id.encode()) % SLOTS, 0
-        self._commit = 0
+
+        # The slot and key hash at which the next page begins. If each process began at the first
+        # slot, a node that is restarted often would never search the later slots.
+        self._next_page_start = xxh32_intdigest(self.view.process_id.encode()) % SLOTS, 0
+        self._last_seen_commit = 0
         self._changed_at = -inf
-        self._retired = 0
-        self._last_retired = 0  # by the last round
+        self._retired_count = 0
+        self._retired_in_last_page = 0
 
     def counters(self) -> Counters:
-        return (("orphans_retired", self._retired),)
+        return (("orphans_retired", self._retired_count),)
 
     def tick(self, now: float) -> None:
+        """Search the next page of the ledger for orphans, once the pause since the last is over."""
         store = self.store
-        if not store.ledger_index.index.count or self._is_reading or not self._task.is_idle:
+        ledger = store.ledger_index
+        if not ledger.index.count or self._is_reading or not self._task.is_idle:
             return
-        if self._commit != store.ledger_index.commit:
-            self._commit = store.ledger_index.commit
+
+        if self._last_seen_commit != ledger.commit:
+            self._last_seen_commit = ledger.commit
             self._changed_at = now
-        # Retiring a row in another state would void the ledger.
-        may_retire = store.ledger_index.is_open and not store.is_sealed
-        has_all_rows = bool(store.kept) and not store.ledger_index.unloaded
+
+        # Changing a row while the ledger takes no commits would make the cluster distrust it.
+        may_retire = ledger.is_open and not store.is_sealed
+        has_all_rows = bool(store.kept) and not ledger.unloaded
         if may_retire and has_all_rows and now >= self._task.now + self._pause_s(now):
-            self._read(self._next_page(now), now)
+            self._read_page(self._next_page(now), now)
 
     def _pause_s(self, now: float) -> float:
         """Return the seconds to pause before searching on for metadata whose value is gone.
@@ -103,29 +108,33 @@ class Orphans(Job):
         any rate of evictions, and costs little without any.
         """
         pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
-        return pause_s / (1 + self._last_retired)
+        return pause_s / (1 + self._retired_in_last_page)
 
     # --- reading ----------------------------------------------------------------------------------
 
     def _next_page(self, now: float) -> list[NeedsFetch]:
+        """Choose the next unexpired rows to read, and remember where the search is to continue."""
         ledger = self.store.ledger_index
         page: list[NeedsFetch] = []
-        size_bytes = 0
-        checks = 0
-        for slot, picked in self._candidates():
-            if checks >= PAGE_CHECKS:
-                self._position = slot, picked.first_hash
-                return page
-            checks += picked.searched
+        page_bytes = 0
+        searched_rows = 0
 
-            for key_hash, address, expires in picked.entries:
-                if len(page) >= PAGE_ROWS or size_bytes >= PAGE_BYTES:
-                    self._position = slot, key_hash
+        for slot, candidates in self._candidates():
+            if searched_rows >= PAGE_CHECKS:
+                self._next_page_start = slot, candidates.first_hash
+                return page
+            searched_rows += candidates.searched
+
+            for key_hash, address, expires in candidates.entries:
+                if len(page) >= PAGE_ROWS or page_bytes >= PAGE_BYTES:
+                    self._next_page_start = slot, key_hash
                     return page
                 if expires > now:
                     page.append(NeedsFetch(slot, address))
-                    size_bytes += ledger.locate(address)[2]
-        self._position = 0, 0
+                    _, _, max_row_bytes = ledger.locate(address)
+                    page_bytes += max_row_bytes
+
+        self._next_page_start = 0, 0  # all slots were searched, so start over
         return page
 
     def _candidates(self) -> Iterator[tuple[int, Picked]]:
@@ -134,74 +143,93 @@ class Orphans(Job):
         Each item has a slot, and the rows from one leaf of its index.
         """
         ledger = self.store.ledger_index
-        owned = self.store.owned
-        in_catalog = self.store.hashes.hash_range_of(_CATALOG)
-        first_slot, first_hash = self._position
+        is_owned = self.store.owned
+        catalog_hashes = self.store.hashes.hash_range_of(_CATALOG)
+        first_slot, first_hash = self._next_page_start
         for slot in range(first_slot, SLOTS):
-            if owned[slot] and slot in ledger.index.leaves:
+            if is_owned[slot] and slot in ledger.index.leaves:
                 key_hashes = ALL_KEY_HASHES[first_hash:] if slot == first_slot else ALL_KEY_HASHES
-                for picked in ledger.manifests_and(in_catalog, slot, key_hashes):
-                    yield slot, picked
+                for candidates in ledger.manifests_and(catalog_hashes, slot, key_hashes):
+                    yield slot, candidates
 
-    def _read(self, page: list[NeedsFetch], now: float) -> None:
+    def _read_page(self, page: list[NeedsFetch], now: float) -> None:
+        """Read a page of rows from the disk, and then retire the orphans among them."""
         fetched: Fetched = {}
 
-        def arrived(now: float) -> None:
+        def on_read(now: float) -> None:
             self._is_reading = False
             rows = [row for row in fetched.values() if isinstance(row, Record)]
-            self._task.start(self._round(rows), now)
+            self._task.start(self._retire_orphans(rows), now)
 
         self._is_reading = True
-        self.block_reads.start(Reading(page, fetched, arrived, now + TIMEOUT_S), now)
+        self.block_reads.start(Reading(page, fetched, on_read, now + TIMEOUT_S), now)
 
     # --- judging ----------------------------------------------------------------------------------
 
-    def _round(self, rows: list[Record]) -> Steps[None]:
-        self._last_retired = 0
-        orphans = (yield from self._manifests(rows)) + (yield from self._records(rows))
+    def _retire_orphans(self, rows: list[Record]) -> Steps[None]:
+        """Find the rows whose values are gone, and turn them into ordinary, expiring entries."""
+        self._retired_in_last_page = 0
+        orphans = yield from self._find_orphaned_manifests(rows)
+        orphans += yield from self._find_orphaned_records(rows)
         if not orphans:
             return
-        # By a request, so that it passes the gate, and is replicated like any other write.
-        retire = Retire(*zip(*orphans, strict=True))
-        (reply,) = yield [ask(self.peers, self.view.node, Kind.RETIRE, retire)]
-        if reply is not None and isinstance(reply.fields, Flags):
-            self._last_retired = sum(reply.fields.found)
-            self._retired += self._last_retired
 
-    def _manifests(self, rows: list[Record]) -> Steps[list[_Orphan]]:
+        # Send a request to this very node, so that the change passes the admission checks and is
+        # replicated like any other write.
+        keys, versions, kept_s = zip(*orphans, strict=True)
+        request = Retire(keys, versions, kept_s)
+        (reply,) = yield [ask(self.peers, self.view.node, Kind.RETIRE, request)]
+        if reply is not None and isinstance(reply.fields, Flags):
+            self._retired_in_last_page = sum(reply.fields.found)
+            self._retired_count += self._retired_in_last_page
+
+    def _find_orphaned_manifests(self, rows: list[Record]) -> Steps[list[_Orphan]]:
         """Return the manifests among these entries whose large values no longer exist.
 
         Only a value's first part is looked for: if any other is lost, the first is removed too.
         """
-        asked: dict[Part, Record] = {}
+        rows_by_first_part: dict[Part, Record] = {}
         for row in rows:
-            if manifest := manifest_in(row.value, row.flags):
-                asked[manifest.part(row.key, 0)] = row
-        gone = yield from self.collector.gone(list(asked))
-        return [_Orphan(part.key, asked[part].version, MANIFEST_KEPT_S) for part in gone]
+            manifest = manifest_in(row.value, row.flags)
+            if manifest:
+                rows_by_first_part[manifest.part(row.key, 0)] = row
 
-    def _records(self, rows: list[Record]) -> Steps[list[_Orphan]]:
+        gone_parts = yield from self.collector.gone(list(rows_by_first_part))
+        return [
+            _Orphan(part.key, rows_by_first_part[part].version, MANIFEST_KEPT_S)
+            for part in gone_parts
+        ]
+
+    def _find_orphaned_records(self, rows: list[Record]) -> Steps[list[_Orphan]]:
+        """Return the catalog records among these rows whose results are gone or not persistent."""
         # The record is read before its result is asked for, and retired by its version. Otherwise:
         # 1. We find that the result is absent.
         # 2. A caller computes it again, and stores a new record.
         # 3. We retire that record, and the result would soon be missing from the listings.
-        asked = [
-            (namespaced_key(record.namespace, record.key), row, record.retention_s)
-            for row in rows
-            if (record := _record_in(row))
-        ]
-        results = yield from self.collector.inspect([key for key, _, _ in asked], heads=True)
-        gone = {key for key, entry in results.items() if not (entry and entry[0] & PERSISTENT)}
-        return [_Orphan(row.key, row.version, kept_s) for key, row, kept_s in asked if key in gone]
+        candidates: list[tuple[bytes, _Orphan]] = []
+        for row in rows:
+            record = _parse_catalog_record(row)
+            if record:
+                result_key = namespaced_key(record.namespace, record.key)
+                candidates.append((result_key, _Orphan(row.key, row.version, record.retention_s)))
+
+        results = yield from self.collector.inspect([key for key, _ in candidates], heads=True)
+        gone_keys = {
+            key for key, entry in results.items() if entry is None or not entry.flags & PERSISTENT
+        }
+        return [orphan for result_key, orphan in candidates if result_key in gone_keys]
 
 
-def _record_in(row: Record) -> records.Record | None:
-    """Decode the catalog record in a row; None if there is none, or it is forged.
+def _parse_catalog_record(row: Record) -> records.Record | None:
+    """Decode the catalog record in a row. Return None if there is none, or it is forged.
 
-    A record is forged if it names another namespace than its key does. Retiring it would tell its
-    writer which keys exist in that namespace.
+    A record is forged if it names a different namespace than its key does. Retiring it would tell
+    its writer which keys exist in that namespace.
     """
     if not row.key.startswith(_CATALOG):
         return None
+
     record = records.parse_entry(records.Record, row.value)
-    return record if record and record.namespace == scope_of(row.key) else None
+    if not record or record.namespace != scope_of(row.key):
+        return None
+    return record

@@ -7,7 +7,6 @@ the keys of such a prefix's namespace are read from the disk first. Requests for
 from __future__ import annotations
 
 from functools import partial
-from itertools import islice
 
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import TIMEOUT_S
@@ -21,6 +20,8 @@ from .suspended import Suspension
 
 TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
 
+_NO_SLOT = -1
+
 
 class Restorer(Job):
     """Unhides the persistent entries that are still current after this node has missed writes.
@@ -33,9 +34,9 @@ class Restorer(Job):
         self._ledger_index = store.ledger_index
         self._completeness = store.completeness
         self._reads = reads
-        self._slot = -1
+        self._slot = _NO_SLOT
         self._suspension: Suspension | None = None  # of that slot
-        self._records: Fetched = {}  # the heads of its rows that were read so far
+        self._heads: Fetched = {}  # the heads of its rows that were read so far
         self._is_reading = False
 
     @property
@@ -48,60 +49,85 @@ class Restorer(Job):
         """Restore the hidden entries of the next slots, pausing when a disk read is needed."""
         if not self.is_busy or self._is_reading:
             return
-        rows = 0
-        while rows < TURN_ROWS and (suspension := self._next()):
-            if unread := self._unread(suspension):
-                fetched = Fetched()
-                arrived = partial(self._arrived, fetched)
-                self._is_reading = True
-                self._reads.start(
-                    Reading(unread, fetched, arrived, now + TIMEOUT_S, heads=True), now
-                )
+
+        restored_rows = 0
+        while restored_rows < TURN_ROWS:
+            suspension = self._select_slot()
+            if suspension is None:
                 return
-            rows += sum(len(locations) for locations, _ in suspension.hidden)
+
+            unread_rows = self._find_unread_rows(suspension)
+            if unread_rows:
+                self._read_heads(unread_rows, now)
+                return
+
+            restored_rows += sum(len(locations) for locations, _ in suspension.hidden)
             self._restore(suspension)
 
-    def _next(self) -> Suspension | None:
-        """Return the hidden entries of the next slot to restore; None if none is loaded."""
+    def _select_slot(self) -> Suspension | None:
+        """Choose the slot to restore, and return its hidden rows; None if no such slot is loaded.
+
+        The current slot is kept until it is done, so that the keys read for it are not wasted.
+        """
         ledger = self._ledger_index
-        if (
-            self._slot not in ledger.restoring
-            or ledger.suspended[self._slot] is not self._suspension
-        ):
-            loaded = (slot for slot in ledger.restoring if slot not in ledger.unloaded)
-            self._slot = next(loaded, -1)
+        is_in_progress = (
+            self._slot in ledger.restoring and ledger.suspended[self._slot] is self._suspension
+        )
+        if not is_in_progress:
+            loaded_slots = (slot for slot in ledger.restoring if slot not in ledger.unloaded)
+            self._slot = next(loaded_slots, _NO_SLOT)
             self._suspension = ledger.suspended.get(self._slot)
-            self._records = {}
+            self._heads = {}
         return self._suspension
 
-    def _unread(self, suspension: Suspension) -> list[NeedsFetch]:
-        unread = (
-            NeedsFetch(self._slot, address)
-            for key_hashes in dict.fromkeys(
-                map(self._store.hashes.hash_range_of, map(prefix_of, suspension.changed.prefixes))
-            )
-            for _, address, expires in self._ledger_index.rows(
-                self._slot, key_hashes, with_copied=True
-            )
-            if expires == UNCHECKED and address not in self._records
+    def _find_unread_rows(self, suspension: Suspension) -> list[NeedsFetch]:
+        """Return the next hidden rows whose keys must be checked against prefix deletes."""
+        hashes = self._store.hashes
+        hash_ranges = dict.fromkeys(
+            hashes.hash_range_of(prefix_of(selector)) for selector in suspension.changed.prefixes
         )
-        return list(islice(unread, PORTION))
 
-    def _arrived(self, fetched: Fetched, now: float) -> None:
+        unread_rows: list[NeedsFetch] = []
+        for hash_range in hash_ranges:
+            rows = self._ledger_index.rows(self._slot, hash_range, with_copied=True)
+            for _, address, expires in rows:
+                is_hidden = expires == UNCHECKED
+                if is_hidden and address not in self._heads:
+                    unread_rows.append(NeedsFetch(self._slot, address))
+                    if len(unread_rows) == PORTION:
+                        return unread_rows
+        return unread_rows
+
+    def _read_heads(self, rows: list[NeedsFetch], now: float) -> None:
+        """Start to read the heads (keys and versions) of these rows from the disk."""
+        fetched = Fetched()
+        on_read = partial(self._store_heads, fetched)
+        self._is_reading = True
+        self._reads.start(Reading(rows, fetched, on_read, now + TIMEOUT_S, heads=True), now)
+
+    def _store_heads(self, fetched: Fetched, now: float) -> None:
+        """Remember the heads that were read. Rows without a definite result will be read again."""
         self._is_reading = False
-        self._records |= {at: head for at, head in fetched.items() if not isinstance(head, Unknown)}
+        for address, head in fetched.items():
+            if not isinstance(head, Unknown):
+                self._heads[address] = head
 
     def _restore(self, suspension: Suspension) -> None:
+        """Unhide the current slot's rows, except those that may have been changed or deleted."""
         changed = suspension.changed
-        ended = []
-        doubtful = []
-        for address, head in self._records.items():
-            if isinstance(head, Record) and changed.surely_clears(head.key, head.version):
-                ended.append(address)
-            elif not isinstance(head, Record) or changed.clears(head.key, head.version):
-                doubtful.append(address)
-        self._ledger_index.show(self._slot, ended, doubtful)
-        self._completeness.note_known((self._slot,))
-        self._completeness.account_for((self._slot,))
+        deleted_addresses = []
+        doubtful_addresses = []
+        for address, head in self._heads.items():
+            if not isinstance(head, Record):  # without its key, the row cannot be verified
+                doubtful_addresses.append(address)
+            elif changed.surely_clears(head.key, head.version):
+                deleted_addresses.append(address)
+            elif changed.clears(head.key, head.version):
+                doubtful_addresses.append(address)
+        self._ledger_index.show(self._slot, deleted_addresses, doubtful_addresses)
+
+        slots = (self._slot,)
+        self._completeness.note_known(slots)
+        self._completeness.account_for(slots)
         if suspension.hidden:
-            self._completeness.pass_over((self._slot,))
+            self._completeness.pass_over(slots)

@@ -14,8 +14,7 @@ from bisect import bisect_left
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import pairwise, takewhile
-from operator import eq
+from itertools import pairwise
 from statistics import median_high
 from typing import NamedTuple
 
@@ -49,6 +48,7 @@ class ChangedKeys:
 
     @classmethod
     def of(cls, plain: PlainChanges) -> ChangedKeys:
+        """Build the set from the form that `plain` returns."""
         keys, prefixes = plain
         return cls(array("q", sorted(keys)), dict(prefixes))
 
@@ -62,16 +62,18 @@ class ChangedKeys:
 
     def add_key(self, hashed: int) -> bool:
         """Add a key's fingerprint, and return whether it is new."""
-        at = bisect_left(self.keys, hashed)
-        is_new = hashed not in self.keys[at : at + 1]
+        position = bisect_left(self.keys, hashed)
+        is_new = hashed not in self.keys[position : position + 1]
         if is_new:
-            self.keys.insert(at, hashed)
+            self.keys.insert(position, hashed)
         return is_new
 
     def add_prefix(self, selector: bytes, version: int) -> None:
+        """Record a prefix delete that covers all versions up to ``version``."""
         self.prefixes[selector] = max(version, self.prefixes.get(selector, 0))
 
     def update(self, other: ChangedKeys) -> None:
+        """Add all changed keys and deleted prefixes of ``other``."""
         if not self.keys:
             self.keys = other.keys[:]
         elif other.keys and other.keys != self.keys:
@@ -81,7 +83,7 @@ class ChangedKeys:
 
     def merge_prefixes(self) -> None:
         """Shorten the list of deleted prefixes by merging similar ones into a common prefix."""
-        self.prefixes = dict(_merged(tuple(sorted(self.prefixes.items()))))
+        self.prefixes = dict(_merge_similar_prefixes(tuple(sorted(self.prefixes.items()))))
 
     def surely_clears(self, key: bytes, version: int) -> bool:
         """Return whether a prefix delete has certainly removed this entry.
@@ -101,30 +103,46 @@ class ChangedKeys:
 
     def has(self, key: bytes, hashed: int) -> bool:
         """Return whether the key with this fingerprint may have changed."""
-        at = bisect_left(self.keys, hashed)
-        return hashed in self.keys[at : at + 1] or any_selects(self.prefixes, key)
+        position = bisect_left(self.keys, hashed)
+        return hashed in self.keys[position : position + 1] or any_selects(self.prefixes, key)
 
 
 @lru_cache(maxsize=8)  # most slots have the same prefixes
-def _merged(prefixes: _Prefixes) -> _Prefixes:
-    """Merge the most similar half of these selectors, but none of different namespaces."""
-    prefixes = tuple(sorted(prefixes, key=lambda entry: prefix_of(entry[0])))
-    starts = [prefix_of(selector) for selector, _ in prefixes]
-    lengths = [_common_length(first, second) for first, second in pairwise(starts)]
-    least = median_high([*filter(None, lengths)] or [1])
-    merged = [*prefixes[:1]]
-    for entry, length in zip(prefixes[1:], lengths, strict=True):
-        if length >= least:
-            merged[-1] = prefix_of(merged[-1][0])[:length], ANY_VERSION
+def _merge_similar_prefixes(prefixes: _Prefixes) -> _Prefixes:
+    """Shorten a list of prefix deletes by merging the most similar half into common prefixes.
+
+    A merged prefix covers more keys than were deleted, so it gets ANY_VERSION. Prefixes of
+    different namespaces are never merged.
+    """
+    deletes = sorted(prefixes, key=lambda delete: prefix_of(delete[0]))
+    sorted_prefixes = [prefix_of(selector) for selector, _ in deletes]
+
+    # Neighbours are merged if they have at least the median number of bytes in common.
+    common_lengths = [
+        _common_prefix_length(first, second) for first, second in pairwise(sorted_prefixes)
+    ]
+    nonzero_lengths = [length for length in common_lengths if length > 0]
+    min_length = median_high(nonzero_lengths) if nonzero_lengths else 1
+
+    merged = deletes[:1]
+    for delete, common_length in zip(deletes[1:], common_lengths, strict=True):
+        if common_length >= min_length:
+            previous_selector, _ = merged[-1]
+            merged[-1] = prefix_of(previous_selector)[:common_length], ANY_VERSION
         else:
-            merged.append(entry)
+            merged.append(delete)
     return tuple(merged)
 
 
-def _common_length(first: bytes, second: bytes) -> int:
+def _common_prefix_length(first: bytes, second: bytes) -> int:
+    """Return how many leading bytes two prefixes share; 0 if their namespaces differ."""
     if not second.startswith(namespace_of(first)):
         return 0
-    return sum(takewhile(bool, map(eq, first, second)))
+
+    for position, (first_byte, second_byte) in enumerate(zip(first, second, strict=False)):
+        if first_byte != second_byte:
+            return position
+    return min(len(first), len(second))
 
 
 class Baseline(NamedTuple):
@@ -193,17 +211,18 @@ class Suspension:
             leaves: The slot's index.
             ended: The numbers of the rows under a deleted prefix. Their expiry stays UNCHECKED.
         """
-        expiries = {
+        former_expiries = {
             location: expires
-            for columns in self.hidden
-            for location, expires in zip(*columns, strict=True)
+            for locations, expiries in self.hidden
+            for location, expires in zip(locations, expiries, strict=True)
             if expires != UNCHECKED and location & ROW_MASK not in ended
         }
-        keys = set(self.changed.keys)
+        changed_keys = set(self.changed.keys)
+
         for leaf in leaves:
-            for at, (key_hash, location, expires, _) in enumerate(zip(*leaf.columns, strict=True)):
-                if (
-                    expires == UNCHECKED
-                    and fingerprint(key_hash, location >> ADDRESS_BITS) not in keys
-                ):
-                    yield leaf, at, expiries.get(location, UNCHECKED)
+            rows = zip(*leaf.columns, strict=True)
+            for position, (key_hash, location, expires, _) in enumerate(rows):
+                if expires != UNCHECKED:  # the row is not hidden
+                    continue
+                if fingerprint(key_hash, location >> ADDRESS_BITS) not in changed_keys:
+                    yield leaf, position, former_expiries.get(location, UNCHECKED)

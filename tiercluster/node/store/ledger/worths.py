@@ -49,12 +49,13 @@ def worth_of(record: Record, hits: int = 0) -> int:
     Manifests and the tokens of tags get the highest cost, because other values depend on them.
     """
     key, _, flags, value = record
-    is_pointer = is_token(key) or is_manifest(value, flags)
-    cost = (COST if is_pointer else flags & COST) >> COST_SHIFT
-    return with_hits(size_of(len(key) + len(value)) << _SIZE_SHIFT | cost << _HITS_BITS, hits)
+    has_dependents = is_token(key) or is_manifest(value, flags)
+    cost_class = (COST if has_dependents else flags & COST) >> COST_SHIFT
+    return with_hits(size_of(len(key) + len(value)) << _SIZE_SHIFT | cost_class << _HITS_BITS, hits)
 
 
 def with_hits(worth: int, hits: int) -> int:
+    """Return the packed worth with its hit count replaced."""
     return worth & ~MAX_HITS | min(hits, MAX_HITS)
 
 
@@ -92,6 +93,7 @@ def _cost_in(worth: int) -> float:
 
 @cache
 def _seconds_in(worth: int) -> float:
+    """Return how long the entry took to compute, as far as its cost class tells."""
     return COSTS_S[(worth >> _HITS_BITS) & _COST_MASK]
 
 
@@ -104,6 +106,7 @@ class SlotTally:
         self._bytes = Counter[int]()
 
     def add(self, slot: int, worth: int, count: int) -> None:
+        """Add ``count`` entries of this packed worth to a slot; a negative count removes them."""
         self.count += count
         self._counts[slot] += count
         self._bytes[slot] += count * bytes_in(worth)
@@ -112,9 +115,14 @@ class SlotTally:
         return self._counts[slot] > 0
 
     def of(self, slots: Iterable[int]) -> Amount:
-        found = self._counts.keys() & slots if self.count else ()
-        count = sum(map(self._counts.__getitem__, found))
-        return Amount(count, sum(map(self._bytes.__getitem__, found)))
+        """Return the number of entries in these slots, and their bytes."""
+        if not self.count:
+            return Amount(0, 0)
+
+        counted_slots = self._counts.keys() & slots
+        count = sum([self._counts[slot] for slot in counted_slots])
+        size_bytes = sum([self._bytes[slot] for slot in counted_slots])
+        return Amount(count, size_bytes)
 
 
 class RowWorths:
@@ -137,8 +145,8 @@ class RowWorths:
 
     def get(self, id: int) -> int:
         """Return the packed size, cost and hits of the entry with this id; 0 if it is absent."""
-        rows, at = self._search(id)
-        return rows[at] & MAX_WORTH if at >= 0 else 0
+        rows, position = self._search(id)
+        return rows[position] & MAX_WORTH if position >= 0 else 0
 
     def rows_in(self, slot: int) -> Iterator[tuple[int, int]]:
         """Yield the id and the packed size, cost and hits of a slot's entries, the oldest first."""
@@ -146,10 +154,13 @@ class RowWorths:
             yield slot << ROW_BITS | row >> WORTH_BITS, row & MAX_WORTH
 
     def _search(self, id: int) -> tuple[array[int], int]:
+        """Return the array of the row's slot, and the row's position in it (-1 if absent)."""
         rows = self._slots.get(id >> ROW_BITS, _NO_ROWS)
         number = id & ROW_MASK
-        at = bisect_left(rows, number << WORTH_BITS)
-        return rows, at if at < len(rows) and rows[at] >> WORTH_BITS == number else -1
+        position = bisect_left(rows, number << WORTH_BITS)
+        if position < len(rows) and rows[position] >> WORTH_BITS == number:
+            return rows, position
+        return rows, -1
 
     # --- changes ----------------------------------------------------------------------------------
 
@@ -159,38 +170,49 @@ class RowWorths:
         if rows is None:
             rows = self._slots[id >> ROW_BITS] = array("Q")
         rows.append((id & ROW_MASK) << WORTH_BITS | worth)
-        self._tally(id >> ROW_BITS, rows[-1], 1)
+        self._update_totals(id >> ROW_BITS, rows[-1], 1)
 
     def load(self, slot: int, column: bytes) -> None:
         """Load the packed sizes, costs and hits of an empty slot from a serialized array."""
-        if column:
-            self._slots[slot] = rows = array("Q", column)
-            for row, count in Counter(map((MAX_WORTH | _IS_MANIFEST).__and__, rows)).items():
-                self._tally(slot, row, count)
+        if not column:
+            return
+        rows = array("Q", column)
+        self._slots[slot] = rows
+
+        # Hot path: a restart loads every row. Rows that differ only in their numbers are counted
+        # together, and `map` strips those numbers without a loop in Python.
+        without_number = (MAX_WORTH | _IS_MANIFEST).__and__
+        for row, count in Counter(map(without_number, rows)).items():
+            self._update_totals(slot, row, count)
 
     def column(self, slot: int) -> bytes:
-        """Return what `load` takes."""
+        """Serialize a slot's array, in the form that `load` takes."""
         return bytes(self._slots.get(slot, _NO_ROWS))
 
     def change(self, id: int, worth: int) -> None:
-        rows, at = self._search(id)
-        self._tally(id >> ROW_BITS, rows[at], -1)
-        rows[at] = rows[at] & ~MAX_WORTH | worth
-        self._tally(id >> ROW_BITS, rows[at], 1)
+        """Replace the packed size, cost and hits of an existing row."""
+        rows, position = self._search(id)
+        self._update_totals(id >> ROW_BITS, rows[position], -1)
+        rows[position] = rows[position] & ~MAX_WORTH | worth
+        self._update_totals(id >> ROW_BITS, rows[position], 1)
 
     def remove(self, id: int) -> None:
-        rows, at = self._search(id)
-        if at >= 0:
-            self._tally(id >> ROW_BITS, rows.pop(at), -1)
+        """Forget a row, if it is present."""
+        rows, position = self._search(id)
+        if position >= 0:
+            self._update_totals(id >> ROW_BITS, rows.pop(position), -1)
 
-    def _tally(self, slot: int, row: int, count: int) -> None:
+    def _update_totals(self, slot: int, row: int, count: int) -> None:
+        """Add ``count`` rows like this packed one to all totals; a negative count removes them."""
         worth = row & MAX_WORTH
-        band = band_in(worth)
+        band = band_in(worth)  # the computing time saved per byte, on a logarithmic scale
         self._by_band.add(band, count * bytes_in(worth))
+
         if is_valuable(band) and not row & _IS_MANIFEST:
             self.valuable.add(slot, worth, count)
             if _seconds_in(worth) >= PRECIOUS_S:
                 self._by_band.precious[band] += count
+
         if row & _LACKS_COPY:
             self.lacking.add(slot, worth, count)
 
@@ -198,35 +220,43 @@ class RowWorths:
 
     def note_copies(self, id: int, is_lacking: bool) -> None:
         """Record whether another replica may lack this entry, if it is costly or often read."""
-        rows, at = self._search(id)
-        if at < 0:
+        rows, position = self._search(id)
+        if position < 0:
             return
         if is_lacking:
-            self._mark(id >> ROW_BITS, rows, at)
-        elif rows[at] & _LACKS_COPY:
-            rows[at] ^= _LACKS_COPY
-            self.lacking.add(id >> ROW_BITS, rows[at] & MAX_WORTH, -1)
+            self._mark_lacking(id >> ROW_BITS, rows, position)
+        elif rows[position] & _LACKS_COPY:
+            rows[position] ^= _LACKS_COPY
+            self.lacking.add(id >> ROW_BITS, rows[position] & MAX_WORTH, -1)
 
     def doubt_copies(self, slot: int) -> None:
         """Mark a slot's costly or often-read entries as possibly missing on another replica."""
         rows = self._slots.get(slot, _NO_ROWS)
-        for at in range(len(rows)):
-            self._mark(slot, rows, at)
+        for position in range(len(rows)):
+            self._mark_lacking(slot, rows, position)
 
-    def _mark(self, slot: int, rows: array[int], at: int) -> None:
-        if not rows[at] & _LACKS_COPY and is_valuable(band_in(rows[at] & MAX_WORTH)):
-            rows[at] |= _LACKS_COPY
-            self.lacking.add(slot, rows[at] & MAX_WORTH, 1)
+    def _mark_lacking(self, slot: int, rows: array[int], position: int) -> None:
+        """Mark a row as possibly missing on another holder, if it is valuable."""
+        if not rows[position] & _LACKS_COPY and is_valuable(band_in(rows[position] & MAX_WORTH)):
+            rows[position] |= _LACKS_COPY
+            self.lacking.add(slot, rows[position] & MAX_WORTH, 1)
 
     def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
         """Return the id and band of a slot's entries that another replica may lack.
 
         The second result is the number of entries examined, by which the caller paces its work.
         """
-        rows = self._slots[slot] if self.lacking.has_any(slot) else _NO_ROWS
-        marked = filter(_LACKS_COPY.__and__, rows)
-        first = slot << ROW_BITS
-        return [(first | row >> WORTH_BITS, band_in(row & MAX_WORTH)) for row in marked], len(rows)
+        if not self.lacking.has_any(slot):
+            return [], 0
+
+        rows = self._slots[slot]
+        slot_bits = slot << ROW_BITS
+        lacking_rows = [
+            (slot_bits | row >> WORTH_BITS, band_in(row & MAX_WORTH))
+            for row in rows
+            if row & _LACKS_COPY
+        ]
+        return lacking_rows, len(rows)
 
 
 _NO_ROWS = array("Q")

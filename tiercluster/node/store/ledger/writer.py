@@ -1,11 +1,11 @@
-"""Commits changes of persistent entries to disk, and delays the answers that depend on them.
+"""Commits a node's persistent entries to its on-disk ledger, and delays answers until then.
 
 One command is under way at a time, so the changes that come meanwhile share the next fsync. A
 commit begins at once if an answer waits for it, and otherwise after at most BATCH_S.
 
 Each commit has a *header* with the map under which the ledger is complete. The next process trusts
-the ledger unless its own map *voids* that header (`TierMap.releases_ledger`). That is how a sick
-disk is left behind:
+the ledger unless its own map *voids* that header (`TierMap.releases_ledger`). That is how the
+node carries on without a failing disk:
 
     VALID <--the disk fails, or works again--> FAILING
       ^                                           | an answer waits, so VoidLedger is applied
@@ -21,7 +21,7 @@ that depend on it wait or fail meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -72,9 +72,10 @@ MAX_HELD_BYTES = 64 * 2**20  # of their bodies
 HELD_S = 30.0  # for a request without a deadline
 LAST_ROW = ROW_MASK - 2**32  # 68 billion writes; then the ledger is replaced by a new one
 
-_ABOUT_ALL_KEYS = Kind.SCAN, Kind.DELETE_PREFIX
-_HAVE_REMEDY = FailureKind.NO_SPACE, FailureKind.READ_ONLY
-_LATE = Refusal("the disk has not recorded a change of a persistent key in time")
+_COMMIT_COUNTER_BITS = 30  # of a commit's number, below the hash of the process's id
+_REQUESTS_ABOUT_ALL_KEYS = Kind.SCAN, Kind.DELETE_PREFIX
+_FAILURES_WITH_REMEDY = FailureKind.NO_SPACE, FailureKind.READ_ONLY
+_NOT_COMMITTED_IN_TIME = Refusal("the disk has not recorded a change of a persistent key in time")
 _NO_COMMIT = Committed((), (), (), earliest=inf, size_bytes=0, lowest=LAST, clock=0.0)
 
 
@@ -135,11 +136,13 @@ class NewHeader(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Held:
+class _HeldAnswer:
     """An answer that waits for a commit.
 
     Attributes:
         is_needed: The wait is for correctness (invariant I8). Otherwise it only slows a writer.
+        until: When to stop waiting.
+        size_bytes: The size of the answer's body.
     """
 
     origin: Origin
@@ -147,6 +150,7 @@ class _Held:
     commit: int
     is_needed: bool
     until: float
+    size_bytes: int
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -183,32 +187,45 @@ class LedgerWriter(Job):
     def __post_init__(self) -> None:
         self._table = self.store.ledger_index
         self._budget = self.store.budget
-        self._homing = self.background.throttle()
-        self._sweeping = self.background.throttle()
-        # Persistent entries have piled up in other tiers during an outage of the disk.
-        self._has_backlog = False
-        # A new ledger numbers its commits unlike any other, so that the number identifies it.
-        self._table.number_commits_from(xxh32_intdigest(self.view.process_id.encode()) << 30 | 1)
-        self._shrinks_in = 0  # the first commit that has to shrink the files
-        self._found_commits = 0, 0
-        self._lifetime = -1  # the table's ``lifetime`` at the last successful commit
-        self._claim: TierMap | None = None  # the map in the newest header that the disk may have
-        self._result = _NO_COMMIT
-        self._held: list[_Held] = []
-        self._held_bytes = 0
-        self.commits = 0
-        self._failures = 0  # the commands that have failed since the last successful commit
-        self._behind_after = -1  # the value of ``commits`` when the disk last took no rows
-        self._map_version = 0  # under which the last header was made
-        self._is_provisional = False  # as in that header
-        self._offset_s = 0.0  # of the wall clock, at the last commit
-        self._is_sending = False  # a commit or a load is under way
-        self._is_fetching = False  # displaced entries are being read
+        self._displaced_throttle = self.background.throttle()
+        self._sweep_throttle = self.background.throttle()
         self._is_stopped = False
+
+        # A new ledger numbers its commits unlike any other, so that the number identifies it.
+        process_hash = xxh32_intdigest(self.view.process_id.encode())
+        self._table.number_commits_from(process_hash << _COMMIT_COUNTER_BITS | 1)
+
+        # What is on the disk.
+        self.commits = 0
+        self._found_commits = 0, 0  # see `note_found`
+        self._committed_lifetime: int | None = None  # the table's ``lifetime`` at the last commit
+        self._last_result = _NO_COMMIT
+        self._shrink_commit = 0  # the first commit that has to shrink the files
+
+        # The newest header that the disk may have.
+        self._header_map: TierMap | None = None
+        self._map_version = 0  # 0 if the last commit had no header
+        self._is_header_provisional = False
+        self._wall_offset_s = 0.0  # the wall clock's offset at the last commit
+
+        # The commit or load that is under way.
+        self._is_sending = False
         self._sent_at = -inf
+        self._overdue_at = inf
+
+        # Failures of the disk.
+        self._failure_count = 0  # since the last successful commit
         self._pause_until = -inf
-        self._overdue_at = inf  # of the command that is under way
         self._is_bypassed = False  # see `_should_bypass`
+        self._commits_at_last_outage: int | None = None
+
+        # Answers that wait for a commit.
+        self._held: list[_HeldAnswer] = []
+        self._held_bytes = 0
+
+        # Persistent entries that are in other tiers, and still need a row.
+        self._has_backlog = False  # they have piled up during an outage of the disk
+        self._is_fetching = False
         self._fetch_at = -inf
 
     def note_found(self, found: FoundLedger) -> None:
@@ -229,8 +246,8 @@ class LedgerWriter(Job):
         """
         self._table.adopt(found, count, shift_s)
         self._found_commits = 0, 0
-        self._claim = claim
-        self._lifetime = self._table.lifetime
+        self._header_map = claim
+        self._committed_lifetime = self._table.lifetime
         self.store.parts.resume_records()
 
     def stop(self) -> None:
@@ -253,11 +270,14 @@ class LedgerWriter(Job):
     @property
     def commits_on_disk(self) -> tuple[int, int]:
         """The range of numbers that the disk's last commit may have; empty without a ledger."""
-        return (self._table.durable, self._table.commit) if self._exists else self._found_commits
+        if self._exists_on_disk:
+            return self._table.durable, self._table.commit
+        return self._found_commits
 
     @property
-    def _exists(self) -> bool:
-        return self._lifetime == self._table.lifetime
+    def _exists_on_disk(self) -> bool:
+        """Whether the current ledger was adopted from the disk, or has had a successful commit."""
+        return self._committed_lifetime == self._table.lifetime
 
     @property
     def state(self) -> LedgerState:
@@ -266,8 +286,9 @@ class LedgerWriter(Job):
             return LedgerState.FAILING if self._is_failing else LedgerState.VALID
         if self._is_failing:
             return LedgerState.VOID
-        is_behind = self.commits == self._behind_after
-        return LedgerState.BEHIND if is_behind else LedgerState.CAUGHT_UP
+
+        has_committed_since_outage = self.commits != self._commits_at_last_outage
+        return LedgerState.CAUGHT_UP if has_committed_since_outage else LedgerState.BEHIND
 
     @property
     def _rules(self) -> WriterRules:
@@ -275,12 +296,20 @@ class LedgerWriter(Job):
 
     @property
     def _is_void(self) -> bool:
-        return self._claim is None or self.view.map.releases_ledger(self.view.node, self._claim)
+        """Whether a restart would distrust the ledger, because it has no valid header."""
+        if self._header_map is None:
+            return True
+        return self.view.map.releases_ledger(self.view.node, self._header_map)
 
     @property
     def _is_failing(self) -> bool:
-        is_out = not self.store.is_disk_writable
-        return is_out or self._is_bypassed or self._failures > 0 or self._table.former is not None
+        """Whether the disk takes no commits at present, or still has rows that were discarded."""
+        return (
+            not self.store.is_disk_writable
+            or self._is_bypassed
+            or self._failure_count > 0
+            or self._table.former is not None
+        )
 
     def _should_bypass(self, now: float) -> bool:
         """Return whether to treat the ledger as failing, although its disk has not failed.
@@ -299,14 +328,19 @@ class LedgerWriter(Job):
         That command tells the cluster not to trust this node's persistent entries after a restart.
         It is needed when answers are waiting for a failing disk, or the entries were discarded.
         """
-        if self._claim is None or self.state is not LedgerState.FAILING:
+        if self._header_map is None or self.state is not LedgerState.FAILING:
             return 0
-        if self._table.former is not None:
-            return self._claim.version
+
+        were_rows_discarded = self._table.former is not None
+        if were_rows_discarded:
+            return self._header_map.version
         if self._has_last_copies_in_service:
             return 0
-        is_awaited = self._is_awaited_elsewhere or any(held.is_needed for held in self._held)
-        return self._claim.version if is_awaited else 0
+
+        are_answers_waiting = self._is_awaited_elsewhere or any(
+            held.is_needed for held in self._held
+        )
+        return self._header_map.version if are_answers_waiting else 0
 
     @property
     def _has_last_copies_in_service(self) -> bool:
@@ -336,10 +370,13 @@ class LedgerWriter(Job):
         return self._table.awaited > self._table.durable
 
     def declines_fill(self, key: bytes, slot: int) -> bool:
-        """Return whether caching a recomputed value could cost last copies on a failing disk.
+        """Return whether to refuse a recomputed value, to protect last copies on a failing disk.
 
-        It would void a valid ledger. In a void one, it would trade the row for a copy in memory.
-        The reader of a file misses before any commit has failed.
+        If the ledger is still trusted, replacing one row would force the cluster to distrust all of
+        them. If it is not, the write would trade a row on disk for a copy that is only in memory.
+
+        An unreadable file counts as a failure too, because its reader gets a miss, and recomputes
+        the value, before any commit has failed.
         """
         is_failing = self._is_failing or self.store.parts.is_unreadable(key)
         if not (is_failing and self._table.may_have(key, slot)):
@@ -350,14 +387,16 @@ class LedgerWriter(Job):
     def has_stale_rows(self) -> bool:
         """Whether the disk may still have entries that were changed or discarded in memory."""
         table = self._table
-        return self._exists and bool(table.expiries or table.gaps or table.deferred)
+        return self._exists_on_disk and bool(table.expiries or table.gaps or table.deferred)
 
     @property
     def is_flushed(self) -> bool:
         """Whether the disk has all changes, and no command is under way."""
         table = self._table
-        is_due = table.pending or table.displaced or table.cleared or self.store.parts.unrecorded
-        return not (is_due or self._is_sending or self.has_stale_rows)
+        has_changes = (
+            table.pending or table.displaced or table.cleared or self.store.parts.unrecorded
+        )
+        return not (has_changes or self._is_sending or self.has_stale_rows)
 
     @property
     def is_busy(self) -> bool:
@@ -384,21 +423,27 @@ class LedgerWriter(Job):
         """
         if origin.has_awaited_ledger:
             return False
+
         commit = self._needed_commit(origin)
-        is_needed = commit > 0 and self._rules.is_trusted
-        if not (is_needed or (origin.client and self._must_slow_down(origin, now))):
+        is_needed_for_safety = commit > 0 and self._rules.is_trusted
+        must_wait = is_needed_for_safety or (origin.client and self._must_slow_down(origin, now))
+        if not must_wait:
             return False
-        until = origin.deadline or now + HELD_S
-        if not is_needed:
+
+        wait_until = origin.deadline or now + HELD_S
+        if not is_needed_for_safety:
+            # The delay only slows the writer down, so use at most half of its remaining time.
             commit = self._table.commit
-            until = (now + until) / 2
-        held = _Held(origin, answer, commit, is_needed, until)
+            wait_until = (now + wait_until) / 2
+
+        _, _, body = answer
+        held = _HeldAnswer(origin, answer, commit, is_needed_for_safety, wait_until, len(body))
         origin.has_awaited_ledger = True
         if len(self._held) < MAX_HELD and self._held_bytes < MAX_HELD_BYTES:
             self._held.append(held)
-            self._held_bytes += len(answer[2])
+            self._held_bytes += held.size_bytes
         else:
-            self._give_up(held)
+            self._stop_holding(held)
         return True
 
     def _needed_commit(self, origin: Origin) -> int:
@@ -408,7 +453,7 @@ class LedgerWriter(Job):
         # 2. Client B reads x, and misses at once.
         # 3. The power fails. After the start B reads the value that it has seen gone.
         table = self._table
-        if origin.kind not in _ABOUT_ALL_KEYS:
+        if origin.kind not in _REQUESTS_ABOUT_ALL_KEYS:
             return table.due_for(origin.keys)
         # These answers also show the absence of rows that were discarded without their keys.
         return table.last_due
@@ -416,135 +461,198 @@ class LedgerWriter(Job):
     def _must_slow_down(self, origin: Origin, now: float) -> bool:
         """Return whether to delay a persistent write's answer, because disk commits are lagging."""
         table = self._table
-        is_slow = self._is_sending and now > self._sent_at + MAX_LAG_S
-        if not (is_slow or table.pending_bytes > MAX_LAG_BYTES) or not self._rules.takes_rows:
+        is_commit_slow = self._is_sending and now > self._sent_at + MAX_LAG_S
+        is_lagging = is_commit_slow or table.pending_bytes > MAX_LAG_BYTES
+        if not is_lagging or not self._rules.takes_rows:
             return False
+
+        # Only requests about persistent keys are delayed.
         return any(key in table.displaced or table.find(key, slot_of(key)) for key in origin.keys)
 
     def shrink(self) -> None:
         """Have the next commit give the room of all deleted rows back to the file system."""
-        self._shrinks_in = self._table.commit
+        self._shrink_commit = self._table.commit
 
     @property
     def is_shrinking(self) -> bool:
-        return self._exists and self._shrinks_in > self._table.durable
+        return self._exists_on_disk and self._shrink_commit > self._table.durable
 
-    def _release(self, now: float) -> None:
+    def _release_answers(self, now: float) -> None:
+        """Send the held answers that need not wait any longer, or whose time has run out."""
         rules = self._rules
-        waiting, self._held = self._held, []
+        held_answers, self._held = self._held, []
         # The commits of a disk that is short of space are small, so one does not end the lag.
         is_lagging = self._budget.is_short and self._table.pending_bytes > MAX_LAG_BYTES
-        for held in waiting:
-            may_wait = rules.is_trusted if held.is_needed else rules.takes_rows
-            is_due = held.commit <= self._table.durable and (held.is_needed or not is_lagging)
-            if is_due or not may_wait:
+
+        for held in held_answers:
+            is_committed = held.commit <= self._table.durable
+            if held.is_needed:
+                may_send = is_committed or not rules.is_trusted
+                is_out_of_time = now > held.until and now > held.origin.waits_until
+            else:  # the answer is held only to slow its writer down
+                may_send = (is_committed and not is_lagging) or not rules.takes_rows
+                is_out_of_time = now > held.until
+
+            if may_send:
                 self.outbox.answer(held.origin, held.answer)
-            elif now > held.until and not (held.is_needed and now <= held.origin.waits_until):
-                self._give_up(held)
+            elif is_out_of_time:
+                self._stop_holding(held)
             else:
                 self._held.append(held)
-        self._held_bytes = sum([len(held.answer[2]) for held in self._held])
 
-    def _give_up(self, held: _Held) -> None:
-        held.origin.withheld = held.answer[1] if held.is_needed else None
-        status = Status.UNKNOWN_OUTCOME if held.origin.client else Status.RETRY
-        self.outbox.answer(held.origin, (status, _LATE, b"") if held.is_needed else held.answer)
+        self._held_bytes = sum([held.size_bytes for held in self._held])
+
+    def _stop_holding(self, held: _HeldAnswer) -> None:
+        """Answer a request without waiting any longer for its commit.
+
+        If the answer would reveal a change that a crash could still undo, send an error instead.
+        """
+        origin = held.origin
+        if not held.is_needed:
+            origin.withheld = None
+            self.outbox.answer(origin, held.answer)
+            return
+
+        _, fields, _ = held.answer
+        origin.withheld = fields
+        status = Status.UNKNOWN_OUTCOME if origin.client else Status.RETRY
+        self.outbox.answer(origin, (status, _NOT_COMMITTED_IN_TIME, b""))
 
     # --- commands ---------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
         """Release the answers that need not wait any longer, and send the next command."""
         table = self._table
-        health = self.store.tier_health
         self._is_bypassed = self._should_bypass(now)
         if self.view.map.has_ledgers:
             table.begin_use()
         if table.is_used:
             self._enforce_limits()
-        is_ours = not (self.is_starting() or self._is_stopped)
-        table.set_open(is_open=is_ours and self._rules.takes_rows)
+
+        may_use_disk = not (self.is_starting() or self._is_stopped)
+        table.set_open(is_open=may_use_disk and self._rules.takes_rows)
         if self.commits and not table.is_open:
-            self._behind_after = self.commits
+            self._commits_at_last_outage = self.commits
         if not table.is_used:
             return
-        if table.displaced and table.is_open and not self._is_fetching and now >= self._fetch_at:
-            self._fetch_displaced(now)
-        elif table.displaced and not self._is_fetching and now >= self._fetch_at:
-            self._prune_displaced(now)
+
+        # Displaced entries are persistent entries that the ledger could not take at first.
+        if table.displaced and not self._is_fetching and now >= self._fetch_at:
+            if table.is_open:
+                self._fetch_displaced(now)
+            else:
+                self._prune_displaced(now)
+
         if self._held:
-            self._release(now)
-        if self._is_sending or now < self._pause_until or not is_ours or table.former:
-            return
-        # No commit leaves while a change is deferred, as its header would vouch for the old row.
-        # A disk that is out because it is full must evict in order to return.
+            self._release_answers(now)
+
+        must_wait = self._is_sending or now < self._pause_until or table.former is not None
+        if may_use_disk and not must_wait:
+            self._send_next_command(now)
+
+    def _send_next_command(self, now: float) -> None:
+        """Commit the queued changes, or load more of the index from the disk, if either is due."""
+        table = self._table
+        health = self.store.tier_health
+
+        # A disk that is out of service because it is full must evict in order to return.
         must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
+        # While a change waits for its slot's index to load, a commit's header would wrongly declare
+        # the old row to be current.
         may_commit = (COLD in health.writable or must_evict) and not table.deferred
         may_load = bool(table.unloaded) and health.tiers[COLD].is_readable
-        if may_commit and not (may_load and self._loads_first) and self._is_commit_due(now):
+
+        is_commit_next = may_commit and not (may_load and self._should_load_first)
+        if is_commit_next and self._is_commit_due(now):
             self._commit(now)
         elif may_load and (table.deferred or table.wanted or not self.store.is_sealed):
             self._load(now)
 
     @property
-    def _loads_first(self) -> bool:
+    def _should_load_first(self) -> bool:
         """Whether reading the index back goes before the next commit.
 
         Any key of an unloaded slot may have a row. So if a returning replica made its ledger valid
         at once, all writes of its owners would wait for the index.
         """
-        is_needed = self._rules.is_trusted or self._held or self.store.is_sealed
-        return bool(self._table.wanted) or not is_needed
+        is_commit_needed = self._rules.is_trusted or self._held or self.store.is_sealed
+        return bool(self._table.wanted) or not is_commit_needed
 
     def _enforce_limits(self) -> None:
+        """Discard what has outgrown its limit, and stop tracking changes to a distrusted ledger."""
         table = self._table
         if table.defers_too_many:
             self.store.give_up_unloaded(list(table.deferred))
-        if table.last_row > LAST_ROW:
+
+        if table.last_row > LAST_ROW:  # row numbers are running out, so start a new ledger
             self.store.lose(None, "tier_lost", table.count)
             self.store.abandon_ledger()
             table.renumber_rows()
-        is_behind = table.former or table.dirty or table.cleared or table.awaited > table.durable
-        if is_behind and not self._rules.is_trusted:
+
+        is_waiting_for_disk = (
+            table.former or table.dirty or table.cleared or table.awaited > table.durable
+        )
+        if is_waiting_for_disk and not self._rules.is_trusted:
             table.note_void()
             self.on_settled()
 
     def _is_commit_due(self, now: float) -> bool:
-        table = self._table
-        result = self._result
-        most_bytes = min(MAX_LAG_BYTES, self._max_put_bytes)
-        has_many = len(table.pending) > table.max_rows or len(table.expiries) > PORTION
-        is_behind = has_many or table.pending_bytes > most_bytes
-        is_new_map = self._map_version != self.view.version and self.store.holds_slots
-        if self._held or is_behind or is_new_map or self._failures or self._is_too_large(now):
+        """Return whether to send a commit now, or to go on collecting changes."""
+        if self._is_commit_urgent(now):
             return True
-        if self.is_shrinking or self._is_awaited_elsewhere or table.yielding:
-            return True
-        if now < self._sent_at + BATCH_S and not self.store.is_sealed:
-            return False
-        if table.read and self.store.is_sealed:  # a process that only reads has no other commit
-            return True
-        if table.resumed_in > table.durable:  # or a crash would hide the restored rows again
-            return True
-        # A key is dirty without any row if it changed before its slot was read back.
-        has_changes = table.pending or table.cleared or table.dirty
-        if (
-            has_changes
-            or self._is_provisional
-            or self.store.parts.unrecorded
-            or self.has_stale_rows
-        ):
-            return True
-        return (
-            self._exists
-            and not self.store.is_sealed
-            and (
-                result.earliest + table.index.shift_s < now - GRACE_S - SWEEP_S
-                or (self._has_rows_to_sweep and self._sweeping.allows(now))
-                or abs(self.wall.offset_s - self._offset_s) > CLOCK_STEP_S
-            )
-        )
 
-    def _max_bytes(self, is_growing: bool) -> int:
+        is_closing = self.store.is_sealed
+        if now < self._sent_at + BATCH_S and not is_closing:
+            return False
+        if self._has_changes_to_commit():
+            return True
+        return self._exists_on_disk and not is_closing and self._is_maintenance_due(now)
+
+    def _is_commit_urgent(self, now: float) -> bool:
+        """Return whether a commit is needed at once, without the usual wait for more changes."""
+        table = self._table
+        is_batch_full = (
+            len(table.pending) > table.max_rows
+            or len(table.expiries) > PORTION
+            or table.pending_bytes > min(MAX_LAG_BYTES, self._max_put_bytes)
+        )
+        needs_new_header = self._map_version != self.view.version and self.store.holds_slots
+        must_retry = self._failure_count > 0
+        if self._held or is_batch_full or needs_new_header or must_retry:
+            return True
+
+        must_free_space = self._is_too_large(now) or self.is_shrinking or bool(table.yielding)
+        return must_free_space or self._is_awaited_elsewhere
+
+    def _has_changes_to_commit(self) -> bool:
+        """Return whether anything has changed in memory that the ledger should record."""
+        table = self._table
+
+        # Hit counts usually go along with other changes, but a process that only reads has none.
+        if table.read and self.store.is_sealed:
+            return True
+        # Until the restoration of hidden rows is committed, a crash would hide them again.
+        if table.resumed_in > table.durable:
+            return True
+        # A key is dirty without having a row if it changed before its slot's index was loaded.
+        if table.pending or table.cleared or table.dirty:
+            return True
+
+        has_changed_parts = bool(self.store.parts.unrecorded)
+        return self._is_header_provisional or has_changed_parts or self.has_stale_rows
+
+    def _is_maintenance_due(self, now: float) -> bool:
+        """Return whether to commit only to remove dead rows, or to record a jump of the clock."""
+        first_expiry = self._last_result.earliest + self._table.index.shift_s
+        if first_expiry < now - GRACE_S - SWEEP_S:
+            return True
+        if self._has_rows_to_sweep and self._sweep_throttle.allows(now):
+            return True
+
+        clock_jump_s = abs(self.wall.offset_s - self._wall_offset_s)
+        return clock_jump_s > CLOCK_STEP_S
+
+    def _size_limit(self, is_growing: bool) -> int:
         """Return the size limit of the ledger, given the space for large values and the log.
 
         ``is_growing`` says that entries are being added. Then, or while a large value waits for
@@ -562,65 +670,78 @@ class LedgerWriter(Job):
 
         It need not while a large value ranks below all its entries, as that value is evicted first.
         """
-        lowest = self._budget.ranking.lowest_row
-        if (
-            not self._exists
-            or lowest == LAST
-            or self._budget.ledger_bytes <= self._max_bytes(is_growing=False)
-        ):
+        lowest_row_rank = self._budget.ranking.lowest_row
+        has_evictable_rows = self._exists_on_disk and lowest_row_rank != LAST
+        if not has_evictable_rows:
             return False
-        return lowest <= self.store.parts.lowest(now)
+        if self._budget.ledger_bytes <= self._size_limit(is_growing=False):
+            return False
+        return lowest_row_rank <= self.store.parts.lowest(now)
 
     @property
     def _max_put_bytes(self) -> int:
         """The most bytes of new rows in one commit.
 
-        A commit evicts only older rows. So its own must be few, or they would displace rows of any
-        worth. On a disk that is short of space, SQLite's write-ahead log also needs room for the
-        whole commit, beside the database.
+        A commit evicts only rows of earlier commits. It must therefore be small, or its new rows
+        would push out older ones however valuable those are. On a disk that is short of space,
+        SQLite's write-ahead log also needs room for the whole commit, beside the database.
         """
         share = COMMIT_SHARE if self._budget.is_short else MAX_COMMIT_SHARE
         return min(self._budget.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
     def _commit(self, now: float) -> None:
+        """Send the queued changes to the disk process as one transaction."""
+        table = self._table
+        if not self._exists_on_disk:
+            self.store.parts.begin_records()
+        self.before_commit()
+        commit = self._build_commit(now)
+
+        is_too_large = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
+        table.sent(len(commit.read), may_evict=is_too_large or bool(commit.yielding))
+        self._sent_at = now
+        self._wall_offset_s = self.wall.offset_s
+
+        # A large commit gets more time before it counts as overdue.
+        data, values = commit.encode()
+        row_count = len(commit.puts) + len(commit.expiries) + len(commit.read)
+        size_bytes = len(data) + sum(len(value) for value in values)
+        extra_time_s = row_count * ROW_S + size_bytes / SLOWEST_BYTES_PER_S
+
+        command = partial(ColdCommit, data=data, values=values)
+        self._send(command, now, commit_number=commit.number, extra_time_s=extra_time_s)
+
+    def _build_commit(self, now: float) -> Commit:
+        """Gather the queued changes, and the limits within which the disk must evict."""
         table = self._table
         parts = self.store.parts
-        if not self._exists:
-            parts.begin_records()
         ranking = self._budget.ranking
-        self.before_commit()
         puts = table.next_puts(self._max_put_bytes, table.max_rows)
-        commit = Commit(
+        return Commit(
             number=table.commit,
-            is_new=not self._exists,
+            is_new=not self._exists_on_disk,
             header=self._next_header(now),
             process=self.view.process_id,
-            gaps=[*table.gaps],
+            # The changes.
+            gaps=list(table.gaps),
             puts=puts,
-            expiries={id: expires for id, (_, expires) in table.expiries.items()},
+            expiries={row_id: expires for row_id, (_, expires) in table.expiries.items()},
             parts=parts.records(table.commit),
             read=dict(islice(table.read.items(), table.max_rows)),
-            spared=[*self.store.unchecked],
+            # What the disk may remove.
+            spared=list(self.store.unchecked),
             expired_before=now - GRACE_S - table.index.shift_s,
-            max_bytes=self._max_bytes(is_growing=bool(puts)),
+            max_bytes=self._size_limit(is_growing=bool(puts)),
             evicts_below=parts.lowest(now),
             oldest_newcomer=ranking.oldest_newcomer(self._budget.limit, self._budget.wanted_bytes),
             ranking=(ranking.clock, ranking.written, ranking.newest),
             kept_tokens=kept_tokens(self._budget.limit),
             max_rows=table.max_rows,
-            is_retry=table.commit > self._table.durable + 1,
+            is_retry=table.commit > table.durable + 1,
             shrinks=self.is_shrinking,
             max_swept_bytes=self._allot_sweep(now),
-            yielding=[*table.yielding],
+            yielding=list(table.yielding),
         )
-        is_too_large = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
-        table.sent(len(commit.read), may_evict=is_too_large or bool(commit.yielding))
-        self._sent_at = now
-        self._offset_s = self.wall.offset_s
-        rows = len(puts) + len(commit.expiries) + len(commit.read)
-        data, values = commit.encode()
-        more_s = rows * ROW_S + sum(map(len, (data, *values))) / SLOWEST_BYTES_PER_S
-        self._send(partial(ColdCommit, data=data, values=values), commit.number, now, more_s)
 
     def _allot_sweep(self, now: float) -> int | None:
         """Return how many bytes of discarded entries the next commit may delete; None for any.
@@ -630,156 +751,200 @@ class LedgerWriter(Job):
         instead.
         """
         size_bytes = self._budget.ledger_bytes + self._table.pending_bytes
-        is_roomy = size_bytes < ROOMY_SHARE * self._max_bytes(is_growing=True)
-        if self.is_shrinking or not (is_roomy and self.background.has_clients(now)):
+        has_spare_room = size_bytes < ROOMY_SHARE * self._size_limit(is_growing=True)
+        needs_space = self.is_shrinking or not has_spare_room
+        if needs_space or not self.background.has_clients(now):
             return None
-        if not self._sweeping.allows(now):
+        if not self._sweep_throttle.allows(now):
             return 0
-        swept_bytes = round(SWEPT_BYTES * self.background.share(now) / MIN_SHARE)
+
+        allowed_bytes = round(SWEPT_BYTES * self.background.share(now) / MIN_SHARE)
         if self._has_rows_to_sweep:
-            self._sweeping.spend(work_of(swept_bytes), now)
-        return swept_bytes
+            self._sweep_throttle.spend(work_of(allowed_bytes), now)
+        return allowed_bytes
 
     @property
     def _has_rows_to_sweep(self) -> bool:
-        return not self.store.unchecked.issuperset(self._result.gaps)
+        """Whether the disk has hidden rows that no longer wait for a version check."""
+        return not self.store.unchecked.issuperset(self._last_result.gaps)
 
     def _next_header(self, now: float) -> bytes:
+        """Return the header for the next commit, or empty bytes to leave the old one in place."""
         if not self._rules.writes_header:
             self._map_version = 0
             return b""
+
         self._map_version = self.view.version
         header = self.header(now)
         if header is None:
             return b""
-        self._claim = header.map
-        self._is_provisional = header.is_provisional
+
+        self._header_map = header.map
+        self._is_header_provisional = header.is_provisional
         return header.encoded
 
     def _load(self, now: float) -> None:
+        """Ask the disk process for the index of the unloaded slots, the most urgent ones first."""
         table = self._table
-        slots = dict.fromkeys((*table.wanted, *table.deferred, *sorted(table.unloaded)))
-        self._send(partial(ColdLoad, slots=cbor2.dumps([*slots])), 0, now, 0.0)
+        slots = list(dict.fromkeys((*table.wanted, *table.deferred, *sorted(table.unloaded))))
+        self._send(partial(ColdLoad, slots=cbor2.dumps(slots)), now)
 
     def _send(
         self,
         command: Callable[[int], ColdCommit | ColdLoad],
-        commit: int,
         now: float,
-        more_s: float,
+        *,
+        commit_number: int | None = None,
+        extra_time_s: float = 0.0,
     ) -> None:
-        """Send a commit or a load to the cold process, and handle its outcome.
+        """Send a commit or a load to the disk process, and handle its outcome.
 
-        The number ``commit`` is 0 for a load. It is overdue ``more_s`` later than usual.
+        Args:
+            command: Builds the message, given its request id.
+            now: The monotonic time.
+            commit_number: None for a load.
+            extra_time_s: How much longer than usual the command may take before it is overdue.
         """
         table = self._table
-        operation = self.recovery.operation(COLD, is_write=commit > 0, had_room=True)
-        lifetime = table.lifetime
+        operation = self.recovery.operation(COLD, is_write=commit_number is not None, had_room=True)
+        lifetime_when_sent = table.lifetime
         self._is_sending = True
-        self._overdue_at = now + (self.cold_queue.deadline_s + SYNC_S) + more_s
+        self._overdue_at = now + (self.cold_queue.deadline_s + SYNC_S) + extra_time_s
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_sending = False
             table.answered()
             self._overdue_at = inf
-            if lifetime == table.lifetime and isinstance(outcome, Failure):
-                self._failed(outcome, operation, now)
-            elif lifetime == table.lifetime and isinstance(outcome, ColdLedgerDone):
-                result = cbor2.loads(outcome.data)
-                if commit:
-                    self._committed(commit, Committed(*result), now)
-                else:
-                    for rows in result:
-                        table.loaded(SlotRows(*rows))
+
+            is_same_ledger = table.lifetime == lifetime_when_sent  # it was not discarded meanwhile
+            if is_same_ledger and isinstance(outcome, Failure):
+                self._handle_failure(outcome, operation, now)
+            elif is_same_ledger and isinstance(outcome, ColdLedgerDone):
+                self._handle_result(outcome, commit_number, now)
             self.tick(now)
 
         self.cold_queue.submit(command, finish, now, inf)
 
-    def _failed(self, failure: Failure, operation: FailedOperation, now: float) -> None:
-        self._failures += 1
+    def _handle_result(
+        self, outcome: ColdLedgerDone, commit_number: int | None, now: float
+    ) -> None:
+        """Decode and apply the result of a commit, or of a load if ``commit_number`` is None."""
+        result = cbor2.loads(outcome.data)
+        if commit_number is not None:
+            self._handle_committed(commit_number, Committed(*result), now)
+            return
+        for slot_rows in result:
+            self._table.loaded(SlotRows(*slot_rows))
+
+    def _handle_failure(self, failure: Failure, operation: FailedOperation, now: float) -> None:
+        """Pause after a failed commit or load, and take the disk out of service if it is broken."""
+        self._failure_count += 1
         self._pause_until = now + PAUSE_S
-        is_hopeless = self._failures >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
-        is_in_use = self.store.is_disk_readable
-        if is_hopeless and is_in_use and failure.counts and failure.kind not in _HAVE_REMEDY:
+
+        is_broken = self._failure_count >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
+        is_in_service = self.store.is_disk_readable
+        has_remedy = failure.kind in _FAILURES_WITH_REMEDY  # a full or read-only disk
+        if is_broken and is_in_service and failure.counts and not has_remedy:
             self.store.tier_health.trip(COLD, failure, now)
         else:
             self.recovery.failed(COLD, failure, now, operation)
 
-    def _committed(self, number: int, result: Committed, now: float) -> None:
-        store = self.store
+    def _handle_committed(self, number: int, result: Committed, now: float) -> None:
+        """Record a successful commit, and drop the rows that it has removed from the index."""
         table = self._table
-        self._lifetime = table.lifetime
+        self._committed_lifetime = table.lifetime
         self.commits += 1
-        self._failures = 0
-        self._result = result._replace(evicted=(), swept=())
+        self._failure_count = 0
+        self._last_result = result._replace(evicted=(), swept=())
         self._budget.note_ledger(result.size_bytes)
         self.recovery.succeeded(COLD, is_write=True, now=now)
-        yielded = table.yielding
+
+        # Forget the changes that are durable now.
+        extra_copy_ids = table.yielding
         table.committed(number)
         self.on_settled()
-        store.parts.recorded(number)
+        self.store.parts.recorded(number)
+
+        # Follow the evictions that the disk has made.
         self._budget.ranking.age(result.clock)
         self._budget.ranking.note_lowest_row(Rank(*result.lowest))
-        self.on_evicted(
-            [key for row in result.evicted for key in self._evicted(*row, yielded, now)]
-        )
-        for id, key_hash, _ in result.swept:
-            if table.removed(id, key_hash)[0] > now:  # a check has confirmed it meanwhile
-                store.completeness.lose((id >> ROW_BITS,))
+        evicted_keys: list[tuple[bytes, int]] = []
+        for row_id, key_hash, key in result.evicted:
+            if self._handle_evicted_row(
+                row_id, key_hash, key, now, is_extra_copy=row_id in extra_copy_ids
+            ):
+                evicted_keys.append((key, row_id >> ROW_BITS))
+        self.on_evicted(evicted_keys)
 
-    def _evicted(
-        self, id: int, key_hash: int, key: bytes, yielded: Container[int], now: float
-    ) -> Keys:
-        """Handle a persistent entry that the ledger has evicted.
+        # Swept rows had expired or were hidden. If one is live, a version check has confirmed it
+        # while the commit was under way, and its slot is now incomplete.
+        for row_id, key_hash, _ in result.swept:
+            expires, _ = table.removed(row_id, key_hash)
+            if expires > now:
+                self.store.completeness.lose((row_id >> ROW_BITS,))
 
-        A copy in the hot tier is evicted too, unless the disk is short of space, or the copy has
-        been read lately; in the latter case it is written to the ledger again.
+    def _handle_evicted_row(
+        self, row_id: int, key_hash: int, key: bytes, now: float, *, is_extra_copy: bool
+    ) -> bool:
+        """Remove a row that the disk has evicted from the index, and usually from the hot tier.
 
-        Args:
-            id: The entry's row id.
-            key_hash: The hash of its key.
-            key: Its key as read from the disk, which may be damaged.
-            yielded: The ids of the entries held only for absent nodes, whose eviction is no loss.
-            now: The monotonic time.
+        ``key`` was read from the disk, and may be damaged. An extra copy was held only in place of
+        an absent node, so its eviction is not a loss.
 
         Returns:
-            A list with the key and its slot if a live entry is gone, or else an empty list.
+            Whether a live entry is gone and its key is intact, so that the eviction can be
+            reported.
         """
         store = self.store
-        policy = self.store.hot.policy
-        slot = id >> ROW_BITS
-        worth = self._table.worths.get(id)
-        expires, copied = self._table.removed(id, key_hash)
-        position = store.directory.positions[slot].get(copied, 0)
-        if position and self._budget.is_short:
+        slot = row_id >> ROW_BITS
+        worth = self._table.worths.get(row_id)
+        expires, key_in_hot = self._table.removed(row_id, key_hash)
+        is_live = expires > now
+
+        # The copy in hot stays if the disk is short of space, or if the copy was read recently.
+        hot_position = store.directory.positions[slot].get(key_in_hot)
+        if hot_position and self._budget.is_short:
             self._table.counts["not_persisted"] += 1
-        elif position and policy.freq[position] and id not in yielded:
-            policy.freq[position] = 0
-            self._table.displace(copied)
-        elif expires > now or position:
-            store.directory.remove(copied, slot)
-            store.note_evicted(1, now, (slot,))
-            is_intact = bool(key) and store.hashes.hash_of(key) == key_hash and slot_of(key) == slot
-            if is_intact and expires > now:
-                if not (id & MANIFEST_BIT or id in yielded):  # manifests: parts are tracked
-                    store.missing.note_evicted(key, worth, expires, now)
-                return [(key, slot)]
-        return []
+            return False
+        if hot_position and store.hot.policy.freq[hot_position] and not is_extra_copy:
+            store.hot.policy.freq[hot_position] = 0
+            self._table.displace(key_in_hot)  # it will be written to the ledger again
+            return False
+        if not (is_live or hot_position):
+            return False
+
+        store.directory.remove(key_in_hot, slot)
+        store.note_evicted(1, now, (slot,))
+        is_key_intact = bool(key) and store.hashes.hash_of(key) == key_hash and slot_of(key) == slot
+        if not (is_key_intact and is_live):
+            return False
+
+        # The loss of a large value is tracked by its parts, not by its manifest.
+        if not (row_id & MANIFEST_BIT or is_extra_copy):
+            store.missing.note_evicted(key, worth, expires, now)
+        return True
 
     # --- displaced entries ------------------------------------------------------------------------
 
     def _fetch_displaced(self, now: float) -> None:
-        """Read a batch of persistent entries that the ledger still lacks, so as to add them."""
+        """Read a batch of persistent entries from the other tiers, to add them to the ledger."""
         table = self._table
-        # Entries that a burst of writes has displaced are the clients' own work.
-        is_paced = self._has_backlog and not self.store.is_sealed
-        if table.pending_bytes > MAX_LAG_BYTES or (is_paced and not self._homing.allows(now)):
+        if table.pending_bytes > MAX_LAG_BYTES:
             return
-        step = self._homing.step(now) if is_paced else step_of(is_small=False)
-        keys = [(key, slot_of(key)) for key in islice(table.displaced, step.entries)]
-        act = partial(self._bring_home, keys)
+
+        # Only the backlog of a disk outage is throttled as background work. Entries that are
+        # waiting because of a burst of writes are the clients' own work.
+        is_throttled = self._has_backlog and not self.store.is_sealed
+        if is_throttled and not self._displaced_throttle.allows(now):
+            return
+        limits = self._displaced_throttle.step(now) if is_throttled else step_of(is_small=False)
+
+        keys = [(key, slot_of(key)) for key in islice(table.displaced, limits.entries)]
+        on_read = partial(self._persist_displaced, keys)
         self._is_fetching = True
-        self.lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=step.size_bytes), now)
+        self.lookup.run(
+            Query(keys, on_read, None, now + TIMEOUT_S, max_bytes=limits.size_bytes), now
+        )
 
     def _prune_displaced(self, now: float) -> None:
         """Drop some keys from the queue of entries to persist, if their entries no longer exist.
@@ -789,28 +954,36 @@ class LedgerWriter(Job):
         displaced = self._table.displaced
         self._has_backlog = True
         self._fetch_at = now + PAUSE_S
-        for key in [*islice(displaced, PORTION)]:
+
+        # Keys that still exist move to the end of the queue, so the next call checks others.
+        for key in list(islice(displaced, PORTION)):
             hits = displaced.pop(key)
             if self.store.tier_of(key, slot_of(key), now) != GONE:
                 displaced[key] = hits
 
-    def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
+    def _persist_displaced(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
         """Queue the persistent entries read by `_fetch_displaced` for the next disk commit."""
-        store = self.store
         table = self._table
         self._is_fetching = False
+
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             hits = table.displaced.pop(key)
-            if isinstance(outcome, Unknown):
+            if isinstance(outcome, Unknown):  # the entry could not be read, so try again later
                 table.displaced[key] = hits
+                continue
             if not (isinstance(outcome, Found) and outcome.flags & PERSISTENT):
                 continue
+
             if self._has_backlog:
-                self._homing.spend(work_of(len(outcome.value), entries=1), now)
-            if table.keep(outcome.record(key), slot, outcome.expires, outcome.tier_index == HOT):
-                store.packed.forget(key, slot)
+                self._displaced_throttle.spend(work_of(len(outcome.value), entries=1), now)
+            is_in_hot = outcome.tier_index == HOT
+            is_in_ledger = table.keep(outcome.record(key), slot, outcome.expires, is_in_hot)
+            if is_in_ledger:
+                self.store.packed.forget(key, slot)  # warm and the log no longer need the entry
             table.note_hits(key, slot, hits)
+
         if not table.displaced:
             self._has_backlog = False
-        if all(key in table.displaced for key, _ in keys):
+        made_no_progress = all(key in table.displaced for key, _ in keys)
+        if made_no_progress:
             self._fetch_at = now + PAUSE_S

@@ -1,4 +1,4 @@
-"""Removes the parts of large values that were deleted, replaced, expired or lost.
+"""Garbage-collects the parts (files) of large values that were deleted, replaced or lost.
 
 Nobody is told when a manifest goes. Instead each node asks about the values of which it holds
 parts, a few at a time and for ever, and removes its own parts if nobody can read them any more:
@@ -23,6 +23,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, count, islice
 from math import ceil, inf
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
@@ -57,10 +58,25 @@ BUSY_S = 60.0  # after a part has come or gone
 READER_S = 5.0  # for which a value stays after a read, so that an overwrite does not cut it short
 SOUGHT_PARTS = 2  # parts of a value that are looked for in a round
 
-Entry = tuple[int, bytes] | None  # flags and value; None: it is gone
+
+class InspectedEntry(NamedTuple):
+    """An entry as its owner has reported it."""
+
+    flags: int
+    value: bytes
 
 
-@dataclass(eq=False, repr=False)
+Entry = InspectedEntry | None  # None if the key is absent
+
+
+class _OpenedManifest(NamedTuple):
+    """A decoded manifest, with the token that each of its tags must have, by the tag's key."""
+
+    manifest: Manifest
+    tag_tokens: dict[bytes, bytes]
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
 class Collector:
     """The garbage collector for large values. It runs routinely, and at once if room is needed.
 
@@ -68,39 +84,47 @@ class Collector:
         owner_of: Returns the owner of a slot, or "" if there is none.
     """
 
-    _table: PartTable
-    _files: PartFiles
-    _replicator: Replicator
-    _peers: PeerRequests
-    _owner_of: Callable[[int], str]
-    _missing: Missing
+    table: PartTable
+    files: PartFiles
+    replicator: Replicator
+    peers: PeerRequests
+    owner_of: Callable[[int], str]
+    missing: Missing
 
     def __post_init__(self) -> None:
-        self._routine = Task()
-        self._hurried = Task()
+        self._routine_task = Task()
+        self._urgent_task = Task()
+        self._urgent_began_at = 0.0
+        self._clean_since = -inf  # when the last urgent round that found no garbage began
+
         self._first_tick_at = inf
         self._ticked_at = -inf
-        self._changes = 0
+        self._seen_changes = 0  # `PartTable.changes` at the last tick
         self._changed_at = -inf
-        self._clean_since = -inf
-        self._hurried_at = 0.0  # when the last hurried round began
-        self._samples = _samples_of(self._table)
-        self._garbage = 0.0  # the share of the last sample's bytes that had ended
-        self._clean_until = 0  # in terms of `PartTable.changes`
+
+        self._samples = _draw_samples(self.table)
+        self._garbage_share = 0.0  # of the last sample's bytes
+        self._clean_until = 0  # the last sample is valid until `PartTable.changes` reaches this
 
     def tick(self, now: float) -> None:
+        """Remove dead values that nobody is reading, and start a routine round if one is due."""
         self._first_tick_at = min(self._first_tick_at, now)
         self._ticked_at = now
-        table = self._table
-        for value in [ended for ended in table.ended if now >= ended.read_at + READER_S]:
+        table = self.table
+
+        removable_values = [value for value in table.ended if now >= value.read_at + READER_S]
+        for value in removable_values:
             table.remove_value(value)
-        if self._changes != table.changes:
-            self._changes = table.changes
+
+        if self._seen_changes != table.changes:
+            self._seen_changes = table.changes
             self._changed_at = now
+
+        # Rounds follow faster after recent changes, and if the last sample had much garbage.
         pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
-        pause_s /= 1 + int(GARBAGE_SHARE * self._garbage)
-        if self._routine.is_idle and table.values and now >= self._routine.now + pause_s:
-            self._routine.start(self._routine_round(), now)
+        pause_s /= 1 + int(GARBAGE_SHARE * self._garbage_share)
+        if self._routine_task.is_idle and table.values and now >= self._routine_task.now + pause_s:
+            self._routine_task.start(self._run_routine_round(), now)
 
     def has_looked(self, since: float, now: float) -> bool:
         """Return whether a collection that began at ``since`` or later has found no garbage.
@@ -108,75 +132,98 @@ class Collector:
         If not, begin one. Live values are evicted only after such a round. Among many values, a
         recent clean sample is as good, or each write to a full disk would wait for a round.
         """
-        if self._is_clean and not any(self._suspects()):
+        if self._has_clean_sample and not any(self._suspects()):
             return True
-        if self._clean_since < since and self._hurried.is_idle:
-            self._hurried_at = now
-            self._hurried.start(self._hurried_round(now), now)
+        if self._clean_since < since and self._urgent_task.is_idle:
+            self._urgent_began_at = now
+            self._urgent_task.start(self._run_urgent_round(now), now)
         return self._clean_since >= since
 
     def looking_s(self, now: float) -> float:
         """Return how long the current urgent collection has been running; 0 if there is none."""
-        return 0.0 if self._hurried.is_idle else now - self._hurried_at
+        return 0.0 if self._urgent_task.is_idle else now - self._urgent_began_at
 
     # --- rounds -----------------------------------------------------------------------------------
 
     def check_all(self) -> Steps[None]:
         """Check all values on this node, and mark those that nobody can read as garbage."""
-        yield from self._check_pages(self._table.values.values())
+        yield from self._check_pages(self.table.values.values())
 
     @property
-    def _is_clean(self) -> bool:
-        return self._table.changes < self._clean_until
+    def _has_clean_sample(self) -> bool:
+        """Whether the last sample had little garbage, and few parts have come or gone since."""
+        return self.table.changes < self._clean_until
 
-    def _hurried_round(self, began: float) -> Steps[None]:
-        before = self._table.counts["large_values_collected"]
-        yield from self._round([] if self._is_clean else next(self._samples))
-        if self._table.counts["large_values_collected"] == before:
-            self._clean_since = began
+    def _run_urgent_round(self, began_at: float) -> Steps[None]:
+        """Collect garbage because space is needed, and record it if there was none."""
+        collected_before = self.table.counts["large_values_collected"]
+        yield from self._run_round([] if self._has_clean_sample else next(self._samples))
+        if self.table.counts["large_values_collected"] == collected_before:
+            self._clean_since = began_at
 
-    def _routine_round(self) -> Steps[None]:
-        alive = yield from self._round(next(self._samples))
-        parts = [part for value, manifest in alive.items() for part in _to_seek(value, manifest)]
-        for value in alive:
-            self._replicator.recheck(value)
-        yield from self._look_for(parts)
+    def _run_routine_round(self) -> Steps[None]:
+        """Collect garbage, and spot-check that the sampled values are complete and replicated."""
+        live_values = yield from self._run_round(next(self._samples))
+        sampled_parts = [
+            part for value, manifest in live_values.items() for part in _to_seek(value, manifest)
+        ]
+        for value in live_values:
+            self.replicator.recheck(value)
+        yield from self._end_values_with_lost_parts(sampled_parts)
 
-    def _round(self, sample: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
-        """Check the new values, the suspects and a sample. Return the sample's live values."""
-        table = self._table
-        suspects = [*self._suspects()]
-        yield from self._check_pages(
-            value for value in chain(suspects, self._new()) if value not in sample
+    def _run_round(self, sample: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
+        """Check the new values, those that were probably deleted, and a sample of all others.
+
+        Returns:
+            The live values of the sample, with their manifests.
+        """
+        suspects = list(self._suspects())
+        unsampled = (
+            value for value in chain(suspects, self._newest_uploads()) if value not in sample
         )
-        alive = yield from self._check(sample)
+        yield from self._check_pages(unsampled)
+        live_values = yield from self._check(sample)
+
         for value in suspects:
-            table.deleted.pop(value, None)
+            self.table.deleted.pop(value, None)
         if sample:
-            self._judge(sample)
-        return alive
+            self._record_sample(sample)
+        return live_values
 
-    def _judge(self, sample: list[LargeValue]) -> None:
-        """Decide for how long a checked sample vouches for the values that it has left out."""
-        table = self._table
-        ended_bytes = sum([value.size_bytes for value in sample if value in table.ended])
-        self._garbage = ended_bytes / max(sum([value.size_bytes for value in sample]), 1)
-        changes = min((len(table.values) - ROUND_VALUES) // GARBAGE_SHARE, MAX_CLEAN_CHANGES)
-        self._clean_until = table.changes + changes if GARBAGE_SHARE * self._garbage <= 1 else 0
+    def _record_sample(self, sample: list[LargeValue]) -> None:
+        """Measure the garbage in a checked sample, and decide how long that stays valid."""
+        table = self.table
+        garbage_bytes = sum([value.size_bytes for value in sample if value in table.ended])
+        sample_bytes = sum([value.size_bytes for value in sample])
+        self._garbage_share = garbage_bytes / max(sample_bytes, 1)
 
-    def _new(self) -> Iterator[LargeValue]:
-        return islice(reversed(self._table.unfinished), MAX_SUSPECTS)
+        is_clean = GARBAGE_SHARE * self._garbage_share <= 1
+        if is_clean:
+            unsampled_count = len(table.values) - ROUND_VALUES
+            allowed_changes = min(unsampled_count // GARBAGE_SHARE, MAX_CLEAN_CHANGES)
+            self._clean_until = table.changes + allowed_changes
+        else:
+            self._clean_until = 0
+
+    def _newest_uploads(self) -> Iterator[LargeValue]:
+        return islice(reversed(self.table.unfinished), MAX_SUSPECTS)
 
     def _suspects(self) -> Iterator[LargeValue]:
         """Yield the values whose keys this node has seen deleted, or being overwritten."""
-        table = self._table
+        table = self.table
         yield from islice(table.deleted, MAX_SUSPECTS)
-        yield from filter(None, [table.values.get(value.previous) for value in self._new()])
+        replaced_values = [
+            table.values[upload.previous]
+            for upload in self._newest_uploads()
+            if upload.previous is not None and upload.previous in table.values
+        ]
+        yield from replaced_values
 
     def _check_pages(self, values: Iterable[LargeValue]) -> Steps[None]:
-        live = [value for value in dict.fromkeys(values) if value not in self._table.ended]
-        for at in range(0, len(live), ROUND_VALUES):
-            yield from self._check(live[at : at + ROUND_VALUES])
+        """Check each of these values once, in batches, except those known to be garbage."""
+        live_values = [value for value in dict.fromkeys(values) if value not in self.table.ended]
+        for start in range(0, len(live_values), ROUND_VALUES):
+            yield from self._check(live_values[start : start + ROUND_VALUES])
 
     def _check(self, values: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
         """Mark the unreadable values as garbage. Return the live ones, with their manifests."""
@@ -184,51 +231,66 @@ class Collector:
         # 1. We find no manifest, because the writer is still at work.
         # 2. It stores the manifest, and gives up its lease.
         # 3. We find no lease, and remove a value that has just been acknowledged.
-        unleased = yield from self._without_lease(values)
+        finished_uploads = yield from self._without_lease(values)
         entries = yield from self.inspect(value.key for value in values)
-        opened = {
-            value: _opened(value, entries[value.key]) for value in values if value.key in entries
+
+        # A value is left out if its key's owner gave no definite answer.
+        manifests = {
+            value: _open_manifest(value, entries[value.key])
+            for value in values
+            if value.key in entries
         }
-        tokens = yield from self.inspect(
-            key for contents in opened.values() if contents for key in contents[1]
-        )
-        alive = {}
-        for value, contents in opened.items():
-            if contents is None and value not in unleased:
-                continue
-            self._table.note_finished(value)
-            if contents is None or _has_changed(contents[1], tokens):
+        tag_keys = [key for opened in manifests.values() if opened for key in opened.tag_tokens]
+        tag_entries = yield from self.inspect(tag_keys)
+
+        live_values = {}
+        for value, opened in manifests.items():
+            if opened is None and value not in finished_uploads:
+                continue  # the writer may still store the manifest
+
+            self.table.note_finished(value)
+            if opened is None or _is_any_tag_invalidated(opened.tag_tokens, tag_entries):
                 self.end(value.id, "large_values_collected")
             else:
-                alive[value] = contents[0]
-        return alive
+                live_values[value] = opened.manifest
+        return live_values
 
     def _without_lease(self, values: list[LargeValue]) -> Steps[set[LargeValue]]:
-        """Return the values whose writers will store no manifest from now on."""
-        table = self._table
-        unfinished = {
+        """Return the values whose uploads are over, so that no manifest can be stored later."""
+        table = self.table
+        uploads_by_lease_key = {
             lease_key(value.id, value.key): value
             for value in values
             if not (value.is_finished or self._is_leased_here(value))
         }
-        for key, lease in (yield from self.inspect(unfinished)).items():
+
+        leases = yield from self.inspect(uploads_by_lease_key)
+        for key, lease in leases.items():
             if lease is None:
-                table.note_finished(unfinished[key])
+                table.note_finished(uploads_by_lease_key[key])
+
         return {value for value in values if value.is_finished or value in table.committed}
 
     def _is_leased_here(self, value: LargeValue) -> bool:
-        """Whether the lease that came with the value's parts runs. A restart begins it anew."""
-        since = max([self._first_tick_at, *(held.written_at for held in value.parts)])
-        return value.lease_s > 0 and self._ticked_at < since + value.lease_s
+        """Return whether the upload lease that came with the value's parts is still running.
 
-    def _look_for(self, parts: list[Part]) -> Steps[None]:
+        The lease runs from the last write, or from the start of this process if that is later.
+        """
+        renewed_at = max([self._first_tick_at, *(held.written_at for held in value.parts)])
+        return value.lease_s > 0 and self._ticked_at < renewed_at + value.lease_s
+
+    def _end_values_with_lost_parts(self, parts: list[Part]) -> Steps[None]:
         """Search the cluster for these parts, and mark a value as lost if one is nowhere."""
-        for part in (yield from self.nowhere(parts, (PartState.ABSENT, PartState.NO_DISK))):
-            value = self._table.values.get(part.id)
-            if value is None:  # its parts here have gone meanwhile, which `Losses` looks into
+        lost_parts = yield from self.nowhere(parts, (PartState.ABSENT, PartState.NO_DISK))
+        for part in lost_parts:
+            value = self.table.values.get(part.id)
+            if value is None:  # its local parts have gone meanwhile, which `Losses` investigates
                 continue
-            if value.is_valuable and not (value.was_evicted or value in self._table.ended):
-                self._missing.lose(self._missing.parts.get(part, Loss.HOLDERS_GONE))
+
+            is_expected = value.was_evicted or value in self.table.ended
+            if value.is_valuable and not is_expected:
+                cause = self.missing.parts.get(part, Loss.HOLDERS_GONE)
+                self.missing.lose(cause)
             self.end(part.id, "large_values_lost")
 
     def gone(self, parts: list[Part]) -> Steps[list[Part]]:
@@ -237,11 +299,15 @@ class Collector:
         A part is gone if a member knows that its value was deleted, replaced or lost. It is also
         gone if no member has it, and no disk that might have it is unavailable.
         """
-        has_ended = self._table.has_ended
-        asked = [part for part in parts if not has_ended(part.id)]
-        nowhere = yield from self.nowhere(asked, (PartState.ABSENT,))
-        is_sure = self._files.takes_parts
-        return [part for part in parts if has_ended(part.id) or (is_sure and part in nowhere)]
+        has_ended = self.table.has_ended
+        parts_to_search = [part for part in parts if not has_ended(part.id)]
+        parts_found_nowhere = yield from self.nowhere(parts_to_search, (PartState.ABSENT,))
+        is_own_disk_usable = self.files.takes_parts
+        return [
+            part
+            for part in parts
+            if has_ended(part.id) or (is_own_disk_usable and part in parts_found_nowhere)
+        ]
 
     def nowhere(self, parts: list[Part], lacks: Container[int]) -> Steps[list[Part]]:
         """Ask all members for these parts, and return those that none of them has.
@@ -249,24 +315,28 @@ class Collector:
         A member lacks a file if it reports a `PartState` in ``lacks``. Only answers under one
         version of the tier map count, and the result is empty while any member is down.
         """
-        placement = self._files.placement
-        # Any member may have stood in for a holder, and comes back with its parts.
-        is_any_down = any(m.state is NodeState.DOWN for m in placement.map.members)
-        if placement.map.is_stopped or is_any_down or not placement.up:
+        placement = self.files.placement
+        # Any member may have stood in for a holder, and would come back with its parts.
+        is_any_member_down = any(member.state is NodeState.DOWN for member in placement.map.members)
+        if placement.map.is_stopped or is_any_member_down or not placement.up:
             return []
-        orders = {part: placement.search_order(part) for part in parts}
-        while any(orders.values()):
-            asked = [(order.pop(0), part) for part, order in orders.items()]
-            states = yield from self._replicator.find(asked, placement)
-            for node, part in asked:
-                if states.get((node, part)) not in lacks:
-                    del orders[part]
-        return list(orders)
+
+        # In each round, ask the next member about each part that has not been found yet.
+        members_to_ask = {part: placement.search_order(part) for part in parts}
+        while any(members_to_ask.values()):
+            questions = [(members.pop(0), part) for part, members in members_to_ask.items()]
+            states = yield from self.replicator.find(questions, placement)
+            for node, part in questions:
+                may_have_part = states.get((node, part)) not in lacks
+                if may_have_part:
+                    del members_to_ask[part]
+        return list(members_to_ask)
 
     def end(self, id: bytes, counter: str) -> None:
         """Mark a value as garbage, and add it to this counter unless it was marked before."""
-        self._table.counts[counter] += 0 if self._table.has_ended(id) else 1
-        self._table.end(id)
+        if not self.table.has_ended(id):
+            self.table.counts[counter] += 1
+        self.table.end(id)
 
     def inspect(self, keys: Iterable[bytes], heads: bool = False) -> Steps[dict[bytes, Entry]]:
         """Ask the keys' owners for their entries; with ``heads``, without the values.
@@ -275,65 +345,97 @@ class Collector:
             By key, the flags and the value, or None if the key is absent. A key is left out unless
             its owner has given a definite answer.
         """
-        by_owner = defaultdict[str, list[bytes]](list)
+        keys_by_owner = defaultdict[str, list[bytes]](list)
         for key in dict.fromkeys(keys):
-            by_owner[self._owner_of(slot_of(key))].append(key)
-        asked = [
-            (owner, Inspect(tuple(owned[at : at + MAX_REQUEST_KEYS]), heads))
-            for owner, owned in by_owner.items()
-            for at in range(0, len(owned) if owner else 0, MAX_REQUEST_KEYS)
+            owner = self.owner_of(slot_of(key))
+            if owner:
+                keys_by_owner[owner].append(key)
+
+        requests = [
+            (owner, Inspect(tuple(owned_keys[start : start + MAX_REQUEST_KEYS]), heads))
+            for owner, owned_keys in keys_by_owner.items()
+            for start in range(0, len(owned_keys), MAX_REQUEST_KEYS)
         ]
-        replies = yield [ask(self._peers, owner, Kind.INSPECT, fields) for owner, fields in asked]
+        replies = yield [
+            ask(self.peers, owner, Kind.INSPECT, request) for owner, request in requests
+        ]
+
         entries: dict[bytes, Entry] = {}
-        for (_, fields), reply in zip(asked, replies, strict=True):
-            if reply is not None and isinstance(found := reply.fields, Values):
-                datas = values_of(reply.body, [max(size, 0) for size in found.sizes])
-                rows = zip(fields.keys, found.sizes, found.flags, datas, strict=False)
-                for key, size, flags, data in rows:
-                    if size >= MISS:
-                        entries[key] = None if size == MISS else (flags, data)
+        for (_, request), reply in zip(requests, replies, strict=True):
+            if reply is not None and isinstance(reply.fields, Values):
+                entries |= _decode_entries(request.keys, reply.fields, reply.body)
         return entries
 
 
-def _samples_of(table: PartTable) -> Iterator[list[LargeValue]]:
-    """Yield samples of the table's live values, which in turn cover all of them.
+def _decode_entries(keys: Iterable[bytes], fields: Values, body: bytes) -> dict[bytes, Entry]:
+    """Split an owner's reply into entries by key, leaving out keys without a definite answer."""
+    # A negative size is a code, such as MISS, and has no bytes in the body.
+    values = values_of(body, [max(size, 0) for size in fields.sizes])
 
-    Each has values of all ages, because those that were written together often end together. It is
-    drawn by parts, so that a few huge values do not hide among many small ones.
+    entries: dict[bytes, Entry] = {}
+    for key, size, flags, value in zip(keys, fields.sizes, fields.flags, values, strict=False):
+        if size == MISS:
+            entries[key] = None
+        elif size > MISS:
+            entries[key] = InspectedEntry(flags, value)
+    return entries
+
+
+def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
+    """Yield samples of the table's live values, which together cover all of them.
+
+    Each sample has values of all ages, because values that were written together often end
+    together. Samples are drawn by parts, so that a few huge values do not hide among many small
+    ones.
     """
     parts: list[Part] = []
-    listed_at = 0
-    for turn in count():
-        step = ceil(len(table) / ROUND_VALUES) if len(table.values) > ROUND_VALUES else 1
-        if not turn % step or abs(table.changes - listed_at) > len(parts) // GARBAGE_SHARE:
-            parts = [*table.held]
-            listed_at = table.changes
-        values = dict.fromkeys(table.values.get(part.id) for part in parts[turn % step :: step])
-        yield [value for value in values if value and value not in table.ended]
+    changes_when_listed = 0
+    for sample_number in count():
+        # A sample takes every n-th part, and starts one part later than the previous sample.
+        stride = ceil(len(table) / ROUND_VALUES) if len(table.values) > ROUND_VALUES else 1
+        offset = sample_number % stride
+
+        is_list_outdated = abs(table.changes - changes_when_listed) > len(parts) // GARBAGE_SHARE
+        if offset == 0 or is_list_outdated:
+            parts = list(table.held)
+            changes_when_listed = table.changes
+
+        values = dict.fromkeys(table.values.get(part.id) for part in parts[offset::stride])
+        yield [value for value in values if value is not None and value not in table.ended]
 
 
-def _opened(value: LargeValue, entry: Entry) -> tuple[Manifest, dict[bytes, bytes]] | None:
-    """Decode an entry as the value's manifest, or return None if it is anything else.
-
-    Returns:
-        The manifest, and the token that each of its tags must have, by the tag's key.
-    """
-    if entry is None or entry[0] != ENVELOPE:
+def _open_manifest(value: LargeValue, entry: Entry) -> _OpenedManifest | None:
+    """Decode an entry as this large value's manifest, or return None if it is anything else."""
+    if entry is None or entry.flags != ENVELOPE:
         return None
+
     try:
-        envelope = unseal(entry[1])
+        envelope = unseal(entry.value)
         manifest = read_manifest(envelope.data)
     except SerializationError:
         return None
     if envelope.flags != MANIFEST or manifest.id != value.id:
         return None
-    tags = Space(value.key[1 : 1 + value.key[0]]).tags().prefix
-    return manifest, {tags + tag: token for tag, token in envelope.metadata.tokens}
+
+    # An encoded key begins with the length of its namespace, followed by the namespace.
+    namespace_length = value.key[0]
+    namespace = value.key[1 : 1 + namespace_length]
+    tag_prefix = Space(namespace).tags().prefix
+    tag_tokens = {tag_prefix + tag: token for tag, token in envelope.metadata.tokens}
+    return _OpenedManifest(manifest, tag_tokens)
 
 
-def _has_changed(tokens: dict[bytes, bytes], found: dict[bytes, Entry]) -> bool:
-    known = [(found[key], token) for key, token in tokens.items() if key in found]
-    return any(entry is None or entry[1] != token for entry, token in known)
+def _is_any_tag_invalidated(
+    expected_tokens: dict[bytes, bytes], tag_entries: dict[bytes, Entry]
+) -> bool:
+    """Return whether any tag is known to have lost the token that a value was stored with."""
+    for tag_key, expected_token in expected_tokens.items():
+        if tag_key not in tag_entries:  # its owner gave no definite answer
+            continue
+        entry = tag_entries[tag_key]
+        if entry is None or entry.value != expected_token:
+            return True
+    return False
 
 
 def _to_seek(value: LargeValue, manifest: Manifest) -> list[Part]:
@@ -342,5 +444,8 @@ def _to_seek(value: LargeValue, manifest: Manifest) -> list[Part]:
     Successive calls rotate through all files. A small sample is enough, because a lost node takes
     many of a value's files with it.
     """
-    numbers = {at % len(manifest.numbers) for at in value.next_sample(SOUGHT_PARTS)}
-    return [manifest.part(value.key, at) for at in sorted(numbers) if not value.has_part(at)]
+    part_count = len(manifest.numbers)
+    numbers = {position % part_count for position in value.next_sample(SOUGHT_PARTS)}
+    return [
+        manifest.part(value.key, number) for number in sorted(numbers) if not value.has_part(number)
+    ]

@@ -45,7 +45,7 @@ LISTED_NAMES = 1024  # compared with the table in one turn
 SYNCED_PARTS = 16  # by one command
 ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
 
-_NAME = re.compile(rb"(?P<id>[0-9a-f]+)-(?P<number>[0-9]+)\S*")
+_FILE_NAME = re.compile(rb"(?P<id>[0-9a-f]+)-(?P<number>[0-9]+)\S*")
 
 
 class Moving(NamedTuple):
@@ -82,7 +82,9 @@ class PartFiles:
         self._placement: PartPlacement | None = None
         self._list_at = 0.0
         self._is_syncing = False
-        self._listed: Iterator[re.Match[bytes]] | None = None  # names that are not compared yet
+        self._listed_names: Iterator[re.Match[bytes]] | None = (
+            None  # names that are not compared yet
+        )
         self.needs_check = False
         self.moving: dict[int, Moving] = {}
         self._has_channels = False  # whether the cold process has ever had one
@@ -92,6 +94,7 @@ class PartFiles:
 
     @property
     def placement(self) -> PartPlacement:
+        """Says which members should store each part under the current tier map."""
         if self._placement is None or self._placement.map is not self.view.map:
             self._placement = PartPlacement(self.view.map)
         return self._placement
@@ -102,18 +105,21 @@ class PartFiles:
 
     @property
     def takes_parts(self) -> bool:
+        """Whether this node accepts new parts at present."""
         me = self.view.me
         is_member = me is not None and bool(self.view.incarnation) and takes_parts(me)
         return is_member and self._tier.is_usable and self.is_readable and not self.is_starting()
 
     @property
     def is_listing(self) -> bool:
-        return self._listed is not None
+        return self._listed_names is not None
 
     def state_of(self, part: Part) -> PartState:
+        """Return what this node tells others about a part, such as that it is stored or absent."""
         held = self._table.held.get(part)
         if self.is_starting() and not self._tier.is_barred:
-            return PartState.BUSY
+            return PartState.BUSY  # the node has yet to decide whether it keeps its disk's files
+
         if held is None:
             return PartState.ENDED if self._table.has_ended(part.id) else PartState.ABSENT
         if not self.is_readable:
@@ -121,10 +127,10 @@ class PartFiles:
         return PartState.STORED if held.is_stored else PartState.ARRIVING
 
     def if_silent(self, cost_s: float, patience_s: float, now: float) -> PartState | None:
-        """Return BUSY or OUT if the disk is too silent to be asked for a part, and otherwise None.
+        """Return BUSY or OUT if the disk has stopped responding, and None if it can be asked.
 
-        BUSY sends a requester to the other members first. Their disks may be silent too, as when
-        shared storage pauses, so a part is not given up before the disk could count as hung.
+        BUSY makes the requester try the other members first. Their disks may be silent too, as when
+        shared storage pauses, so OUT is returned only once this disk could count as hung.
 
         Args:
             cost_s: How long the value took to compute. It is worth waiting for that long.
@@ -136,6 +142,7 @@ class PartFiles:
             return None
         if silent_s < max(cost_s, patience_s, HUNG_S):
             return PartState.BUSY
+
         self._table.note_reads(are_failing=True)
         return PartState.OUT
 
@@ -160,8 +167,10 @@ class PartFiles:
         """
         if held not in self._table or not self.is_readable or held.is_being_created:
             return False
-        creates = order.is_write and not held.has_file
-        self._submit(replace(order, creates=True) if creates else order, held, done, now, sender)
+
+        if order.is_write and not held.has_file:
+            order = replace(order, creates=True)
+        self._submit_transfer(order, held, done, now, sender)
         return True
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
@@ -169,42 +178,49 @@ class PartFiles:
 
         All idle channels are closed, too.
         """
-        revoked = [
+        revoked_ids = [
             request_id
-            for request_id, (sender, needed, part) in self.moving.items()
-            if not admitted.allows(sender, needed, part.key)
+            for request_id, transfer in self.moving.items()
+            if not admitted.allows(transfer.sender, transfer.needed, transfer.part.key)
         ]
-        if revoked or self._has_channels:
-            cut = partial(ColdCutChannels, transfers=tuple(revoked))
-            self.cold_queue.submit(cut, lambda *_: None, now, DIRECTORY_S)
+        if revoked_ids or self._has_channels:
+            command = partial(ColdCutChannels, transfers=tuple(revoked_ids))
+            self.cold_queue.submit(command, lambda outcome, now: None, now, DIRECTORY_S)
 
-    def _submit(
+    def _submit_transfer(
         self, order: ColdMovePart, held: HeldPart, done: Done, now: float, sender: Sender
     ) -> None:
+        """Send a read or write of a part to the disk process, and call ``done`` when it ends."""
         is_write = order.is_write
         if order.creates:
-            self.unlink(now)
+            self.unlink(now)  # the new file may need the space of removed ones
         operation = self.recovery.operation(COLD, is_write=is_write, had_room=order.creates)
 
         def finish(outcome: ColdResult, now: float) -> None:
             del self.moving[request_id]
             if is_write:
                 held.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
-            if held in self._table and isinstance(outcome, Failure):
-                self._failed(held, outcome, operation, now)
-            elif held in self._table and isinstance(outcome, ColdPartDone):
-                self._succeeded(held, order, outcome, operation, now)
-                return done(outcome, now)
-            return done(None, now)
+
+            is_still_held = held in self._table
+            if is_still_held and isinstance(outcome, ColdPartDone):
+                self._handle_success(held, order, outcome, operation, now)
+                done(outcome, now)
+                return
+            if is_still_held and isinstance(outcome, Failure):
+                self._handle_failure(held, outcome, operation, now)
+            done(None, now)
 
         if is_write:
             held.begin_write()
-        self._has_channels |= bool(order.ticket)
+        if order.ticket:  # the bytes go over a direct connection, not through this process
+            self._has_channels = True
+
         patience_s = TRANSFER_S if order.ticket else SILENT_S
         request_id = self.cold_queue.transfer(order, finish, now, patience_s)
-        self.moving[request_id] = Moving(sender, Right.WRITE if is_write else Right.READ, held.part)
+        needed_right = Right.WRITE if is_write else Right.READ
+        self.moving[request_id] = Moving(sender, needed_right, held.part)
 
-    def _succeeded(
+    def _handle_success(
         self,
         held: HeldPart,
         order: ColdMovePart,
@@ -212,17 +228,21 @@ class PartFiles:
         operation: FailedOperation,
         now: float,
     ) -> None:
-        is_write = operation.is_write
-        if outcome.is_complete:
-            self._table.note_reads(are_failing=False)
-            self.recovery.succeeded(COLD, is_write, now)
-            self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
-            way = "part_bytes_direct" if order.ticket else "part_bytes_relayed"
-            self._table.counts[way] += order.end - order.start
-            if is_write:
-                self._table.note_written(held, order.end)
+        """Record a transfer that had no disk error, unless it was cut short."""
+        if not outcome.is_complete:
+            return
 
-    def _failed(
+        is_write = operation.is_write
+        self._table.note_reads(are_failing=False)
+        self.recovery.succeeded(COLD, is_write, now)
+        self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
+
+        counter = "part_bytes_direct" if order.ticket else "part_bytes_relayed"
+        self._table.counts[counter] += order.end - order.start
+        if is_write:
+            self._table.note_written(held, order.end)
+
+    def _handle_failure(
         self, held: HeldPart, failure: Failure, operation: FailedOperation, now: float
     ) -> None:
         """Handle a disk error on a part: remove its file if it is incomplete or corrupt.
@@ -241,28 +261,35 @@ class PartFiles:
 
     def give_up(self, damaged: Iterable[HeldPart]) -> None:
         """Remove stored parts whose files are missing or corrupt, so that they are sent again."""
-        parts = [held for held in damaged if held in self._table]
-        for held in parts:
+        lost_parts = [held for held in damaged if held in self._table]
+        if not lost_parts:
+            return
+
+        for held in lost_parts:
             band = self._table.values[held.part.id].band
             self.store.missing.note_parts([held.part], band, Loss.DAMAGED)
             self._table.remove(held)
-        if parts:
-            self._table.counts["parts_lost"] += len(parts)
-            self.needs_check = True
-            self.on_damage([*dict.fromkeys(held.part.id for held in parts)])
+
+        self._table.counts["parts_lost"] += len(lost_parts)
+        self.needs_check = True
+        value_ids = list(dict.fromkeys(held.part.id for held in lost_parts))
+        self.on_damage(value_ids)
 
     # --- the directory ----------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
+        """Clean up abandoned uploads, delete and sync files, and look for stray files."""
         table = self._table
-        for held in [
-            arriving for arriving in table.arriving if not arriving.is_active(now, ABANDONED_S)
-        ]:
+        abandoned_parts = [held for held in table.arriving if not held.is_active(now, ABANDONED_S)]
+        for held in abandoned_parts:
             table.remove(held)
+
         self.unlink(now)
-        self._sync(now)
-        if not self.is_readable:  # anything may happen to the files meanwhile
-            self._listed = None
+        self._sync_files(now)
+
+        if not self.is_readable:
+            # Anything may happen to the files meanwhile, so list them again when the disk is back.
+            self._listed_names = None
             table.doubt_files()
         elif table.needs_listing and now >= self._list_at and not self.is_starting():
             table.begin_listing()
@@ -277,27 +304,32 @@ class PartFiles:
         return was_needed
 
     def unlink(self, now: float) -> None:
-        """Have the files of all removed parts unlinked.
+        """Tell the disk process to delete the files of all removed parts.
 
         This is done even on a disk that is out of service, since it may be out because it is full.
         """
-        table = self._table
+        names = " ".join(self._table.take_unlinked())
+        if not names:
+            return
 
         def finish(outcome: ColdResult, now: float) -> None:
             self.unlinking -= 1
             if isinstance(outcome, Failure):
-                table.doubt_files()
+                self._table.doubt_files()  # a later listing will find the files that are left
 
-        if names := " ".join(table.take_unlinked()):
-            self.unlinking += 1
-            self.cold_queue.submit(partial(ColdRemoveParts, names=names), finish, now, TRANSFER_S)
+        self.unlinking += 1
+        self.cold_queue.submit(partial(ColdRemoveParts, names=names), finish, now, TRANSFER_S)
 
-    def _sync(self, now: float) -> None:
-        """Sync the next few files. If that fails, their checksums will reveal any damage."""
+    def _sync_files(self, now: float) -> None:
+        """Flush newly written files to the disk, a few at a time, until none is left.
+
+        If that fails, their checksums will reveal any damage.
+        """
         table = self._table
         if self._is_syncing or not table.unsynced or not self.is_readable:
             return
-        some = [*islice(table.unsynced, SYNCED_PARTS)]
+
+        batch = list(islice(table.unsynced, SYNCED_PARTS))
         self._is_syncing = True
         operation = self.recovery.operation(COLD, is_write=True)
 
@@ -306,11 +338,11 @@ class PartFiles:
             if isinstance(outcome, Failure):
                 self.recovery.failed(COLD, outcome, now, operation)
                 return
-            for held in some:
+            for held in batch:
                 table.note_synced(held)
-            self._sync(now)
+            self._sync_files(now)
 
-        names = " ".join([held.part.name for held in some])
+        names = " ".join([held.part.name for held in batch])
         self.cold_queue.submit(partial(ColdSyncParts, names=names), finish, now, TRANSFER_S)
 
     def _list(self, now: float) -> None:
@@ -318,7 +350,7 @@ class PartFiles:
 
         def finish(outcome: ColdResult, now: float) -> None:
             if isinstance(outcome, ColdPartDone):
-                self._listed = _NAME.finditer(bytes(outcome.data))
+                self._listed_names = _FILE_NAME.finditer(bytes(outcome.data))
                 self._remove_strays()
             else:
                 self._table.doubt_files()
@@ -328,11 +360,19 @@ class PartFiles:
 
     def _remove_strays(self) -> None:
         """Go through the next batch of listed file names, and queue unknown files for deletion."""
-        names = [*islice(self._listed or (), LISTED_NAMES)]
-        if len(names) < LISTED_NAMES:
-            self._listed = None
-        for name in names:
-            digits = name["id"].decode()
-            value = None if len(digits) % 2 else self._table.values.get(bytes.fromhex(digits))
-            if value is None or not value.has_part(int(name["number"])):
-                self._table.unlinked.append(name[0].decode())
+        matches = list(islice(self._listed_names or (), LISTED_NAMES))
+        is_last_batch = len(matches) < LISTED_NAMES
+        if is_last_batch:
+            self._listed_names = None
+
+        for match in matches:
+            if not self._is_known_file(match):
+                self._table.unlinked.append(match.group().decode())
+
+    def _is_known_file(self, name: re.Match[bytes]) -> bool:
+        """Return whether a file name, which has a value's id and a part number, is in the table."""
+        hex_id = name["id"].decode()
+        if len(hex_id) % 2 != 0:
+            return False
+        value = self._table.values.get(bytes.fromhex(hex_id))
+        return value is not None and value.has_part(int(name["number"]))

@@ -1,7 +1,10 @@
-"""Replaces the manifests in the answer to a GET with their values, which saves two round trips.
+"""Answers a GET of a large value with the value itself, instead of its manifest, where possible.
+
+A manifest is the small entry that lists a large value's parts (files). Replacing it saves the
+client two round trips.
 
 A value's first part belongs to its key's slot, so the key's owner usually has the file of a value
-of one part. If it has not, or its disk is slow or busy, the manifest stays in the answer, and the
+of one part. If not, or if its disk is slow or busy, the manifest stays in the answer, and the
 client downloads the value. The answer is final by then: a part never changes.
 
 Values that are read repeatedly are kept in the memory that waiting answers do not need.
@@ -28,17 +31,18 @@ from .files import PartFiles
 from .part_table import HeldPart, PartTable, room_for
 
 FILE_S = 0.1  # the longest wait for one file; a little later, the client would repeat its request
-MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files, and the kept values
+MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files, and the cache
 
 
 @dataclass(slots=True, eq=False)
-class _Answer:
+class _PendingAnswer:
     """An answer that waits for files, which are read one after the other.
 
     Attributes:
         entries: The bytes for each key; none once the answer has been sent.
         unread: The manifests that are still to be replaced, by the index of their key.
-        due: When it is sent as it is. Each file that arrives postpones that, up to ``latest``.
+        send_at: When to send it as it is. Each file that arrives postpones that, up to
+            ``deadline``.
     """
 
     origin: Origin
@@ -46,29 +50,31 @@ class _Answer:
     entries: list[bytes]
     unread: dict[int, Manifest]
     size_bytes: int
-    due: float
-    latest: float
+    send_at: float
+    deadline: float
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Inliner(Job):
-    """Reads files into answers.
+    """Reads large values from their files, and puts them into the answers to GET requests.
 
     Args:
-        has_place: Tells whether a sender may begin another transfer now.
+        may_start_transfer: Tells whether a sender may begin another transfer now.
         note_hit: Counts a read of the value with this id.
     """
 
-    _table: PartTable
-    _files: PartFiles
-    _outbox: Outbox
-    _has_place: Callable[[Sender, float], bool]
-    _note_hit: Callable[[bytes, float], None]
+    table: PartTable
+    files: PartFiles
+    outbox: Outbox
+    may_start_transfer: Callable[[Sender, float], bool]
+    note_hit: Callable[[bytes, float], None]
 
     def __post_init__(self) -> None:
-        self._reading: list[_Answer] = []  # until the disk answers, even if they have been sent
+        self._reading: list[
+            _PendingAnswer
+        ] = []  # until the disk answers, even if they have been sent
         # By the file and its manifest's entry; the least recently read first.
-        self._kept: dict[tuple[HeldPart, bytes], bytes] = {}
+        self._cached_values: dict[tuple[HeldPart, bytes], bytes] = {}
 
     @property
     def is_busy(self) -> bool:
@@ -79,75 +85,131 @@ class Inliner(Job):
         return MAX_WAITING_BYTES - sum(answer.size_bytes for answer in self._reading)
 
     @property
-    def _kept_bytes(self) -> int:
-        return sum(room_for(held.part) + 2 * len(manifest) for held, manifest in self._kept)
+    def _cached_bytes(self) -> int:
+        return sum(
+            room_for(held.part) + 2 * len(manifest) for held, manifest in self._cached_values
+        )
 
     def complete(self, origin: Origin, fields: Values, body: bytes, now: float) -> None:
-        """Read the values of ``origin.manifests``, and then release the answer."""
-        unread = dict(origin.manifests)
+        """Replace the manifests in an answer with their values, and then send the answer.
+
+        If the disk is slow or busy, send the answer at once, with its manifests.
+        """
+        manifests = dict(origin.manifests)
         origin.manifests = ()
-        entries = values_of(body, [max(size, 0) for size in fields.sizes])
-        size_bytes = len(body) + sum(manifest.size_bytes for manifest in unread.values())
-        latest = (now + until_of(origin, now)) / 2
-        answer = _Answer(
-            origin, fields, entries, unread, size_bytes, min(now + FILE_S, latest), latest
+        size_bytes = len(body) + sum(manifest.size_bytes for manifest in manifests.values())
+        deadline = (now + until_of(origin, now)) / 2  # half of the request's remaining time
+        answer = _PendingAnswer(
+            origin=origin,
+            fields=fields,
+            entries=values_of(body, [max(size, 0) for size in fields.sizes]),
+            unread=manifests,
+            size_bytes=size_bytes,
+            send_at=min(now + FILE_S, deadline),
+            deadline=deadline,
         )
-        is_slow = any(now >= other.due for other in self._reading)
-        is_full = size_bytes > self._free_bytes
-        if is_slow or is_full or not self._has_place(origin.sender, now):
+
+        is_disk_slow = any(now >= other.send_at for other in self._reading)
+        is_memory_full = size_bytes > self._free_bytes
+        if is_disk_slow or is_memory_full or not self.may_start_transfer(origin.sender, now):
             self._send(answer)
         else:
-            self._read_next(answer, now)
+            self._read_next_file(answer, now)
 
     def tick(self, now: float) -> None:
+        """Send the answers that have waited too long for a file, with their remaining manifests."""
         for answer in self._reading:
-            if answer.entries and now >= answer.due:
+            if answer.entries and now >= answer.send_at:
                 self._send(answer)
 
-    def _read_next(self, answer: _Answer, now: float) -> None:
+    def _read_next_file(self, answer: _PendingAnswer, now: float) -> None:
+        """Start to read the next file that the answer needs, or send the answer if none is left."""
         while answer.unread:
             index, manifest = answer.unread.popitem()
             part = manifest.part(answer.origin.keys[index], 0)
-            held = self._table.held.get(part)
-            if not (held and held.is_stored and self._files.is_readable):
+            held = self.table.held.get(part)
+            if not (held and held.is_stored and self.files.is_readable):
+                continue  # the client will download this value itself
+
+            cached_entry = self._cached_values.pop((held, answer.entries[index]), None)
+            if cached_entry:
+                self._replace_manifest(answer, index, held, cached_entry, now)
                 continue
-            if entry := self._kept.pop((held, answer.entries[index]), None):
-                self._insert(answer, index, held, entry, now)
-                continue
-            metadata = unseal(answer.entries[index]).metadata
-            head = envelope_head(manifest.flags, metadata, part.size_bytes)
-            order = ColdMovePart(0, part.pack(), 0, part.size_bytes, head=head, tail=metadata.trace)
-            done = partial(self._was_read, answer, index, held)
-            self._files.move(held, order, done, now, answer.origin.sender)
-            self._reading.append(answer)
-            while self._kept and self._kept_bytes > self._free_bytes:
-                del self._kept[next(iter(self._kept))]
+
+            self._start_read(answer, index, held, manifest, now)
             return
+
         self._send(answer)
 
-    def _was_read(
-        self, answer: _Answer, index: int, held: HeldPart, read: ColdPartDone | None, now: float
+    def _start_read(
+        self, answer: _PendingAnswer, index: int, held: HeldPart, manifest: Manifest, now: float
     ) -> None:
+        """Ask the disk process for the value at ``index`` of the answer, as a complete entry."""
+        part = held.part
+        metadata = unseal(answer.entries[index]).metadata
+        head = envelope_head(manifest.flags, metadata, part.size_bytes)
+        command = ColdMovePart(
+            request_id=0,
+            part=part.pack(),
+            start=0,
+            end=part.size_bytes,
+            head=head,
+            tail=metadata.trace,
+        )
+        on_read = partial(self._on_file_read, answer, index, held)
+        self.files.move(held, command, on_read, now, answer.origin.sender)
+        self._reading.append(answer)
+
+        # The cache may only use the memory that waiting answers leave free.
+        while self._cached_values and self._cached_bytes > self._free_bytes:
+            least_recently_read = next(iter(self._cached_values))
+            del self._cached_values[least_recently_read]
+
+    def _on_file_read(
+        self,
+        answer: _PendingAnswer,
+        index: int,
+        held: HeldPart,
+        read: ColdPartDone | None,
+        now: float,
+    ) -> None:
+        """Put a value from the disk into its answer, and go on with the next file.
+
+        If the read has failed, ``read`` is None, and the manifest stays in the answer.
+        """
         self._reading.remove(answer)
-        if not answer.entries:
+        was_already_sent = not answer.entries
+        if was_already_sent:
             return
+
         if read and read.is_complete and len(read.data) <= MAX_VALUE_BYTES:
-            self._insert(answer, index, held, cast(bytes, read.data), now)  # sockets take views
-        answer.due = min(now + FILE_S, answer.latest)
-        self._read_next(answer, now)
+            entry = cast(bytes, read.data)  # it may be a memoryview, which sockets accept too
+            self._replace_manifest(answer, index, held, entry, now)
 
-    def _insert(
-        self, answer: _Answer, index: int, held: HeldPart, entry: bytes, now: float
+        answer.send_at = min(now + FILE_S, answer.deadline)
+        self._read_next_file(answer, now)
+
+    def _replace_manifest(
+        self, answer: _PendingAnswer, index: int, held: HeldPart, entry: bytes, now: float
     ) -> None:
-        if self._table.values[held.part.id].hits:
-            self._kept[held, answer.entries[index]] = entry
+        """Replace a manifest with its value, and cache the value if it was read before."""
+        if self.table.values[held.part.id].hits:
+            self._cached_values[held, answer.entries[index]] = entry
         answer.entries[index] = entry
-        self._note_hit(held.part.id, now)
+        self.note_hit(held.part.id, now)
 
-    def _send(self, answer: _Answer) -> None:
+    def _send(self, answer: _PendingAnswer) -> None:
+        """Send the answer with the values that it has by now."""
         entries, answer.entries = answer.entries, []
-        pairs = zip(entries, answer.fields.sizes, strict=True)
-        fields = replace(answer.fields, sizes=tuple(len(entry) or size for entry, size in pairs))
-        found = [*filter(None, entries)]
-        body = found[0] if len(found) == 1 else b"".join(found)
-        self._outbox.append(Release(answer.origin, (Status.OK, fields, body), is_good=True))
+
+        # A key without an entry keeps its old size, which may be a code such as MISS.
+        old_sizes = answer.fields.sizes
+        sizes = tuple(
+            len(entry) if entry else old_size
+            for entry, old_size in zip(entries, old_sizes, strict=True)
+        )
+        fields = replace(answer.fields, sizes=sizes)
+
+        values = [entry for entry in entries if entry]
+        body = values[0] if len(values) == 1 else b"".join(values)  # avoids copying a single value
+        self.outbox.append(Release(answer.origin, (Status.OK, fields, body), is_good=True))

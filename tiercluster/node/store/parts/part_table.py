@@ -49,6 +49,7 @@ SORTED_VALUES = 2048  # at once, by `held_by_worth`
 SORTED_PER_ITEM = 4
 
 _NEVER = -inf  # one object for all parts
+_NOT_SENT = 0  # in `PartTable.unrecorded`: no commit has included the change yet
 
 
 @dataclass(slots=True, eq=False)
@@ -66,7 +67,7 @@ class LargeValue:
             ``priority`` this forms its eviction `Rank`.
         is_finished: Its upload is over: the writer no longer holds an upload lease.
         lease_s: The length of the lease that came with its parts; 0 once that has ended.
-        previous: The id of the large value that this one replaces under the same key.
+        previous: The id of the large value that this one replaces under the same key, if any.
         sampled: How many of all its parts the collector has looked for.
         writer: The application that last wrote to it here.
         was_evicted: Another member has evicted its parts, so their absence is no loss.
@@ -85,7 +86,7 @@ class LargeValue:
     read_at: float = -inf
     is_finished: bool = False
     lease_s: float = 0.0
-    previous: bytes = b""
+    previous: bytes | None = None
     sampled: int = 0
     writer: int = TRUSTED
     was_evicted: bool = False
@@ -188,6 +189,7 @@ def room_for(part: Part) -> int:
 
 @lru_cache
 def _interned(namespace: bytes | None) -> bytes | None:
+    """Return one shared object for equal namespaces, to save memory."""
     return namespace
 
 
@@ -236,19 +238,23 @@ class PartTotals:
     @contextmanager
     def changing(self, value: LargeValue) -> Iterator[None]:
         """Keep the totals right while the block changes the value's sizes or hits, or ends it."""
-        self._count(value, -1)
+        self._count_value(value, -1)
         yield
-        self._count(value, 1)
+        self._count_value(value, 1)
 
-    def _count(self, value: LargeValue, count: int) -> None:
+    def _count_value(self, value: LargeValue, count: int) -> None:
+        """Add a value to the totals if ``count`` is 1, or take it out of them if it is -1."""
         if not value.size_bytes:
             return
-        band = value.band
+
+        band = value.band  # the computing time saved per byte, on a logarithmic scale
         self.by_band.add(band, count * value.size_bytes)
+
         if is_valuable(band) and value not in self.ended:
             self.worth_keeping.add(count, value.size_bytes)
             self.at_risk.add(count, value.short_bytes)
-            if value.cost * value.size_bytes >= PRECIOUS_S:
+            compute_time_s = value.cost * value.size_bytes
+            if compute_time_s >= PRECIOUS_S:
                 self.by_band.precious[band] += count
 
 
@@ -273,37 +279,50 @@ class SavedParts:
         self.had_parts = pages is not None
         self.clock = 0.0
         self.written = 0
-        self.values = dict[bytes, LargeValue]()
+        self.values: dict[bytes, LargeValue] = {}
         self.held: dict[Part, HeldPart] = {}
         self.totals = PartTotals()
         for row in rows_in(pages or ()):
-            self._add(row)
-        self.differing = [] if pages is recorded else self._compare(recorded)
+            self._add_part(row)
+
+        self.differing = [] if pages is recorded else self._find_differences(recorded)
+
+        # Build the table's queues and lookups. The dicts with None values are ordered sets.
         values = self.values.values()
         self.unverified: dict[HeldPart, None] = dict.fromkeys(self.held.values())
         self.unfinished = {value: None for value in values if value.lease_s}
         self.newest = {value.key: value.id for value in values}
         self.newcomers = dict.fromkeys(sorted(values, key=attrgetter("stamp")))
 
-    def _compare(self, recorded: PartPages) -> list[Part]:
-        unlisted = self.held.copy()
-        listed = (read_part(row[0]) for row in rows_in(recorded))
-        gone = [part for part in listed if unlisted.pop(part, None) is None]
-        return [*gone, *unlisted]
+    def _find_differences(self, recorded: PartPages) -> list[Part]:
+        """Return the parts that are either saved here or recorded in the ledger, but not both."""
+        only_saved = self.held.copy()
+        only_recorded = []
+        for packed_part, *_ in rows_in(recorded):
+            part = read_part(packed_part)
+            if only_saved.pop(part, None) is None:
+                only_recorded.append(part)
+        return [*only_recorded, *only_saved]
 
-    def _add(self, row: PartRow) -> None:
-        packed, cost, hits, priority, stamp, lease_s = row
-        part = read_part(packed)
-        if (value := self.values.get(part.id)) is None:
+    def _add_part(self, row: PartRow) -> None:
+        """Add a part from its saved record, and create its value if this is its first part."""
+        packed_part, cost, hits, priority, stamp, lease_s = row
+        part = read_part(packed_part)
+
+        value = self.values.get(part.id)
+        if value is None:
             value = LargeValue(part.id, part.key, cost, _interned(scope_of(part.key)), hits=hits)
             self.values[part.id] = value
         value.priority = priority
         value.lease_s = max(value.lease_s, lease_s)
         value.stamp = max(value.stamp, stamp)
+
         held = HeldPart(part, _NEVER, has_file=True, written=part.size_bytes)
         value.parts.insert(value.index_of(part.number), held)
         self.held[part] = held
         self.totals.add(value, room_for(part))
+
+        # Work out how far the earlier process's eviction counters must at least have got.
         self.clock = max(self.clock, priority - value.gain)
         self.written = max(self.written, stamp + value.size_bytes)
 
@@ -337,7 +356,7 @@ class PartTable:
         self.changes = 0
         self.are_reads_failing = False
         self.counts = Counter[str]()
-        self._tombstones = OrderedDict[bytes, None]()
+        self._ended_ids = OrderedDict[bytes, None]()
         self._on_removal: Callable[[HeldPart], None] = lambda held: None
         self.held: dict[Part, HeldPart] = {}
         self.clear()
@@ -349,13 +368,18 @@ class PartTable:
     def clear(self) -> None:
         """Forget all parts: the disk has been emptied, or is no longer trusted."""
         while self.held:
-            self._on_removal(self.held.popitem()[1])
-        self._begin(SavedParts(None))
+            _, held = self.held.popitem()
+            self._on_removal(held)
+        self._adopt(SavedParts(None))
         self.needs_listing = self.changes > 0
 
-    def _begin(self, saved: SavedParts) -> None:
+    def _adopt(self, saved: SavedParts) -> None:
+        """Replace the table's contents with saved parts. The class documents the attributes."""
         self.values = saved.values
         self.held = saved.held
+        self._newest_id_by_key = saved.newest
+
+        # Parts and values that wait for some work. The dicts with None values are ordered sets.
         self.arriving: dict[HeldPart, None] = {}
         self.unverified = saved.unverified
         self.extra = OrderedDict[HeldPart, None]()
@@ -364,13 +388,19 @@ class PartTable:
         self.deleted: dict[LargeValue, None] = {}
         self.ended = saved.totals.ended
         self.unlinked: list[str] = []
+
+        # The ledger's record of the parts.
         self.unrecorded: dict[Part, int] = {}
         self.unsynced: dict[HeldPart, None] = {}
         self._is_recorded = False
         self._differing = saved.differing
-        self._newest = saved.newest  # the id of the last value that came, by key
-        self._newcomers = saved.newcomers  # the oldest first
-        self._heap: list[tuple[float, bytes]] = []  # the others' priorities, perhaps outdated; ids
+
+        # The eviction order. Recently written values (newcomers) go last, the oldest of them first.
+        # The others are in a heap of (priority, id), whose priorities may be outdated.
+        self._newcomers = saved.newcomers
+        self._heap: list[tuple[float, bytes]] = []
+
+        # Totals of disk space.
         self._totals = saved.totals
         self.worth_keeping = saved.totals.worth_keeping
         self.at_risk = saved.totals.at_risk
@@ -402,35 +432,41 @@ class PartTable:
         items in proportion to that work, which lets the caller pause.
         """
         values = list(self.values.values())
-        priority = attrgetter("priority")
-        runs = []
-        for at in range(0, len(values), SORTED_VALUES):
-            runs.append(sorted(values[at : at + SORTED_VALUES], key=priority, reverse=True))
-            yield from repeat(None, len(runs[-1]) // SORTED_PER_ITEM)
-        for value in heapq.merge(*runs, key=priority, reverse=True):
-            yield from [*value.parts]
+        by_priority = attrgetter("priority")
+
+        sorted_batches = []
+        for start in range(0, len(values), SORTED_VALUES):
+            batch = sorted(values[start : start + SORTED_VALUES], key=by_priority, reverse=True)
+            sorted_batches.append(batch)
+            yield from repeat(None, len(batch) // SORTED_PER_ITEM)
+
+        for value in heapq.merge(*sorted_batches, key=by_priority, reverse=True):
+            yield from list(value.parts)  # a copy, as parts may be removed while the caller pauses
 
     def has_ended(self, id: bytes) -> bool:
         """Return whether the value with this id is known to be deleted, replaced or lost."""
-        return id in self._tombstones
+        return id in self._ended_ids
 
     def is_unreadable(self, key: bytes) -> bool:
         """Return whether the key has a file here, which the disk cannot deliver at present."""
-        return self.are_reads_failing and key in self._newest
+        return self.are_reads_failing and key in self._newest_id_by_key
 
     def value_for(self, part: Part, cost: float, hits: int = 0, lease_s: float = 0.0) -> LargeValue:
         """Return the record of the part's value, or a new record that `reserve` will add."""
-        if (value := self.values.get(part.id)) is None:
-            value = LargeValue(
-                part.id,
-                part.key,
-                cost,
-                _interned(scope_of(part.key)),
-                hits=hits,
-                lease_s=lease_s,
-                previous=self._newest.get(part.key, b""),
-            )
-            self._rank(value)
+        known_value = self.values.get(part.id)
+        if known_value is not None:
+            return known_value
+
+        value = LargeValue(
+            id=part.id,
+            key=part.key,
+            cost=cost,
+            namespace=_interned(scope_of(part.key)),
+            hits=hits,
+            lease_s=lease_s,
+            previous=self._newest_id_by_key.get(part.key),
+        )
+        self._update_priority(value)
         return value
 
     # --- changes ----------------------------------------------------------------------------------
@@ -439,13 +475,17 @@ class PartTable:
         """Add a part that is about to be written, and charge its space to the disk."""
         if value.id not in self.values:
             self.values[value.id] = value
-            self._newest[value.key] = value.id
+            self._newest_id_by_key[value.key] = value.id
         if not value.is_finished:
             self.unfinished[value] = None
-        self.held[part] = held = HeldPart(part, now)
-        value.parts.insert(value.index_of(part.number), held)
+
+        held = HeldPart(part, written_at=now)
+        self.held[part] = held
         self.arriving[held] = None
-        self._account(value, room_for(part))
+        value.parts.insert(value.index_of(part.number), held)
+        self._change_size(value, room_for(part))
+
+        # The value is now the most recently written one, which protects it from eviction.
         value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._budget.limit)
         self._budget.note_newcomer(value.stamp, value.size_bytes)
         self._newcomers.pop(value, None)
@@ -455,12 +495,15 @@ class PartTable:
     def note_written(self, held: HeldPart, end: int) -> None:
         """Record that the part's file has all bytes up to the offset ``end``."""
         held.written = max(held.written, end)
-        if held.is_stored and held in self.arriving:
-            del self.arriving[held]
-            self.unverified[held] = None
-            if self._is_recorded:
-                self.unrecorded[held.part] = 0
-                self.unsynced[held] = None
+        has_just_completed = held.is_stored and held in self.arriving
+        if not has_just_completed:
+            return
+
+        del self.arriving[held]
+        self.unverified[held] = None
+        if self._is_recorded:
+            self.unrecorded[held.part] = _NOT_SENT
+            self.unsynced[held] = None
 
     def doubt(self, parts: Iterable[HeldPart]) -> None:
         """Have the replicator look for the other copies of those parts that are stored."""
@@ -476,7 +519,7 @@ class PartTable:
     def end_lease(self, value: LargeValue) -> None:
         """End the lease that came with the value's parts, also for the next process."""
         if value.lease_s and self._is_recorded:
-            self.unrecorded |= {held.part: 0 for held in value.parts}
+            self.unrecorded |= {held.part: _NOT_SENT for held in value.parts}
         value.lease_s = 0.0
 
     def note_entries(
@@ -490,8 +533,9 @@ class PartTable:
 
     def note_deleted(self, key: bytes) -> None:
         """Have the garbage collector check the deleted key's large value next, if it had one."""
-        if id := self._newest.get(key):
-            self.deleted[self.values[id]] = None
+        value_id = self._newest_id_by_key.get(key)
+        if value_id:
+            self.deleted[self.values[value_id]] = None
 
     def note_read(self, value: LargeValue, now: float) -> None:
         """Count a client's read of the value on this node."""
@@ -504,22 +548,29 @@ class PartTable:
         if hits > value.hits:
             with self._totals.changing(value):
                 value.hits = hits
-            self._rank(value)
+            self._update_priority(value)
 
     def note_copies(self, held: HeldPart, *, is_short: bool) -> None:
         """Record whether the part has too few copies."""
-        if held.is_short != is_short:
-            held.is_short = is_short
-            value = self.values[held.part.id]
-            with self._totals.changing(value):
-                value.short_bytes += room_for(held.part) if is_short else -room_for(held.part)
+        if held.is_short == is_short:
+            return
+
+        held.is_short = is_short
+        value = self.values[held.part.id]
+        with self._totals.changing(value):
+            if is_short:
+                value.short_bytes += room_for(held.part)
+            else:
+                value.short_bytes -= room_for(held.part)
 
     def end(self, id: bytes) -> None:
         """Mark a value as deleted or replaced, so that its parts are refused from now on."""
-        self._tombstones[id] = None
-        if len(self._tombstones) > MAX_TOMBSTONES:
-            self._tombstones.popitem(last=False)
-        if value := self.values.get(id):
+        self._ended_ids[id] = None
+        if len(self._ended_ids) > MAX_TOMBSTONES:
+            self._ended_ids.popitem(last=False)  # forget the oldest
+
+        value = self.values.get(id)
+        if value is not None:
             with self._totals.changing(value):
                 self.ended[value] = None
 
@@ -532,44 +583,57 @@ class PartTable:
         if held not in self:
             return
         part = held.part
-        value = self.values[held.part.id]
+        value = self.values[part.id]
+
+        # Take the part out of the table and all of its queues.
         self.note_copies(held, is_short=False)
-        del self.held[part], value.parts[value.index_of(part.number)]
+        del self.held[part]
+        del value.parts[value.index_of(part.number)]
         self.arriving.pop(held, None)
         self.unverified.pop(held, None)
         self.extra.pop(held, None)
         self.unsynced.pop(held, None)
+
+        # The ledger, the replicator and the disk process each have to learn of the removal.
         if self._is_recorded and held.is_stored:
-            self.unrecorded[part] = 0
+            self.unrecorded[part] = _NOT_SENT
         self._on_removal(held)
         self.unlinked.append(part.name)
-        self._account(value, -room_for(part))
-        if not value.parts:
-            self._forget(value)
 
-    def _forget(self, value: LargeValue) -> None:
+        self._change_size(value, -room_for(part))
+        if not value.parts:
+            self._forget_value(value)
+
+    def _forget_value(self, value: LargeValue) -> None:
+        """Remove all traces of a value whose last part on this node has been removed."""
         del self.values[value.id]
         self.committed.discard(value)
         self.unfinished.pop(value, None)
         self.deleted.pop(value, None)
         self.ended.pop(value, None)
         self._newcomers.pop(value, None)
-        if self._newest.get(value.key) == value.id:
-            del self._newest[value.key]
+        if self._newest_id_by_key.get(value.key) == value.id:
+            del self._newest_id_by_key[value.key]
+
+        # Removed values stay in the eviction heap, so rebuild it once they are the majority. Values
+        # with a stamp were written recently, and are not in the heap.
         if len(self._heap) > 2 * len(self.values):
             self._heap = [
-                (kept.priority, kept.id) for kept in self.values.values() if not kept.stamp
+                (other.priority, other.id) for other in self.values.values() if not other.stamp
             ]
             heapq.heapify(self._heap)
 
-    def _account(self, value: LargeValue, size_bytes: int) -> None:
+    def _change_size(self, value: LargeValue, size_bytes: int) -> None:
+        """Account for a new part of the value, or for a removed one if the size is negative."""
         self.changes += 1
         self._totals.add(value, size_bytes)
         self._report_sizes()
 
     def _report_sizes(self) -> None:
+        """Tell the disk budget the total size of all parts, and that of the largest value."""
         largest = self._totals.largest
-        self._budget.note_parts(self._totals.by_band.total, largest.size_bytes if largest else 0)
+        largest_bytes = largest.size_bytes if largest else 0
+        self._budget.note_parts(self._totals.by_band.total, largest_bytes)
 
     # --- the files --------------------------------------------------------------------------------
 
@@ -590,7 +654,7 @@ class PartTable:
 
     # --- eviction ---------------------------------------------------------------------------------
 
-    def _rank(self, value: LargeValue) -> None:
+    def _update_priority(self, value: LargeValue) -> None:
         value.priority = self._ranking.clock + value.gain
 
     def age_only(self, values: Iterable[LargeValue], priority: float) -> None:
@@ -599,9 +663,9 @@ class PartTable:
         `Ranking.age` ages all values instead. But an eviction for one namespace's quota must not
         devalue the other namespaces.
         """
-        lost = max(priority - self._ranking.clock, 0.0)
+        decrease = max(priority - self._ranking.clock, 0.0)
         for value in values:
-            value.priority -= lost
+            value.priority -= decrease
 
     def lowest(self, now: float) -> Rank:
         """Return the eviction rank of the large value that would be evicted next; LAST if none.
@@ -631,35 +695,55 @@ class PartTable:
         Returns:
             Enough values to free the space, or else all that may be evicted.
         """
-        self._end_newcomers(max(more_bytes, self._budget.wanted_bytes))
-        chosen: dict[LargeValue, None] = {}
+        self._expire_newcomers(max(more_bytes, self._budget.wanted_bytes))
+
+        # Older values go first, by priority, and recently written ones only after them.
+        victims: dict[LargeValue, None] = {}
         popped: dict[bytes, LargeValue] = {}
-        for value in chain(self._candidates(popped), self._newcomers):
+        freed_bytes = 0
+        for value in chain(self._pop_by_priority(popped), self._newcomers):
             is_spared = value is newcomer or (spares_uploads and value.is_being_written(now))
-            if not is_spared and value not in chosen:
-                chosen[value] = None
-                if (size_bytes := size_bytes - value.size_bytes) <= 0:
-                    break
+            if is_spared or value in victims:
+                continue
+            victims[value] = None
+            freed_bytes += value.size_bytes
+            if freed_bytes >= size_bytes:
+                break
+
+        # The caller may not evict them after all, so put all values back into the heap.
         for value in popped.values():
             heapq.heappush(self._heap, (value.priority, value.id))
-        return list(chosen)
+        return list(victims)
 
-    def _end_newcomers(self, more_bytes: int) -> None:
-        oldest = max(self._ranking.oldest_newcomer(self._budget.limit, more_bytes), 1)
-        for value in [*takewhile(lambda value: value.stamp < oldest, self._newcomers)]:
+    def _expire_newcomers(self, more_bytes: int) -> None:
+        """Move the values that no longer count as recently written into the eviction heap.
+
+        ``more_bytes`` are about to be written, which ages the earlier values further.
+        """
+        oldest_recent_stamp = max(self._ranking.oldest_newcomer(self._budget.limit, more_bytes), 1)
+        aged_values = list(
+            takewhile(lambda value: value.stamp < oldest_recent_stamp, self._newcomers)
+        )
+        for value in aged_values:
             del self._newcomers[value]
             value.stamp = 0
             heapq.heappush(self._heap, (value.priority, value.id))
 
-    def _candidates(self, popped: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
+    def _pop_by_priority(self, popped: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
+        """Take values off the eviction heap, and yield them, the lowest priority first.
+
+        Each value is also added to ``popped``, so that the caller can put it back.
+        """
         while self._heap:
-            priority, id = heapq.heappop(self._heap)
-            if (value := self.values.get(id)) is None or value.stamp:
+            priority_in_heap, value_id = heapq.heappop(self._heap)
+            value = self.values.get(value_id)
+            if value is None or value.stamp:  # it was removed, or written to again
                 continue
-            if priority < value.priority:  # it was read since
-                heapq.heappush(self._heap, (value.priority, id))
+
+            if priority_in_heap < value.priority:  # it has been read since it was pushed
+                heapq.heappush(self._heap, (value.priority, value_id))
             else:
-                popped[id] = value
+                popped[value_id] = value
                 yield value
 
     # --- the ledger's record of the parts ---------------------------------------------------------
@@ -678,32 +762,43 @@ class PartTable:
 
     def unsettled(self) -> list[Part]:
         """Return the parts whose records in the ledger may differ from those of `saved`."""
-        ended = [held for value in self.ended for held in value.parts]
-        return [*self.unrecorded, *(held.part for held in (*self.unsynced, *ended))]
+        dead_parts = [held for value in self.ended for held in value.parts]
+        return [*self.unrecorded, *(held.part for held in (*self.unsynced, *dead_parts))]
 
     def record_again(self, parts: Iterable[Part]) -> None:
+        """Queue these parts for the ledger's next commit, and sync the files that exist."""
         for part in parts:
-            self.unrecorded[part] = 0
+            self.unrecorded[part] = _NOT_SENT
             if part in self.held:
                 self.unsynced[self.held[part]] = None
 
     def records(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
-        """Return the changes of parts to write in this commit, in the form of `Commit.parts`."""
+        """Return the changes of parts to write in this commit, and mark them as sent.
+
+        Returns:
+            By file name, the part's record and whether its file is synced; None for a removed part.
+        """
         self.unrecorded = dict.fromkeys(self.unrecorded, commit)
+
         records = dict.fromkeys([part.name for part in self.unrecorded])
-        for held in map(self.held.get, self.unrecorded):
+        for part in self.unrecorded:
+            held = self.held.get(part)
             if held and held.is_stored:
-                records[held.part.name] = self.row_of(held), held not in self.unsynced
+                is_synced = held not in self.unsynced
+                records[held.part.name] = self.row_of(held), is_synced
         return records
 
     def recorded(self, commit: int) -> None:
         """Forget the changes of parts that this commit has made durable."""
-        self.unrecorded = {part: due for part, due in self.unrecorded.items() if due != commit}
+        self.unrecorded = {
+            part: sent_in for part, sent_in in self.unrecorded.items() if sent_in != commit
+        }
 
     def note_synced(self, held: HeldPart) -> None:
+        """Record that the part's file was flushed to the disk, and queue that for the ledger."""
         if held in self.unsynced:
             del self.unsynced[held]
-            self.unrecorded[held.part] = 0
+            self.unrecorded[held.part] = _NOT_SENT
 
     def row_of(self, held: HeldPart) -> PartRow:
         """Return what is saved of a part for a restart: `Part.pack`, its rank and its lease."""
@@ -717,13 +812,26 @@ class PartTable:
 
         A value whose manifest is saved along with it needs no lease in the next process.
         """
-        rows = (
-            (*self.row_of(held)[:-1], 0.0 if value in self.committed else value.lease_s)
-            for value in self.values.values()
-            for held in value.parts
-            if held.is_stored and value not in self.ended
-        )
-        return in_pages(rows) if self.changes else None
+        if not self.changes:
+            return None
+        return in_pages(self._rows_to_save())
+
+    def _rows_to_save(self) -> Iterator[PartRow]:
+        """Yield the record of each complete part of a live value."""
+        for value in self.values.values():
+            if value in self.ended:
+                continue
+            lease_s = 0.0 if value in self.committed else value.lease_s
+            for held in value.parts:
+                if held.is_stored:
+                    yield (
+                        held.part.pack(),
+                        value.cost,
+                        value.hits,
+                        value.priority,
+                        value.stamp,
+                        lease_s,
+                    )
 
     def restore(self, saved: SavedParts) -> None:
         """Replace the table's content with the parts that an earlier process left.
@@ -731,8 +839,8 @@ class PartTable:
         Parts never change, so it does not matter what this node has missed meanwhile: the collector
         removes those whose values have ended.
         """
-        self._begin(saved)
-        self._tombstones.clear()
+        self._adopt(saved)
+        self._ended_ids.clear()
         self.needs_listing = saved.had_parts
         self.changes = len(saved.held) + 1 if saved.had_parts else 0
         self._ranking.resume(saved.clock, saved.written)

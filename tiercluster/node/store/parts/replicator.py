@@ -1,4 +1,4 @@
-"""Sees to it that each part on this node is also on the other members that should have it.
+"""Copies each part (one file of a large value) to the other members that should store it.
 
     unverified --all holders have it--> verified; dropped here if this node is not one of them
        ^   '--one lacks it--> copied there, from disk process to disk process --.
@@ -13,7 +13,7 @@ The most valuable parts go first. `second_copies` says what they may evict; the 
 is worth as much as a new write. A valuable one first looks for a member with room to spare.
 
 A part for which a copy finds no room has a `_Repair` record, until it has its copies or the map
-changes. All other parts only take a place in a queue, so a new map creates no object for them.
+changes. All other parts only wait in a queue, so a new map creates no object for them.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ NEW_S = 2.0  # after which a part that is still unverified is reported
 MAX_STAND_INS = 2  # members after the holders that are asked for a copy which one of those lacks
 MAX_SENT_HITS = 2**31 - 1
 
-_FULL = PartState.NO_ROOM, PartState.OVER_QUOTA
+_FULL_STATES = PartState.NO_ROOM, PartState.OVER_QUOTA
 
 UsualHolders = Callable[[float], Sequence[tuple[str, ...]]]
 States = dict[tuple[str, Part], int]  # by member and part; no key: not known
@@ -126,6 +126,24 @@ class _Pass:
         return unseen_bytes * self.lacking_bytes // max(self.seen_bytes, 1)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Upload:
+    """One attempt to copy a part to another member.
+
+    Attributes:
+        node: The receiver.
+        hits: The value's hit count when the attempt began.
+        evicts: What the receiver may evict to make room.
+    """
+
+    task: Task
+    node: str
+    held: HeldPart
+    value: LargeValue
+    hits: int
+    evicts: Evicts
+
+
 def work_of_part(part: Part) -> float:
     """Estimate the seconds of background work that sending or receiving this part takes."""
     return FILE_S + work_of(part_bytes=part.size_bytes)
@@ -136,7 +154,7 @@ def _is_small(part: Part) -> bool:
     return part.size_bytes <= bytes_of(1)
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Replicator:
     """Replicates this node's parts (the files of large values) to the members that lack them.
 
@@ -145,48 +163,55 @@ class Replicator:
     ``usual_holders``, see `TemporaryReplicas`.
     """
 
-    _view: MapView
-    _table: PartTable
-    _files: PartFiles
-    _peers: PeerRequests
-    _usual_holders: UsualHolders
-    _rule: SecondCopies
-    _background: BackgroundBudget
+    view: MapView
+    table: PartTable
+    files: PartFiles
+    peers: PeerRequests
+    usual_holders: UsualHolders
+    rule: SecondCopies
+    background: BackgroundBudget
 
     def __post_init__(self) -> None:
+        self._throttle = self.background.throttle()
+        self._ticked_at = 0.0
+
+        # The last tier map that was seen.
+        self._map_version = 0
+        self._layout: object = None  # its holders and their disks
+        self._awaited_holders: Sequence[tuple[str, ...]] = ()  # copies are postponed for them
+
+        # Verifying that other members have the parts.
         self._task = Task()
-        self._round_at = 0.0
+        self._next_round_at = 0.0
+        self._pass = _Pass()
+        self._parts_to_queue: Iterator[HeldPart | None] = iter(())  # as unverified, after a new map
+        self._unqueued_count = 0  # about how many those are; 0 only if there are none
+        self._rechecks: dict[HeldPart, None] = {}  # verified, but due for another check
+        self._deferred: dict[HeldPart, None] = {}  # their receivers were busy in this round
+
+        # Sending copies.
         self._copiers = [Task() for _ in range(MAX_SMALL_COPIES)]
-        self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
-        # The parts that are yet to be queued as unverified since the last map.
-        self._to_mark: Iterator[HeldPart | None] = iter(())
-        self._unmarked = 0  # about how many those are; 0 only if there are none
-        self._layout: object = None  # the holders and their disks in the last map
-        self._rechecks: dict[HeldPart, None] = {}  # verified, but their turn has come again
-        self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
-        self._repairs: dict[HeldPart, _Repair] = {}  # written by `_record`
-        self.stranded = 0  # how many of those are STRANDED
-        self.keeps_last_copies = False  # this node is stopping, and a valuable part found no room
-        self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
+        self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}  # by receiver and part
         self._detours = Detours()
         self._channels = IdleChannels[bytes](lambda name: None)  # the cold process closes them
-        self._throttle = self._background.throttle()
-        self._pass = _Pass()
-        self._rests_until = 0.0  # the end of the pause that receivers of copies have asked for
-        self._version = 0
-        self._ticked_at = 0.0
+        self._rests_until = 0.0  # the end of the pause that receivers have asked for
+
+        # Parts for which no member has room.
+        self._repairs: dict[HeldPart, _Repair] = {}  # written by `_set_repair`
+        self.stranded = 0  # how many of those are STRANDED
+        self.keeps_last_copies = False  # this node is stopping, and a valuable part found no room
 
     # --- what others want to know -----------------------------------------------------------------
 
     @property
     def _is_leaving(self) -> bool:
-        return self._view.me is None or not takes_parts(self._view.me)
+        return self.view.me is None or not takes_parts(self.view.me)
 
     @property
     def _awaits_stand_ins(self) -> bool:
         """Whether only this node's disk is being drained, so there is time to make all replicas."""
-        me = self._view.me
-        return me is not None and not (me.is_placed or me.is_leaving) and self._files.is_readable
+        me = self.view.me
+        return me is not None and not (me.is_placed or me.is_leaving) and self.files.is_readable
 
     @property
     def sole_parts(self) -> int:
@@ -195,41 +220,40 @@ class Replicator:
         That is found out only once the tier map says that the disk is leaving. Until then all files
         count.
         """
-        return self.pending + self.stranded if self._is_leaving else len(self._table)
+        return self.pending + self.stranded if self._is_leaving else len(self.table)
 
     @property
     def pending(self) -> int:
         """The number of parts that may still have to be copied."""
-        return self._unverified + (len(self._table.arriving) if self._is_leaving else 0)
+        return self._unverified_count + (len(self.table.arriving) if self._is_leaving else 0)
 
     @property
-    def _unverified(self) -> int:
+    def _unverified_count(self) -> int:
         """The number of parts whose replicas are yet to be checked.
 
         It may be too high while files are still being queued after a cluster change.
         """
-        table = self._table
-        return min(len(table.unverified) + self._unmarked, len(table) - len(table.arriving))
+        table = self.table
+        return min(len(table.unverified) + self._unqueued_count, len(table) - len(table.arriving))
 
     @property
     def missing(self) -> int:
         """The number of parts that may lack a copy, not counting those written just now."""
-        unverified = self._table.unverified
-        newest = self._ticked_at - NEW_S
-        recent = islice(reversed(unverified), MAX_FOUND_PARTS)
-        return self._unverified - sum(
-            [held.written_at > max(newest, self._view.applied_at) for held in recent]
-        )
+        # The writer of a fresh part is probably still sending its other copies.
+        fresh_since = max(self._ticked_at - NEW_S, self.view.applied_at)
+        latest_parts = islice(reversed(self.table.unverified), MAX_FOUND_PARTS)
+        fresh_parts = [held for held in latest_parts if held.written_at > fresh_since]
+        return self._unverified_count - len(fresh_parts)
 
     @property
     def bytes_to_copy(self) -> int:
         """An estimate of what is left to send. Many unverified parts will need no copy."""
-        if not (self._unverified and self._files.is_readable):
+        if not (self._unverified_count and self.files.is_readable):
             return 0
-        return self._ordered_bytes + self._pass.expected_bytes
+        return self._queued_copy_bytes + self._pass.expected_bytes
 
     @property
-    def _ordered_bytes(self) -> int:
+    def _queued_copy_bytes(self) -> int:
         return sum([room_for(held.part) for _, held in self._to_copy])
 
     @property
@@ -243,7 +267,7 @@ class Replicator:
 
         Only the under-replicated parts on this node count, and none if its disk is unreadable.
         """
-        return self._table.at_risk.amount if self._files.is_readable else Amount(0, 0)
+        return self.table.at_risk.amount if self.files.is_readable else Amount(0, 0)
 
     @property
     def last_copies(self) -> Amount:
@@ -251,22 +275,22 @@ class Replicator:
 
         These are the values in `at_risk`, or all such values if the cluster keeps no replicas.
         """
-        if self._view.map.copies > 1 or (self._is_leaving and self._files.is_readable):
+        if self.view.map.copies > 1 or (self._is_leaving and self.files.is_readable):
             return self.at_risk
-        return self._table.worth_keeping.amount
+        return self.table.worth_keeping.amount
 
     @property
     def is_busy(self) -> bool:
         """Whether replication work is due right now. Pending retries wait for a regular tick."""
-        has_work = (self._table.unverified or self._rechecks) and self._files.is_readable
-        return bool(self._unmarked or (has_work and self._round_at <= self._ticked_at))
+        has_work = (self.table.unverified or self._rechecks) and self.files.is_readable
+        return bool(self._unqueued_count or (has_work and self._next_round_at <= self._ticked_at))
 
     # --- what sets it to work ---------------------------------------------------------------------
 
     def use_map(self) -> None:
         """Recheck all parts' replicas after a cluster change, which may lose or move some."""
-        if self._version != self._view.version:
-            self._version = self._view.version
+        if self._map_version != self.view.version:
+            self._map_version = self.view.version
             self._start_over()
 
     def _start_over(self) -> None:
@@ -275,62 +299,81 @@ class Replicator:
         Parts that are still unverified stay ahead, or frequent changes would starve the last ones.
         Only if copies have to move is the queue rebuilt, with the most valuable parts first.
         """
-        tier_map = self._view.map
+        tier_map = self.view.map
         disks = [(member.id, member.tier(Tier.COLD).generation) for member in tier_map.members]
         layout = holders_by_slot(tier_map), disks
         if layout != self._layout:
             self._layout = layout
-            self._table.unverified.clear()
-        self._awaited = ()
+            self.table.unverified.clear()
+
+        # Forget the decisions that were made under the old map.
+        self._awaited_holders = ()
         self._to_copy = {}
         self._repairs = {}
         self.stranded = 0
         self.keeps_last_copies = False
-        self._round_at = 0.0
-        self._to_mark = self._table.held_by_worth()
-        self._unmarked = len(self._table)
-        self._pass = _Pass(self._table.room_bytes)
-        self._mark_some()
 
-    def _mark_some(self) -> None:
-        if not self._unmarked:
+        self._next_round_at = 0.0
+        self._parts_to_queue = self.table.held_by_worth()
+        self._unqueued_count = len(self.table)
+        self._pass = _Pass(total_bytes=self.table.room_bytes)
+        self._queue_some_unverified()
+
+    def _queue_some_unverified(self) -> None:
+        """After a cluster change, queue the next batch of parts to have their copies verified."""
+        if not self._unqueued_count:
             return
-        items = [*islice(self._to_mark, MARKED_PARTS)]
-        parts = [held for held in items if held is not None]
-        self._unmarked = max(self._unmarked - len(parts), 1) if len(items) == MARKED_PARTS else 0
-        self._table.doubt(parts)
+
+        batch = list(islice(self._parts_to_queue, MARKED_PARTS))
+        parts = [held for held in batch if held is not None]  # None stands for time spent sorting
+        may_have_more = len(batch) == MARKED_PARTS
+        if may_have_more:
+            self._unqueued_count = max(self._unqueued_count - len(parts), 1)
+        else:
+            self._unqueued_count = 0
+        self.table.doubt(parts)
 
     def recheck(self, value: LargeValue) -> None:
         """Queue a check of the value's replicas, which also sends its hit count to their nodes."""
-        if self._view.others_up:
+        if self.view.others_up:
             self._rechecks |= {
-                held: None for held in value.parts if held.is_stored and held in self._table
+                held: None for held in value.parts if held.is_stored and held in self.table
             }
 
     def tick(self, now: float) -> None:
+        """Continue with the queued copies. When they are done, verify the next batch of parts."""
         self._ticked_at = now
-        if self._awaited and self._awaited != self._usual_holders(now):
+
+        # Copies may have been postponed for a restarting member that is no longer expected.
+        if self._awaited_holders and self._awaited_holders != self.usual_holders(now):
             self._start_over()
-        self._mark_some()
+        self._queue_some_unverified()
         self._start_copies(now)
+
         is_copying = self._to_copy or not all(copier.is_idle for copier in self._copiers)
-        if is_copying or not self._task.is_idle or now < max(self._round_at, self._throttle.due):
-            return
-        table = self._table
-        self._round_at = now + RETRY_S
+        is_round_due = now >= max(self._next_round_at, self._throttle.due)
+        if is_round_due and self._task.is_idle and not is_copying:
+            self._start_round(now)
+
+    def _start_round(self, now: float) -> None:
+        """Choose a batch of parts, and start to ask other members whether they have them."""
+        table = self.table
+        self._next_round_at = now + RETRY_S
         if not table.unverified:
             table.unverified.clear()  # a dict that was emptied item by item keeps its memory
-        elif not (self._view.others_up or self._is_leaving or table.at_risk.amount.values):
+        elif not (self.view.others_up or self._is_leaving or table.at_risk.amount.values):
             table.unverified.clear()  # there is no member to ask, and no risk to report
-        due = (held for held in table.unverified if not held.is_active(now, WRITER_S))
-        # Deferred parts do not wait for their next turn. Otherwise:
-        # 1. A full member says BUSY, and looks for ended values before it evicts or refuses.
+
+        # Parts whose receivers were busy (deferred parts) are retried first. Otherwise:
+        # 1. A full member says BUSY, and looks for dead values before it evicts or refuses.
         # 2. We offer it all our other parts, and it forgets that this one has waited (`POLL_S`).
         # 3. It says BUSY again, for ever.
-        queues = (self._deferred, due, self._rechecks)
+        idle_unverified = (held for held in table.unverified if not held.is_active(now, WRITER_S))
+        queues = (self._deferred, idle_unverified, self._rechecks)
         self._deferred = {}
         batch = dict.fromkeys(held for queue in queues for held in islice(queue, ROUND_PARTS))
-        if batch and self._view.incarnation and not self._view.map.is_stopped:
+
+        if batch and self.view.incarnation and not self.view.map.is_stopped:
             self._throttle.spend(work_of(entries=len(batch)), now)
             self._task.start(self._verify(list(batch)), now)
 
@@ -338,18 +381,20 @@ class Replicator:
         """Drop all records of a part that was removed from the table."""
         self._rechecks.pop(held, None)
         self._deferred.pop(held, None)
-        self._record(held, None)
+        self._set_repair(held, None)
 
     def _repair_of(self, held: HeldPart) -> _Repair:
         return self._repairs.get(held, _UNTRIED)
 
-    def _record(self, held: HeldPart, repair: _Repair | None) -> None:
+    def _set_repair(self, held: HeldPart, repair: _Repair | None) -> None:
         """Set a part's retry state, or clear it with None.
 
         This also updates ``stranded``, the number of files that no other member will take.
         """
-        if self._repairs.pop(held, _UNTRIED).state is _Search.STRANDED:
+        old_repair = self._repairs.pop(held, _UNTRIED)
+        if old_repair.state is _Search.STRANDED:
             self.stranded -= 1
+
         if repair is not None:
             self._repairs[held] = repair
             if repair.state is _Search.STRANDED:
@@ -363,122 +408,183 @@ class Replicator:
         Only answers given under the placement's map count, and only while that is still this node's
         map. A member that lacks a part and would not take it is reported as NO_DISK.
         """
-        by_node = defaultdict[str, list[Part]](list)
-        table = self._table
+        parts_by_node = defaultdict[str, list[Part]](list)
         for node, part in asked:
-            by_node[node].append(part)
-        me = self._view.node
-        states: States = {(me, part): self._files.state_of(part) for part in by_node.pop(me, ())}
+            parts_by_node[node].append(part)
+
+        # This node answers for itself without a message.
+        own_id = self.view.node
+        local_parts = parts_by_node.pop(own_id, [])
+        states: States = {(own_id, part): self.files.state_of(part) for part in local_parts}
+
         batches = [
-            (node, parts[at : at + MAX_FOUND_PARTS])
-            for node, parts in by_node.items()
-            for at in range(0, len(parts), MAX_FOUND_PARTS)
+            (node, parts[start : start + MAX_FOUND_PARTS])
+            for node, parts in parts_by_node.items()
+            for start in range(0, len(parts), MAX_FOUND_PARTS)
         ]
         replies = yield [
-            ask(self._peers, node, Kind.FIND_PARTS, self._query(parts)) for node, parts in batches
+            ask(self.peers, node, Kind.FIND_PARTS, self._build_query(parts))
+            for node, parts in batches
         ]
         for (node, parts), reply in zip(batches, replies, strict=True):
-            found = reply.fields if reply and reply.map_version == placement.map.version else None
-            if not isinstance(found, PartStates):
+            if not reply or reply.map_version != placement.map.version:
                 continue
-            for part, state in zip(parts, found.states, strict=False):
-                is_closed = state == PartState.ABSENT and not found.takes_parts
-                states[node, part] = PartState.NO_DISK if is_closed else state
-                if state == PartState.ENDED:
-                    table.end(part.id)
-        return states if placement.map.version == self._view.version else {}
+            if isinstance(reply.fields, PartStates):
+                states |= self._read_states(node, parts, reply.fields)
 
-    def _query(self, parts: list[Part]) -> FindParts:
-        values = [self._table.values.get(part.id) for part in parts]
-        hits = tuple([min(value.hits, MAX_SENT_HITS) if value else 0 for value in values])
-        return FindParts(tuple(map(Part.pack, parts)), Use.NONE, hits)
+        is_map_current = placement.map.version == self.view.version
+        return states if is_map_current else {}
+
+    def _read_states(self, node: str, parts: list[Part], answer: PartStates) -> States:
+        """Return a member's states of these parts, and end the values that it knows to be dead."""
+        states: States = {}
+        for part, state in zip(parts, answer.states, strict=False):
+            would_refuse = state == PartState.ABSENT and not answer.takes_parts
+            states[node, part] = PartState.NO_DISK if would_refuse else state
+            if state == PartState.ENDED:
+                self.table.end(part.id)
+        return states
+
+    def _build_query(self, parts: list[Part]) -> FindParts:
+        """Build the request that asks a member for these parts, and tells it their hit counts."""
+        values = [self.table.values.get(part.id) for part in parts]
+        hit_counts = tuple([min(value.hits, MAX_SENT_HITS) if value else 0 for value in values])
+        return FindParts(tuple([part.pack() for part in parts]), Use.NONE, hit_counts)
 
     def _verify(self, batch: list[HeldPart]) -> Steps[None]:
-        table = self._table
-        placement = self._files.placement
-        states = States()
-        for held in batch:
-            if held in table.unverified:  # to the end, so that one silent member holds up no others
-                table.unverified[held] = table.unverified.pop(held)
-            elif repair := self._repairs.get(held):  # a member may have room by now
-                self._record(held, _Repair(repair.state, refused=()))
-            self._rechecks.pop(held, None)
-        # A member that turns out to take no parts may make another the target.
-        while asked := [
-            (node, held.part)
-            for held in batch
-            for node in self._to_ask(held, placement, states)
-            if (node, held.part) not in states
-        ]:
-            states |= dict.fromkeys(asked, PartState.BUSY)
-            states |= yield from self.find(asked, placement)
-        if placement.map.version == self._view.version:
-            due = {held for held in batch if held in table.unverified}
+        """Find out which members have these parts, and start to send the missing copies."""
+        table = self.table
+        placement = self.files.placement
+        self._requeue(batch)
+        states = yield from self._gather_states(batch, placement)
+
+        if placement.map.version == self.view.version:
+            unverified_parts = {held for held in batch if held in table.unverified}
             for held in batch:
                 if held in table:
-                    self._decide(held, placement, states)
-            if self._is_leaving and any(held not in table.unverified for held in due):
-                self._background.progress.advance("parts", self.pending)
-            self._pass.seen_bytes += sum([room_for(held.part) for held in due])
-            self._pass.lacking_bytes += self._ordered_bytes
+                    self._act_on_answers(held, placement, states)
+
+            # Update the progress of a handover, and the estimate of what is left to copy.
+            if self._is_leaving and any(held not in table.unverified for held in unverified_parts):
+                self.background.progress.advance("parts", self.pending)
+            self._pass.seen_bytes += sum([room_for(held.part) for held in unverified_parts])
+            self._pass.lacking_bytes += self._queued_copy_bytes
+
         self._start_copies(self._task.now)
 
-    def _decide(self, held: HeldPart, placement: PartPlacement, states: States) -> None:
+    def _requeue(self, batch: list[HeldPart]) -> None:
+        """Update the queues for a batch of parts that is about to be verified."""
+        unverified = self.table.unverified
+        for held in batch:
+            if held in unverified:
+                # Move the part to the end, so that one silent member holds up no other parts.
+                del unverified[held]
+                unverified[held] = None
+            elif held in self._repairs:
+                # The members that were full may have room by now.
+                self._set_repair(held, _Repair(self._repairs[held].state, refused=()))
+            self._rechecks.pop(held, None)
+
+    def _gather_states(self, batch: list[HeldPart], placement: PartPlacement) -> Steps[States]:
+        """Ask the relevant members about these parts. A member that is silent counts as BUSY.
+
+        This can take several rounds: if a member turns out to take no parts, another one may have
+        to be asked instead.
+        """
+        states: States = {}
+        while True:
+            questions = [
+                (node, held.part)
+                for held in batch
+                for node in self._members_to_ask(held, placement, states)
+                if (node, held.part) not in states
+            ]
+            if not questions:
+                return states
+
+            states |= dict.fromkeys(questions, PartState.BUSY)
+            states |= yield from self.find(questions, placement)
+
+    def _act_on_answers(self, held: HeldPart, placement: PartPlacement, states: States) -> None:
         """Use the members' answers to mark a part as replicated, or to queue its copies."""
-        table = self._table
+        table = self.table
         repair = self._repair_of(held)
-        if repair.state is _Search.STRANDED:
-            self._record(held, _Repair(_Search.INSISTING, repair.refused))
-        # Another attempt at a copy that was declined is no work that anybody should wait for.
+        if repair.state is _Search.STRANDED:  # no member took the part last time, so try again
+            self._set_repair(held, _Repair(_Search.INSISTING, repair.refused))
         is_retry = held in self._repairs and not self._is_leaving
-        self._count_copies(held, placement, states)
-        if slot_of_part(held.part) in self._rule.extra:
+
+        self._record_copy_count(held, placement, states)
+        if slot_of_part(held.part) in self.rule.extra:
             table.extra[held] = None
-        if table.has_ended(held.part.id) or self._order_copies(held, placement, states):
-            # A few new parts and rechecks wait for the regular round, or writes and hits would keep
-            # the shard ticking.
-            is_repair = held in table.unverified and not held.is_active(self._task.now, NEW_S)
-            if is_repair or max(len(table.unverified), len(self._rechecks)) >= ROUND_PARTS:
-                self._round_at = 0.0
-            table.unverified.pop(held, None)
-            if not repair.refused and self._repair_of(held).state is not _Search.STRANDED:
-                self._record(held, None)
-        elif not is_retry:
+
+        is_done = table.has_ended(held.part.id) or self._order_copies(held, placement, states)
+        if is_done:
+            self._mark_verified(held, was_refused=bool(repair.refused))
+        elif not is_retry:  # nobody should wait for another attempt at a copy that was declined
             table.unverified[held] = None
 
-    def _to_ask(self, held: HeldPart, placement: PartPlacement, states: States) -> list[str]:
+    def _mark_verified(self, held: HeldPart, *, was_refused: bool) -> None:
+        """Record that a part needs no further work for now.
+
+        Its retry state is kept if a full member has refused it, or no member takes it at all.
+        """
+        unverified = self.table.unverified
+
+        # Start the next round at once only for real repair work. A few new parts and rechecks wait
+        # for the regular round, or writes and hits would keep the shard ticking.
+        is_repair = held in unverified and not held.is_active(self._task.now, NEW_S)
+        has_backlog = max(len(unverified), len(self._rechecks)) >= ROUND_PARTS
+        if is_repair or has_backlog:
+            self._next_round_at = 0.0
+
+        unverified.pop(held, None)
+        if not was_refused and self._repair_of(held).state is not _Search.STRANDED:
+            self._set_repair(held, None)
+
+    def _members_to_ask(
+        self, held: HeldPart, placement: PartPlacement, states: States
+    ) -> list[str]:
         """Return the members to ask whether they have a part: at first, those that should.
 
         If their answers (``states``) show too few copies of a costly or often-read value, the
         result includes the members to which the client may have uploaded the file instead.
         """
-        targets = self._targets(held, placement, states)
         part = held.part
-        are_asked = all((node, part) in states for node in targets)
-        value = self._table.values.get(part.id)
-        if are_asked and value and value.is_valuable and self._is_short(part, placement, states):
-            return self._likely(part, placement)
+        targets = self._targets(held, placement, states)
+        have_all_answered = all((node, part) in states for node in targets)
+        if not have_all_answered:
+            return targets
+
+        value = self.table.values.get(part.id)
+        if value and value.is_valuable and self._has_too_few_copies(part, placement, states):
+            return self._likely_holders(part, placement)
         return targets
 
-    def _likely(self, part: Part, placement: PartPlacement) -> list[str]:
+    def _likely_holders(self, part: Part, placement: PartPlacement) -> list[str]:
         """Return the other members that probably have the part, and count as its replicas."""
         takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
-        return [node for node in takers if node != self._view.node and node in placement.durable]
+        return [node for node in takers if node != self.view.node and node in placement.durable]
 
-    def _is_short(self, part: Part, placement: PartPlacement, states: States) -> bool:
-        found = [states.get((node, part)) for node in self._likely(part, placement)]
-        return found.count(PartState.STORED) < others_needed(self._view.me, placement.map)
+    def _has_too_few_copies(self, part: Part, placement: PartPlacement, states: States) -> bool:
+        """Return whether the members' answers show fewer copies of the part than are needed."""
+        reported_states = [
+            states.get((node, part)) for node in self._likely_holders(part, placement)
+        ]
+        return reported_states.count(PartState.STORED) < others_needed(self.view.me, placement.map)
 
-    def _count_copies(self, held: HeldPart, placement: PartPlacement, states: States) -> None:
+    def _record_copy_count(self, held: HeldPart, placement: PartPlacement, states: States) -> None:
         """Record whether the part is under-replicated, unless a copy may be on its way."""
         part = held.part
-        targets = self._targets(held, placement, states)
-        said = {states[node, part] for node in targets}
-        is_new = PartState.ABSENT in said and held.is_active(self._task.now, NEW_S)
-        if not self._is_short(part, placement, states):
-            self._table.note_copies(held, is_short=False)
-        elif not is_new and said.isdisjoint((PartState.ARRIVING, PartState.BUSY)):
-            self._table.note_copies(held, is_short=True)
+        if not self._has_too_few_copies(part, placement, states):
+            self.table.note_copies(held, is_short=False)
+            return
+
+        reported_states = {states[node, part] for node in self._targets(held, placement, states)}
+        # The writer of a new part is probably still sending its other copies.
+        is_new = PartState.ABSENT in reported_states and held.is_active(self._task.now, NEW_S)
+        may_be_arriving = PartState.ARRIVING in reported_states or PartState.BUSY in reported_states
+        if not (is_new or may_be_arriving):
+            self.table.note_copies(held, is_short=True)
 
     def _targets(self, held: HeldPart, placement: PartPlacement, states: States) -> list[str]:
         """Return the other members that should have a copy of this part.
@@ -487,187 +593,305 @@ class Replicator:
         disk. If that leaves none and this node is leaving, it is the next member that can take it.
         """
         part = held.part
-        refused = self._repair_of(held).refused
-        takers = [
+        full_members = self._repair_of(held).refused
+        candidates = [
             node
             for node in placement.takers(part)
-            if node != self._view.node and node not in refused
+            if node != self.view.node and node not in full_members
             if states.get((node, part)) not in (PartState.NO_DISK, PartState.OUT)
         ]
-        holders = [node for node in takers if node in placement.holders(part)]
-        return holders or (takers[:1] if self._is_leaving else [])
+
+        assigned_members = [node for node in candidates if node in placement.holders(part)]
+        if assigned_members:
+            return assigned_members
+        return candidates[:1] if self._is_leaving else []
 
     def _order_copies(self, held: HeldPart, placement: PartPlacement, states: States) -> bool:
         """Queue transfers to the members that lack a part. Return True if no work remains."""
         part = held.part
         targets = self._targets(held, placement, states)
-        lacking = [node for node in targets if states[node, part] != PartState.STORED]
-        is_last = self._is_leaving and lacking == targets
-        repair = self._repair_of(held)
-        is_valuable = self._table.values[part.id].is_valuable
-        insists = repair.state is _Search.INSISTING or not is_valuable
-        returns = stops_with_disk(self._view.me)
-        if is_last and not targets and not insists:
-            self._record(held, _Repair(_Search.INSISTING, refused=()))
-            return False
-        if is_last:
-            stays_here = returns and repair.refused
-            if not (targets or stays_here):
-                self._record(held, _Repair(_Search.STRANDED, repair.refused))
-            elif not targets and is_valuable:
-                self.keeps_last_copies = True
-            lacking = lacking[:1]
-        elif self._is_leaving and not self._awaits_stand_ins:
+        receivers = [node for node in targets if states[node, part] != PartState.STORED]
+
+        if self._is_leaving and receivers == targets:  # no member that stays has the part
+            return self._order_last_copy(held, targets, states)
+        if self._is_leaving and not self._awaits_stand_ins:
             return True  # one copy that stays is enough: its node makes the others
+
+        is_fully_replicated_elsewhere = not receivers and len(targets) >= placement.map.copies
+        if is_fully_replicated_elsewhere and self._is_surplus(part, placement):
+            self.table.remove(held)
+
+        receivers = [node for node in receivers if not self._is_copy_postponed(node, part)]
+        for node in receivers:
+            if self._can_send(states[node, part]):
+                self._to_copy[node, held] = self.rule.evicts(
+                    node, slot_of_part(part), self._task.now
+                )
+        return not receivers
+
+    def _order_last_copy(self, held: HeldPart, targets: list[str], states: States) -> bool:
+        """Queue a copy of a part that only this leaving node has. Return True if all is done.
+
+        For a valuable part, members are first asked to use only the room that they can spare. If
+        all refuse, this node insists, and they may evict as they would for a write.
+        """
+        part = held.part
+        if not targets:
+            return self._handle_no_receiver(held)
+
+        receiver = targets[0]
+        if not self._can_send(states[receiver, part]):
+            return False
+
+        if not self._is_insisting(held):
+            evicts = self.rule.evicts(receiver, slot_of_part(part), self._task.now)
+        elif stops_with_disk(self.view.me):  # the part will come back with this node's disk
+            evicts = Evicts.CHEAP
         else:
-            is_replaced = not lacking and len(targets) >= placement.map.copies
-            if is_replaced and self._is_surplus(part, placement):
-                self._table.remove(held)
-            lacking = [node for node in lacking if not self._is_put_off(node, part)]
-        for node in lacking:
-            is_wanted = states[node, part] in (PartState.ABSENT, PartState.ARRIVING)
-            if is_wanted and self._files.is_readable:
-                second = self._rule.evicts(node, slot_of_part(part), self._task.now)
-                last = Evicts.CHEAP if returns else Evicts.ALWAYS
-                self._to_copy[node, held] = last if is_last and insists else second
-        return not lacking
+            evicts = Evicts.ALWAYS
+        self._to_copy[receiver, held] = evicts
+        return False
+
+    def _handle_no_receiver(self, held: HeldPart) -> bool:
+        """Handle a last copy that no member takes. Return True if nothing is left to try."""
+        if not self._is_insisting(held):
+            # Ask all members again, and this time allow them to evict more.
+            self._set_repair(held, _Repair(_Search.INSISTING, refused=()))
+            return False
+
+        full_members = self._repair_of(held).refused
+        stays_on_this_disk = stops_with_disk(self.view.me) and bool(full_members)
+        if not stays_on_this_disk:
+            self._set_repair(held, _Repair(_Search.STRANDED, full_members))
+        elif self.table.values[held.part.id].is_valuable:
+            self.keeps_last_copies = True
+        return True
+
+    def _is_insisting(self, held: HeldPart) -> bool:
+        """Return whether the receiver of this part's last copy may evict as for a write."""
+        is_cheap = not self.table.values[held.part.id].is_valuable
+        return is_cheap or self._repair_of(held).state is _Search.INSISTING
+
+    def _can_send(self, receiver_state: int) -> bool:
+        """Return whether a part can be sent now to a member that reports this `PartState`."""
+        is_wanted = receiver_state in (PartState.ABSENT, PartState.ARRIVING)
+        return is_wanted and self.files.is_readable
 
     def _is_surplus(self, part: Part, placement: PartPlacement) -> bool:
         """Return whether this node may delete a part because it is assigned to other nodes.
 
         It may not while it is out of sync with an owner, since it will get those slots back.
         """
-        is_in_sync = self._view.me is not None and not self._view.me.out_of_sync
-        is_holder = self._view.node in placement.holders(part)
-        return is_in_sync and not is_holder and self._files.takes_parts
+        is_in_sync = self.view.me is not None and not self.view.me.out_of_sync
+        is_holder = self.view.node in placement.holders(part)
+        return is_in_sync and not is_holder and self.files.takes_parts
 
-    def _is_put_off(self, node: str, part: Part) -> bool:
-        """Whether to skip a copy to a member that only stands in during another's restart."""
-        usual = self._usual_holders(self._task.now)
-        self._awaited = self._awaited or usual
-        return bool(usual) and node not in usual[slot_of_part(part)]
+    def _is_copy_postponed(self, node: str, part: Part) -> bool:
+        """Return whether to skip a copy to a member that only stands in for a restarting one."""
+        usual_holders = self.usual_holders(self._task.now)  # empty unless a member is restarting
+        if not self._awaited_holders:
+            self._awaited_holders = usual_holders
+        return bool(usual_holders) and node not in usual_holders[slot_of_part(part)]
 
     # --- copying ----------------------------------------------------------------------------------
 
     def _start_copies(self, now: float) -> None:
+        """Set idle tasks to work on the queued copies."""
         for copier in self._copiers:
             if self._to_copy and copier.is_idle:
-                copier.start(self._copy_all(copier), now)
+                copier.start(self._copy_queued_parts(copier), now)
 
-    def _copy_all(self, task: Task) -> Steps[None]:
+    def _copy_queued_parts(self, task: Task) -> Steps[None]:
+        """Send queued copies one after the other, until none is left or a pause is due."""
         while self._to_copy and task.now >= max(self._throttle.due, self._rests_until):
             node, held = next(iter(self._to_copy))
-            is_light = _is_small(held.part) and not self._background.has_clients(task.now)
-            if not (is_light or task in self._copiers[:MAX_COPIES]):
-                return
-            evicts = self._to_copy.pop((node, held))
-            version = self._view.version
-            state = yield from self._copy(task, node, held, evicts)
-            if state == PartState.STORED:
-                self._background.copied.add(held.part.size_bytes, task.now)
-                self._throttle.spend(work_of_part(held.part), task.now)
-                if self._is_leaving:
-                    self._background.progress.advance(("part", node, held.part), 0)
-            else:
-                self._throttle.spend(FILE_S, task.now)
-            is_enough = self._is_leaving and not self._awaits_stand_ins
-            if state in _FULL and held in self._table:
-                repair = self._repair_of(held)
-                self._record(held, _Repair(repair.state, (*repair.refused, node)))
-            elif state in (PartState.BUSY, PartState.QUEUED) and held in self._table:
-                self._deferred[held] = None
-            elif state == PartState.STORED and is_enough and version == self._view.version:
-                # Not only at its next turn: a stop would wait for another pass.
-                self._table.unverified.pop(held, None)
-            elif state == PartState.FAILED:  # each of the others would wait for a timeout, too
-                self._to_copy = {to: how for to, how in self._to_copy.items() if to[0] != node}
-            if state == PartState.STORED and held in self._repairs:
-                self._rechecks[held] = None
-            if state in (PartState.STORED, *_FULL):
-                self._round_at = 0.0
 
-    def _copy(self, task: Task, node: str, held: HeldPart, evicts: Evicts) -> Steps[int]:
+            # Only a few tasks may copy at once, except for small parts on a node without clients.
+            is_unlimited = _is_small(held.part) and not self.background.has_clients(task.now)
+            if not (is_unlimited or task in self._copiers[:MAX_COPIES]):
+                return
+
+            evicts = self._to_copy.pop((node, held))
+            map_version = self.view.version
+            state = yield from self._copy_part(task, node, held, evicts)
+            if state == PartState.STORED:
+                self._handle_copied(node, held, map_version, task.now)
+            else:
+                self._handle_not_copied(node, held, state, task.now)
+
+    def _handle_copied(self, node: str, held: HeldPart, map_version: int, now: float) -> None:
+        """Record that a member has stored a copy, which was begun under ``map_version``."""
+        self.background.copied.add(held.part.size_bytes, now)
+        self._throttle.spend(work_of_part(held.part), now)
+
+        if self._is_leaving:
+            self.background.progress.advance(("part", node, held.part), 0)
+            # One copy is enough for a node that leaves. Count the part as verified right away, or
+            # the stop would have to wait for another pass over all parts.
+            if not self._awaits_stand_ins and map_version == self.view.version:
+                self.table.unverified.pop(held, None)
+
+        if held in self._repairs:
+            self._rechecks[held] = None
+        self._next_round_at = 0.0
+
+    def _handle_not_copied(self, node: str, held: HeldPart, state: int, now: float) -> None:
+        """Plan what to do after a member has answered a copy with a state other than STORED."""
+        self._throttle.spend(FILE_S, now)
+        is_still_held = held in self.table
+
+        if state in _FULL_STATES:
+            if is_still_held:
+                repair = self._repair_of(held)
+                self._set_repair(held, _Repair(repair.state, (*repair.refused, node)))
+            self._next_round_at = 0.0  # look for another member at once
+        elif state in (PartState.BUSY, PartState.QUEUED) and is_still_held:
+            self._deferred[held] = None
+        elif state == PartState.FAILED:
+            # Drop the other copies to this member, as each would wait for a timeout too.
+            self._to_copy = {
+                (receiver, queued_part): evicts
+                for (receiver, queued_part), evicts in self._to_copy.items()
+                if receiver != node
+            }
+
+    def _copy_part(self, task: Task, node: str, held: HeldPart, evicts: Evicts) -> Steps[int]:
         """Upload a part to a member as a client would, and return its `PartState` there.
 
         ``evicts`` says which values that member may evict to make room.
         """
-        if held not in self._table:
+        if held not in self.table:
             return PartState.ABSENT
-        packed = held.part.pack()
-        size_bytes = held.part.size_bytes
-        value = self._table.values[held.part.id]
-        hits = min(value.hits, MAX_SENT_HITS)
 
-        def write(
-            start: int, end: int, via: Via, body: bytes = b"", idle: bytes = b""
-        ) -> Steps[PartMoved]:
-            fields = MovePart(
-                packed,
-                start,
-                end,
-                via,
-                is_write=True,
-                evicts=evicts,
-                cost=value.cost,
-                hits=hits,
-                is_copy=True,
-                lease_s=value.lease_s,
-                channel=idle,
-                is_patient=True,
+        value = self.table.values[held.part.id]
+        upload = _Upload(
+            task=task,
+            node=node,
+            held=held,
+            value=value,
+            hits=min(value.hits, MAX_SENT_HITS),
+            evicts=evicts,
+        )
+
+        # Prefer a direct connection (a channel) between the two disk processes.
+        member = self.view.members.get(node)
+        if member and not _is_small(held.part) and not self._detours.is_needed(node, task.now):
+            idle_channel = self._channels.take(member, task.now) or b""
+            answer = yield from self._request_write(
+                upload, 0, held.part.size_bytes, Via.CHANNEL, channel=idle_channel
             )
-            (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
-            answer = reply.fields if reply else None
-            if not isinstance(answer, PartMoved):
-                return PartMoved(PartState.FAILED)
-            self._table.counts["large_values_displaced"] += answer.evicted
-            self._rests_until = max(self._rests_until, end_of_rest(answer.rest_ms, task.now))
-            return answer
-
-        member = self._view.members.get(node)
-        if member and not (_is_small(held.part) or self._detours.is_needed(node, task.now)):
-            idle = self._channels.take(member, task.now) or b""
-            answer = yield from write(0, size_bytes, Via.CHANNEL, idle=idle)
             if answer.state != PartState.READY:
                 return answer.state
-            state = yield from self._send(task, member, held, answer.ticket, idle)
+
+            state = yield from self._send_over_channel(
+                task, member, held, answer.ticket, idle_channel
+            )
             if state is not None:
                 return state
+
+        return (yield from self._relay(upload))
+
+    def _relay(self, upload: _Upload) -> Steps[int]:
+        """Send a part in ordinary requests, a piece at a time. Return its `PartState` there."""
+        held = upload.held
+        size_bytes = held.part.size_bytes
+
+        # If a refusal would waste much work, or is likely, first ask with an empty write.
         answer = PartMoved(PartState.READY)
-        if not _is_small(held.part) or held in self._repairs:  # ask first where a refusal is costly
-            answer = yield from write(0, 0, Via.RELAY)
-        end = 0
-        while answer.state == PartState.READY and end <= (start := answer.written) < size_bytes:
+        if not _is_small(held.part) or held in self._repairs:
+            answer = yield from self._request_write(upload, 0, 0, Via.RELAY)
+
+        # The receiver says where to continue. Stop if it has less than was already sent.
+        sent_bytes = 0
+        while answer.state == PartState.READY and sent_bytes <= answer.written < size_bytes:
+            start = answer.written
             end = min(start + bytes_of(1), size_bytes)
-            (read,) = yield [partial(self._files.move, held, ColdMovePart(0, packed, start, end))]
-            if read is None:
+            command = ColdMovePart(request_id=0, part=held.part.pack(), start=start, end=end)
+            (piece,) = yield [partial(self.files.move, held, command)]
+            if piece is None:
                 return PartState.ABSENT
-            answer = yield from write(start, end, Via.RELAY, bytes(read.data))
-        self._table.counts["parts_copied"] += 1 if end == size_bytes == answer.written else 0
+
+            answer = yield from self._request_write(
+                upload, start, end, Via.RELAY, body=bytes(piece.data)
+            )
+            sent_bytes = end
+
+        if sent_bytes == size_bytes and answer.written == size_bytes:
+            self.table.counts["parts_copied"] += 1
         return answer.state
 
-    def _send(
-        self, task: Task, member: Member, held: HeldPart, ticket: bytes, idle: bytes
-    ) -> Steps[int | None]:
-        """Send a part to a member over the channel named ``idle``, or over a new one.
+    def _request_write(
+        self,
+        upload: _Upload,
+        start: int,
+        end: int,
+        via: Via,
+        *,
+        body: bytes = b"",
+        channel: bytes = b"",
+    ) -> Steps[PartMoved]:
+        """Ask the receiver to write a range of the part's bytes, and return its answer.
 
-        The result is a `PartState`, or None if no connection could be opened.
+        The bytes are in ``body``, or follow over a direct connection; ``channel`` names an open
+        one. Without a valid answer, the result has the state FAILED.
+        """
+        request = MovePart(
+            upload.held.part.pack(),
+            start,
+            end,
+            via,
+            is_write=True,
+            evicts=upload.evicts,
+            cost=upload.value.cost,
+            hits=upload.hits,
+            is_copy=True,
+            lease_s=upload.value.lease_s,
+            channel=channel,
+            is_patient=True,
+        )
+        (reply,) = yield [ask(self.peers, upload.node, Kind.MOVE_PART, request, body)]
+        answer = reply.fields if reply else None
+        if not isinstance(answer, PartMoved):
+            return PartMoved(PartState.FAILED)
+
+        self.table.counts["large_values_displaced"] += answer.evicted
+        requested_pause_end = end_of_rest(answer.rest_ms, upload.task.now)
+        self._rests_until = max(self._rests_until, requested_pause_end)
+        return answer
+
+    def _send_over_channel(
+        self, task: Task, member: Member, held: HeldPart, ticket: bytes, idle_channel: bytes
+    ) -> Steps[int | None]:
+        """Send a part over a direct connection: ``idle_channel``, or a new one if that is empty.
+
+        Returns:
+            The part's `PartState` on the member, or None if no connection could be opened.
         """
         part = held.part
-        sent = None
-        if ticket:
-            order = ColdMovePart(
-                0, part.pack(), 0, part.size_bytes, ticket=ticket, to=member.address, channel=idle
+        outcome = None
+        if ticket:  # a member without a direct port gives no ticket
+            command = ColdMovePart(
+                request_id=0,
+                part=part.pack(),
+                start=0,
+                end=part.size_bytes,
+                ticket=ticket,
+                to=member.address,
+                channel=idle_channel,
             )
-            (sent,) = yield [partial(self._files.move, held, order)]
-            if sent is None:
+            (outcome,) = yield [partial(self.files.move, held, command)]
+            if outcome is None:
                 return PartState.ABSENT
-        if not idle:
-            self._detours.note(member.id, task.now, was_opened=sent is not None and sent.was_opened)
-        if sent is None or not sent.was_opened:
+
+        if not idle_channel:  # remember whether new connections to this member work
+            was_opened = outcome is not None and outcome.was_opened
+            self._detours.note(member.id, task.now, was_opened=was_opened)
+        if outcome is None or not outcome.was_opened:
             self._channels.discard(member, task.now)
             return None
-        if not sent.is_complete:
+        if not outcome.is_complete:
             return PartState.FAILED
-        self._table.counts["parts_copied"] += 1
+
+        self.table.counts["parts_copied"] += 1
         self._channels.add(member, read_ticket(ticket).secret, task.now)
         return PartState.STORED

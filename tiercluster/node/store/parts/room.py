@@ -1,4 +1,6 @@
-"""Frees disk space for a part (one file of a large value), evicting whole values in this order.
+"""Frees disk space for a part (one file of a large value) by evicting whole values.
+
+It takes the space from these sources, in this order:
 
 1. values that have ended: those known as such, then those that the collector finds at once
 2. the log's dead bytes, and what it has beyond its share (`DiskBudget.log_share`)
@@ -53,7 +55,7 @@ MAX_WAITING = 1024  # parts
 BATCH_SHARE = 64
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Room:
     """Decides whether a part fits on the disk, and evicts for it.
 
@@ -61,19 +63,20 @@ class Room:
         are_moving: Tells whether parts may still have to be sent to other members.
     """
 
-    _view: MapView
-    _store: EntryStore
-    _collector: Collector
-    _outbox: Outbox
-    _are_moving: Callable[[], bool]
-    _extras: ExtraCopies
+    view: MapView
+    store: EntryStore
+    collector: Collector
+    outbox: Outbox
+    are_moving: Callable[[], bool]
+    extras: ExtraCopies
 
     def __post_init__(self) -> None:
-        self._table = self._store.parts
-        self._budget = self._store.budget
+        self._table = self.store.parts
+        self._budget = self.store.budget
         # The times of the first and the last request for room; None stands for the log.
         self._waiting = OrderedDict[Part | None, tuple[float, float]]()
-        self._wanted_until = self._loading_at = 0.0
+        self._wanted_until = 0.0  # until when space stays set aside for a waiting writer
+        self._loading_at = 0.0  # when a wait for the ledger to load was last needed
         self._seen_bytes = 0  # the size of the tier at the last tick
         self._is_loan_ending = False
 
@@ -97,37 +100,63 @@ class Room:
             refused.
         """
         budget = self._budget
-        needed = room_for(part)
-        budget.borrow(more_bytes=needed)
-        room_bytes = budget.ranked_room(value.size_bytes + needed) - needed
-        if value.size_bytes > room_bytes - min(budget.ledger_bytes, budget.least_bytes):
+        needed_bytes = room_for(part)
+        budget.borrow(more_bytes=needed_bytes)
+
+        # The space that existing files and the ledger may take, once this part is added.
+        room_bytes = budget.ranked_room(value.size_bytes + needed_bytes) - needed_bytes
+        min_ledger_bytes = min(budget.ledger_bytes, budget.least_bytes)
+        if value.size_bytes > room_bytes - min_ledger_bytes:
             return PartState.NO_ROOM
-        # A ledger that was given up stays on the disk until the map has voided it.
-        former = self._store.ledger_index.former
-        if former and budget.used_bytes + former.left_bytes + needed > budget.limit:
+
+        # A discarded ledger stays on the disk until the cluster has recorded that it is void.
+        old_ledger = self.store.ledger_index.former
+        if old_ledger and budget.used_bytes + old_ledger.left_bytes + needed_bytes > budget.limit:
             return PartState.BUSY
-        account = self._store.accounts.get(value.namespace)
-        if account and (refusal := self._make_in_share(account, value, part, evicts, now)):
+
+        account = self.store.accounts.get(value.namespace)
+        if account:
+            refusal = self._make_room_in_quota(account, value, part, evicts, now)
+            if refusal is not None:
+                return refusal
+
+        max_file_bytes = room_bytes - budget.ledger_bytes
+        refusal = self._shrink_files(value, part, max_file_bytes, evicts, now)
+        if refusal is not None:
             return refusal
-        max_bytes = room_bytes - budget.ledger_bytes
-        if not self._remove_ended(max_bytes):
-            if not self._has_waited(part, now):
-                return PartState.BUSY
-            self._extras.give_way(needed)
-            if self._extras.is_freeing:
-                return PartState.BUSY
-        if budget.file_bytes > max_bytes and (
-            refusal := self._evict_for(value, needed, max_bytes, evicts, now)
-        ):
-            return refusal
-        if budget.file_bytes > max_bytes or budget.used_bytes + needed > budget.limit:
+
+        if budget.file_bytes > max_file_bytes or budget.used_bytes + needed_bytes > budget.limit:
             # The ledger or the log must shrink first.
-            budget.want(needed, value.size_bytes + needed)
+            budget.want(needed_bytes, value.size_bytes + needed_bytes)
             self._wanted_until = now + POLL_S
             return PartState.BUSY
+
         self._waiting.pop(part, None)
         budget.want(0, 0)
         return PartState.READY
+
+    def _shrink_files(
+        self, value: LargeValue, part: Part, max_bytes: int, evicts: int, now: float
+    ) -> PartState | None:
+        """Try to shrink the existing files to ``max_bytes``, to make room for a new part.
+
+        Dead values go first, then copies held for absent nodes, and only then live values.
+
+        Returns:
+            Why the part has to wait or is refused, or None if neither is the case.
+        """
+        needed_bytes = room_for(part)
+        fits_without_dead_values = self._remove_ended(max_bytes)
+        if not fits_without_dead_values:
+            if not self._may_evict_live_values(part, now):
+                return PartState.BUSY
+            self.extras.give_way(needed_bytes)
+            if self.extras.is_freeing:
+                return PartState.BUSY
+
+        if self._budget.file_bytes > max_bytes:
+            return self._evict_for(value, needed_bytes, max_bytes, evicts, now)
+        return None
 
     def tick(self, now: float) -> None:
         """Evict large values if their files now take more disk space than is left for them.
@@ -137,46 +166,56 @@ class Room:
         """
         budget = self._budget
         self._seen_bytes = budget.used_bytes
-        if now >= self._wanted_until:
+        if now >= self._wanted_until:  # no writer is waiting for space any more
             budget.want(0, 0)
-        max_bytes = budget.kept_room() - budget.ledger_bytes
-        is_urgent = budget.is_short or self._store.is_sealed
-        if self._remove_ended(max_bytes) or not self._table.values:
+
+        max_file_bytes = budget.kept_room() - budget.ledger_bytes
+        is_urgent = budget.is_short or self.store.is_sealed
+        fits_without_dead_values = self._remove_ended(max_file_bytes)
+        if fits_without_dead_values or not self._table.values:
             self._waiting.pop(None, None)
-        elif is_urgent or self._has_waited(None, now):
-            self._extras.give_way()
-            if self._extras.is_freeing or budget.file_bytes <= max_bytes:
-                return
-            victims = self._table.victims(budget.file_bytes - max_bytes, now)
-            self._evict_ranked(self._below(self._lowest_row, victims), now)
+            return
+        if not (is_urgent or self._may_evict_live_values(None, now)):
+            return
+
+        # Copies held for absent nodes go before this node's own values.
+        self.extras.give_way()
+        if self.extras.is_freeing or budget.file_bytes <= max_file_bytes:
+            return
+
+        victims = self._table.victims(budget.file_bytes - max_file_bytes, now)
+        self._evict_and_announce(self._take_ranked_below(self._lowest_row_rank, victims), now)
 
     @property
-    def _lowest_row(self) -> Rank:
+    def _lowest_row_rank(self) -> Rank:
         """The eviction rank of the next small persistent entry to evict; LAST if none may go.
 
         A disk that is out of service evicts such entries only if its file system is full.
         """
-        may_evict = self._store.ledger_index.is_open or self._budget.excess_bytes > 0
+        may_evict = self.store.ledger_index.is_open or self._budget.excess_bytes > 0
         return self._budget.lowest_row if may_evict else LAST
 
     @staticmethod
-    def _below(rank: Rank, values: list[LargeValue]) -> list[LargeValue]:
-        return [*takewhile(lambda value: value.rank < rank, values)]
+    def _take_ranked_below(rank: Rank, values: list[LargeValue]) -> list[LargeValue]:
+        """Return the leading values that are to be evicted before something of this rank."""
+        return list(takewhile(lambda value: value.rank < rank, values))
 
     def lend(self, max_bytes: int) -> None:
         """Let the disk tier temporarily grow to ``max_bytes``, or end that allowance with 0.
 
-        If parts still need the extra space, the allowance ends only once they have moved to other
-        nodes. The supervisor asks too early for them, as soon as the small entries have moved.
+        The supervisor ends the allowance as soon as the small entries have moved to other nodes. If
+        parts still need the extra space then, it lasts until they have moved too.
         """
         budget = self._budget
-        is_needed = budget.ranked_bytes + budget.log_share() > budget.own_bytes
-        self._is_loan_ending = not max_bytes and bool(self._table) and is_needed
+        needs_extra_space = budget.ranked_bytes + budget.log_share() > budget.own_bytes
+        has_parts = len(self._table) > 0
+        self._is_loan_ending = max_bytes == 0 and has_parts and needs_extra_space
         if not self._is_loan_ending:
             budget.lend(max_bytes)
 
     def end_loan_if_due(self, replicator: Replicator) -> None:
-        if self._is_loan_ending and not (self._view.map.old_ring or replicator.missing):
+        """End the allowance of extra space (see `lend`), once the parts have moved elsewhere."""
+        if self._is_loan_ending and not (self.view.map.old_ring or replicator.missing):
             self._is_loan_ending = False
             self._budget.lend(0)
 
@@ -190,30 +229,37 @@ class Room:
                 self._table.remove_value(value)
         return self._budget.file_bytes <= max_bytes
 
-    def _has_waited(self, part: Part | None, now: float) -> bool:
+    def _may_evict_live_values(self, part: Part | None, now: float) -> bool:
         """Return whether live values may now be evicted, as garbage collection was tried first.
 
         The first call starts a collection. The result is True once that finds no more garbage, or
         takes too long. ``part`` is the one that needs space; None if the disk is simply too full.
         """
-        since, last = self._waiting.pop(part, (now, now))
-        since = since if now < last + POLL_S else now
-        self._waiting[part] = since, now
+        first_asked_at, last_asked_at = self._waiting.pop(part, (now, now))
+        if now >= last_asked_at + POLL_S:  # the earlier request was abandoned, so start again
+            first_asked_at = now
+        self._waiting[part] = first_asked_at, now
         if len(self._waiting) > MAX_WAITING:
             self._waiting.popitem(last=False)
-        # The collector cannot tell that a value has ended while its manifest's slot is unread.
-        if self._store.is_loading and now < since + LOADING_S:
+
+        # The collector cannot tell that a value is dead until its manifest is loaded from the disk.
+        if self.store.is_loading and now < first_asked_at + LOADING_S:
             self._loading_at = now
             return False
-        # A disk that is too large already waits only once for a round that a silent member holds
-        # up. Otherwise it would outgrow its size again after each eviction.
+
+        waiting_since = first_asked_at
         if part is None:
-            since = min(since, now - self._collector.looking_s(now))
-        since = min(max(since, self._loading_at), since + LOADING_S)
-        return self._collector.has_looked(since, now) or now >= since + COLLECTOR_S
+            # If a silent member holds up the collection, a disk that is already too full waits for
+            # it only once. Otherwise it would outgrow its limit again after each eviction.
+            waiting_since = min(waiting_since, now - self.collector.looking_s(now))
+
+        # Time spent waiting for the ledger to load does not count, up to LOADING_S.
+        waiting_since = min(max(waiting_since, self._loading_at), waiting_since + LOADING_S)
+        is_garbage_gone = self.collector.has_looked(waiting_since, now)
+        return is_garbage_gone or now >= waiting_since + COLLECTOR_S
 
     def _evict_for(
-        self, value: LargeValue, needed: int, max_bytes: int, evicts: int, now: float
+        self, value: LargeValue, needed_bytes: int, max_bytes: int, evicts: int, now: float
     ) -> PartState | None:
         """Evict live large values to make room for a new part of ``value``.
 
@@ -222,7 +268,7 @@ class Room:
 
         Args:
             value: The large value that is being written.
-            needed: The bytes that the new file takes.
+            needed_bytes: The bytes that the new file takes.
             max_bytes: The size to which the existing files must shrink.
             evicts: Which values may be evicted, as an `Evicts`.
             now: The monotonic time.
@@ -230,27 +276,33 @@ class Room:
         Returns:
             The reason why the file is refused, or None if it is not.
         """
-        excess = self._budget.file_bytes - max_bytes
-        if not self._budget.admits(needed, value.band, evicts):
+        excess_bytes = self._budget.file_bytes - max_bytes
+        if not self._budget.admits(needed_bytes, value.band, evicts):
             return PartState.NO_ROOM
-        victims, row = self._victims(value, needed, max_bytes, now)
-        if row == LAST and _size_of(victims) < excess:
+
+        victims, row_rank = self._choose_victims(value, needed_bytes, max_bytes, now)
+        can_ledger_evict = row_rank != LAST
+        if not can_ledger_evict and _size_of(victims) < excess_bytes:
             return PartState.NO_ROOM
-        victims = self._below(row, victims)
+        victims = self._take_ranked_below(row_rank, victims)
+
+        may_evict_only_cheaper = evicts in (Evicts.CHEAP, Evicts.LESSER)
+        if may_evict_only_cheaper and not _are_cheap_enough(victims, value, evicts):
+            return PartState.NO_ROOM
+
         ranking = self._budget.ranking
-        if evicts in (Evicts.CHEAP, Evicts.LESSER) and not _are_lesser(victims, value, evicts):
-            return PartState.NO_ROOM
         if evicts == Evicts.IF_WORTH_IT:
-            highest = self._highest_evicted(victims, row, excess, now)
-            if not self._is_worth_it(value, needed, highest):
+            highest_priority = self._highest_evicted_priority(victims, row_rank, excess_bytes, now)
+            if not self._is_worth_it(value, needed_bytes, highest_priority):
                 ranking.age(value.priority)  # as if it had been stored, and evicted
                 self._table.counts["large_values_not_admitted"] += 1
                 return PartState.NOT_WORTH_IT
+
         ranking.note_newest(value.priority)
-        self._evict_ranked(victims, now)
+        self._evict_and_announce(victims, now)
         return None
 
-    def _highest_evicted(
+    def _highest_evicted_priority(
         self, victims: list[LargeValue], row: Rank, excess: int, now: float
     ) -> float:
         """Return the highest eviction priority among the values evicted to free ``excess`` bytes.
@@ -263,72 +315,85 @@ class Room:
             priorities.append(row.priority)
         return max(priorities, default=self._budget.ranking.clock)
 
-    def _is_worth_it(self, value: LargeValue, needed: int, highest: float) -> bool:
-        """Return whether storing this value justifies evicting others up to priority ``highest``.
+    def _is_worth_it(self, value: LargeValue, needed_bytes: int, highest_priority: float) -> bool:
+        """Return whether this value justifies evicting others with up to the given priority.
 
         It does not if the value takes over 1 / HUGE_SHARE of the disk, and saves much less
         computing time per byte than they do.
         """
-        is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._budget.limit
-        is_cheap = highest - self._budget.ranking.clock > WORTH_FACTOR * value.gain
+        is_huge = HUGE_SHARE * (value.size_bytes + needed_bytes) > self._budget.limit
+        is_cheap = highest_priority - self._budget.ranking.clock > WORTH_FACTOR * value.gain
         return not (is_huge and is_cheap)
 
-    def _victims(
-        self, value: LargeValue, needed: int, max_bytes: int, now: float
+    def _choose_victims(
+        self, value: LargeValue, needed_bytes: int, max_bytes: int, now: float
     ) -> tuple[list[LargeValue], Rank]:
-        """Choose what to evict for a new part of ``value`` that takes ``needed`` bytes.
-
-        The existing files must shrink to ``max_bytes``.
+        """Choose what to evict for a new part of ``value``, so that other files fit ``max_bytes``.
 
         Returns:
             The large values to evict, which may not free enough; and the eviction rank of the first
-            small persistent entry that may be evicted, or LAST if none may.
+            row of the ledger that may be evicted, or LAST if none may.
         """
-        table = self._table
-        excess = self._budget.file_bytes - max_bytes
-        uploads = [
+        excess_bytes = self._budget.file_bytes - max_bytes
+        value_bytes = value.size_bytes + needed_bytes
+        other_uploads = [
             upload
-            for upload in table.unfinished
+            for upload in self._table.unfinished
             if upload is not value and upload.is_being_written(now)
         ]
-        reserved = Counter[int]()
-        for upload in uploads:
-            reserved[upload.writer] += upload.size_bytes
-        wanted = value.size_bytes + needed
-        victims = table.victims(excess, now, spares_uploads=True, newcomer=value, more_bytes=needed)
-        row = self._lowest_row
-        if not may_take(
-            reserved, value.writer, max_bytes + needed + self._budget.ledger_bytes, wanted
-        ):
-            victims = [victim for victim in victims if victim.writer == value.writer]
-            row = LAST
-        if _size_of(victims) >= excess or row != LAST:
-            return victims, row
-        larger = holding_more(reserved, value.writer, wanted)
-        theirs = [
-            upload for writer in larger for upload in reversed(uploads) if upload.writer == writer
-        ]
-        return _first_of(theirs + victims, excess), LAST
+        reserved_by_writer = Counter[int]()
+        for upload in other_uploads:
+            reserved_by_writer[upload.writer] += upload.size_bytes
 
-    def _evict_ranked(self, victims: list[LargeValue], now: float) -> None:
-        """Evict these values, and tell the other members. Without replicas, all drop them."""
-        highest = max([victim.priority for victim in victims], default=0.0)
-        self._budget.ranking.age(min(highest, self._budget.ranking.newest))
+        victims = self._table.victims(
+            excess_bytes, now, spares_uploads=True, newcomer=value, more_bytes=needed_bytes
+        )
+        row_rank = self._lowest_row_rank
+
+        # A writer whose uploads exceed its fair share of the disk may evict only its own values.
+        capacity_bytes = max_bytes + needed_bytes + self._budget.ledger_bytes
+        if not may_take(reserved_by_writer, value.writer, capacity_bytes, value_bytes):
+            victims = [victim for victim in victims if victim.writer == value.writer]
+            row_rank = LAST
+        if _size_of(victims) >= excess_bytes or row_rank != LAST:
+            return victims, row_rank
+
+        # As a last resort, abort the newest uploads of writers that have reserved more.
+        larger_writers = holding_more(reserved_by_writer, value.writer, value_bytes)
+        their_uploads = [
+            upload
+            for writer in larger_writers
+            for upload in reversed(other_uploads)
+            if upload.writer == writer
+        ]
+        return _take_enough(their_uploads + victims, excess_bytes), LAST
+
+    def _evict_and_announce(self, victims: list[LargeValue], now: float) -> None:
+        """Evict these values, and tell the other members, which may drop their parts too."""
+        ranking = self._budget.ranking
+        highest_priority = max([victim.priority for victim in victims], default=0.0)
+        ranking.age(min(highest_priority, ranking.newest))
+
         for victim in victims:
-            if self._store.missing.count_eviction(victim.size_bytes, victim.band, now):
-                self._store.note_missing(victim, Loss.EVICTED)
-        ids = [victim.id for victim in victims if not self._is_extra(victim)]
-        self.tell_lacking([victim.id for victim in victims if self._is_extra(victim)])
+            may_be_a_loss = self.store.missing.count_eviction(victim.size_bytes, victim.band, now)
+            if may_be_a_loss:
+                self.store.note_missing(victim, Loss.EVICTED)
+
+        # Values held only in place of an absent node must stay on the other members.
+        own_ids = [victim.id for victim in victims if not self._is_extra(victim)]
+        extra_ids = [victim.id for victim in victims if self._is_extra(victim)]
+        self.tell_lacking(extra_ids)
         self._evict(victims)
-        if self._view.map.copies == 1:
-            self._drop_everywhere(ids)
-        elif is_new(self._view, self._view.node):
-            self._tell(ids, NOT_TO_FOLLOW, is_final=False)
+
+        if self.view.map.copies == 1:  # without replicas, the values' other parts are useless now
+            self._drop_everywhere(own_ids)
+        elif is_new(self.view, self.view.node):  # nobody should follow a node that is joining
+            self._announce_drop(own_ids, NOT_TO_FOLLOW, is_final=False)
         else:
-            self._tell(ids, self._budget.standing, is_final=False)
+            self._announce_drop(own_ids, self._budget.standing, is_final=False)
 
     def _is_extra(self, value: LargeValue) -> bool:
-        return all(self._extras.includes(held.part) for held in value.parts)
+        return all(self.extras.includes(held.part) for held in value.parts)
 
     def _evict(self, victims: list[LargeValue]) -> None:
         self._table.counts["large_values_evicted"] += len(victims)
@@ -340,88 +405,130 @@ class Room:
 
         A member that misses the message learns it when it next looks for a part of the value.
         """
-        for id in ids:
-            self._table.end(id)
-        self._tell(ids, self._budget.standing, is_final=True)
+        for value_id in ids:
+            self._table.end(value_id)
+        self._announce_drop(ids, self._budget.standing, is_final=True)
 
     def tell_lacking(self, ids: list[bytes]) -> None:
         """Tell the other members that this node lacks these values' files, so they resend them."""
-        self._tell(ids, NOT_TO_FOLLOW, is_final=False)
+        self._announce_drop(ids, NOT_TO_FOLLOW, is_final=False)
 
-    def _tell(self, ids: list[bytes], standing: tuple[int, bool], is_final: bool) -> None:
-        for at in range(0, len(ids), MAX_FOUND_PARTS):
-            drop = DropValues(tuple(ids[at : at + MAX_FOUND_PARTS]), is_final, *standing)
-            for node in self._view.others_up:
-                self._outbox.append(ToPeer(node, Kind.DROP_VALUES, drop, b"", 0))
+    def _announce_drop(self, ids: list[bytes], standing: tuple[int, bool], is_final: bool) -> None:
+        """Tell the other members that this node has dropped its parts of these values.
+
+        Args:
+            ids: The values' ids.
+            standing: This disk's limit, and whether it is short of space. From that, each member
+                decides whether to drop the values too.
+            is_final: All members must drop them.
+        """
+        limit_bytes, is_short = standing
+        for start in range(0, len(ids), MAX_FOUND_PARTS):
+            batch = tuple(ids[start : start + MAX_FOUND_PARTS])
+            message = DropValues(batch, is_final, limit_bytes, is_short)
+            for node in self.view.others_up:
+                self.outbox.append(ToPeer(node, Kind.DROP_VALUES, message, b"", 0))
 
     # --- quotas -----------------------------------------------------------------------------------
 
     def exceeds_limit(self, value: LargeValue, value_bytes: int) -> bool:
         """Return whether the value alone exceeds its namespace's quota, and count that refusal."""
-        account = self._store.accounts.get(value.namespace)
+        account = self.store.accounts.get(value.namespace)
         if account and value_bytes > account.limit_bytes:
             account.note_refused()
             return True
         return False
 
-    def _make_in_share(
+    def _make_room_in_quota(
         self, account: Account, value: LargeValue, part: Part, evicts: int, now: float
     ) -> PartState | None:
         """Evict a namespace's large values until a new part fits its quota on this node.
 
         The result is None on success, BUSY if the writer should ask again, or OVER_QUOTA.
         """
-        held = self._table.bytes_by_namespace
-        needed = room_for(part)
-        max_bytes = account.max_part_bytes(value.size_bytes + needed) - needed
-        values = self._live_values(account) if held[account.name] > max_bytes else []
-        # Later parts always count, or a writer could fill this node with those of other slots.
-        counted = self._counted(values, account.resized_at)
-        if (excess := sum(counted.values()) - max_bytes) <= 0:
+        needed_bytes = room_for(part)
+        max_bytes = account.max_part_bytes(value.size_bytes + needed_bytes) - needed_bytes
+        may_exceed_quota = self._table.bytes_by_namespace[account.name] > max_bytes
+        live_values = self._collect_live_values(account) if may_exceed_quota else []
+
+        # Parts written since the quota was last resized always count. Otherwise a writer could fill
+        # this node with parts of slots that it does not hold.
+        charged_bytes = self._bytes_charged_to_quota(live_values, account.resized_at)
+        excess_bytes = sum(charged_bytes.values()) - max_bytes
+        if excess_bytes <= 0:
             return None
-        if not self._has_waited(part, now):
+
+        if not self._may_evict_live_values(part, now):
             return PartState.BUSY
-        if evicts <= Evicts.LESSER:
+        if evicts <= Evicts.LESSER:  # a redundant copy must not evict for the quota
             return PartState.OVER_QUOTA
-        sizes = {v: n for v, n in counted.items() if v is not value and not v.is_being_written(now)}
-        if sum(sizes.values()) < excess:
+
+        evictable_bytes = {
+            other: size_bytes
+            for other, size_bytes in charged_bytes.items()
+            if other is not value and not other.is_being_written(now)
+        }
+        if sum(evictable_bytes.values()) < excess_bytes:
             account.note_refused()
             return PartState.OVER_QUOTA
-        self._evict_own(account, sizes, excess, value.priority)
+
+        self._evict_from_namespace(account, evictable_bytes, excess_bytes, value.priority)
         return None
 
-    def _counted(self, values: list[LargeValue], moving_until: float) -> dict[LargeValue, int]:
+    def _bytes_charged_to_quota(
+        self, values: list[LargeValue], moving_until: float
+    ) -> dict[LargeValue, int]:
         """Return the bytes of each large value that count against its namespace's quota, if any.
 
         During a rebalance, parts in slots that this node no longer holds do not count if they were
         written by the time ``moving_until``. Their share of the quota has moved with the slots, and
         a rebalance must not cause evictions.
         """
-        if not (values and self._are_moving()):
+        if not (values and self.are_moving()):
             return {value: value.size_bytes for value in values}
-        min_epochs = self._store.min_epochs
 
-        def size_of(value: LargeValue) -> int:
-            parts = (held.part for held in value.parts if held.written_at <= moving_until)
-            gone = (part for part in parts if min_epochs[slot_of_part(part)] == NOBODYS)
-            return value.size_bytes - sum(map(room_for, gone))
-
-        return {value: size for value in values if (size := size_of(value))}
+        min_epochs = self.store.min_epochs  # NOBODYS for the slots that this node does not hold
+        charged_bytes = {}
+        for value in values:
+            old_parts = [held.part for held in value.parts if held.written_at <= moving_until]
+            leaving_parts = [
+                part for part in old_parts if min_epochs[slot_of_part(part)] == NOBODYS
+            ]
+            size_bytes = value.size_bytes - sum(room_for(part) for part in leaving_parts)
+            if size_bytes:
+                charged_bytes[value] = size_bytes
+        return charged_bytes
 
     def trim(self, account: Account, now: float) -> float:
         """Evict a namespace's large values down to its quota. Return the bytes still charged."""
-        values = sorted(self._live_values(account), key=lambda value: value.is_being_written(now))
-        sizes = self._counted(values, inf)
-        fitting = [size for size in sizes.values() if size <= account.max_part_bytes(size)]
-        excess = sum(sizes.values()) - account.max_part_bytes(max(fitting, default=0))
-        since = min(account.over_since, now)
-        if excess > 0 and not (self._collector.has_looked(since, now) or now > since + COLLECTOR_S):
-            account.note_over(since)  # ended values go first, so this is left to the next round
-            return sum(sizes.values()) - excess
-        account.note_over(inf)
-        return sum(sizes.values()) - self._evict_own(account, sizes, excess, inf)
+        # Values that are being written are evicted last.
+        values = sorted(
+            self._collect_live_values(account), key=lambda value: value.is_being_written(now)
+        )
+        charged_bytes = self._bytes_charged_to_quota(values, moving_until=inf)
+        total_bytes = sum(charged_bytes.values())
 
-    def _live_values(self, account: Account) -> list[LargeValue]:
+        # The limit on this node depends on the size of the largest value that fits at all.
+        fitting_sizes = [
+            size for size in charged_bytes.values() if size <= account.max_part_bytes(size)
+        ]
+        excess_bytes = total_bytes - account.max_part_bytes(max(fitting_sizes, default=0))
+
+        # Dead values must go before live ones, so give the garbage collector some time first.
+        over_since = min(account.over_since, now)
+        if excess_bytes > 0:
+            is_garbage_gone = self.collector.has_looked(over_since, now)
+            if not is_garbage_gone and now <= over_since + COLLECTOR_S:
+                account.note_over(over_since)
+                return total_bytes - excess_bytes
+
+        account.note_over(inf)
+        freed_bytes = self._evict_from_namespace(
+            account, charged_bytes, excess_bytes, new_priority=inf
+        )
+        return total_bytes - freed_bytes
+
+    def _collect_live_values(self, account: Account) -> list[LargeValue]:
         """Return a namespace's live large values in eviction order, and remove its dead ones."""
         table = self._table
         for value in [ended for ended in table.ended if ended.namespace == account.name]:
@@ -429,28 +536,43 @@ class Room:
         live = [value for value in table.values.values() if value.namespace == account.name]
         return sorted(live, key=attrgetter("priority"))
 
-    def _evict_own(
-        self, account: Account, sizes: dict[LargeValue, int], excess: float, newcomer: float
+    def _evict_from_namespace(
+        self,
+        account: Account,
+        sizes: dict[LargeValue, int],
+        excess_bytes: float,
+        new_priority: float,
     ) -> int:
-        """Evict a namespace's values in order until ``excess`` is free. Return the bytes freed.
+        """Evict a namespace's values until ``excess_bytes`` are free. Return the bytes freed.
 
-        The argument ``newcomer`` is the priority of the value that needs the room.
+        Args:
+            account: The namespace's quota account.
+            sizes: The values in eviction order, each with the bytes that it is charged.
+            excess_bytes: The least to free.
+            new_priority: The eviction priority of the value that needs the room.
         """
+        if excess_bytes <= 0:
+            return 0
+
+        min_victims = len(sizes) // BATCH_SHARE  # ranking is slow, so evict in batches
         victims: list[LargeValue] = []
-        freed = 0
+        freed_bytes = 0
         for value, size_bytes in sizes.items():
-            if freed < excess or (victims and len(victims) < len(sizes) // BATCH_SHARE):
-                victims.append(value)
-                freed += size_bytes
+            if freed_bytes >= excess_bytes and len(victims) >= min_victims:
+                break
+            victims.append(value)
+            freed_bytes += size_bytes
+
         if victims:
-            self._table.age_only(sizes, min(newcomer, victims[-1].priority))
+            self._table.age_only(sizes, min(new_priority, victims[-1].priority))
             account.note_evicted(len(victims))
             self._evict(victims)
             self._drop_everywhere([victim.id for victim in victims])
-        return freed
+        return freed_bytes
 
 
-def _are_lesser(victims: list[LargeValue], value: LargeValue, evicts: int) -> bool:
+def _are_cheap_enough(victims: list[LargeValue], value: LargeValue, evicts: int) -> bool:
+    """Return whether all victims are worth little enough for ``value`` to evict them."""
     return all(victim.band <= highest_evicted(value.band, evicts) for victim in victims)
 
 
@@ -458,7 +580,7 @@ def _size_of(values: list[LargeValue]) -> int:
     return sum([value.size_bytes for value in values])
 
 
-def _first_of(values: list[LargeValue], size_bytes: int) -> list[LargeValue]:
+def _take_enough(values: list[LargeValue], size_bytes: int) -> list[LargeValue]:
     """Return the fewest leading values that add up to this size, or all of them."""
     for count, value in enumerate(values, 1):
         size_bytes -= value.size_bytes

@@ -90,6 +90,16 @@ class _Ticket(NamedTuple):
     sender: Sender
 
 
+class _MoveRequest(NamedTuple):
+    """A validated request to read or write a range of a part."""
+
+    args: MovePart
+    part: Part
+    body: bytes
+    sender: Sender
+    origin: Origin
+
+
 class PartService(Job):
     """Serves the requests about parts of large values, and runs their background work.
 
@@ -108,24 +118,58 @@ class PartService(Job):
         rule: SecondCopies,
         background: BackgroundBudget,
     ) -> None:
+        table = store.parts
+        self._table = table
         self._store = store
         self._files = files
         self._outbox = outbox
-        self._table = table = store.parts
-        self.replicator = Replicator(view, table, files, peers, usual_holders, rule, background)
-        self._background = background
-        self._throttle = background.throttle()  # for the copies that arrive
-        table.watch_removals(self.replicator.forget)
-        self.collector = Collector(table, files, self.replicator, peers, owner_of, store.missing)
-        self.extras = ExtraCopies(store, rule, lambda ids: self.room.tell_lacking(ids))
-        self.room: Room = Room(view, store, self.collector, outbox, self._are_moving, self.extras)
-        self.inliner = Inliner(table, files, outbox, self._has_place, self._note_hit)
         self._rule = rule
+        self._background = background
+
+        self.replicator = Replicator(
+            view=view,
+            table=table,
+            files=files,
+            peers=peers,
+            usual_holders=usual_holders,
+            rule=rule,
+            background=background,
+        )
+        table.watch_removals(self.replicator.forget)
+        self._throttle = background.throttle()  # for the copies that arrive
+
+        self.collector = Collector(
+            table=table,
+            files=files,
+            replicator=self.replicator,
+            peers=peers,
+            owner_of=owner_of,
+            missing=store.missing,
+        )
+        self.extras = ExtraCopies(
+            store, rule, on_parts_gone=lambda ids: self.room.tell_lacking(ids)
+        )
+        self.room: Room = Room(
+            view=view,
+            store=store,
+            collector=self.collector,
+            outbox=outbox,
+            are_moving=self._are_moving,
+            extras=self.extras,
+        )
+        self.inliner = Inliner(
+            table=table,
+            files=files,
+            outbox=outbox,
+            may_start_transfer=self._may_start_transfer,
+            note_hit=self._note_hit,
+        )
+
+        # Transfers over direct connections (channels), each of which needs a ticket.
         self._offer = ChannelOffer()
-        self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
-        self._issued = 0
-        # The tickets of the transfers that have begun on an open channel, by their requests.
-        self._begun: dict[MovePart, bytes] = {}
+        self._issued_count = 0
+        self._tickets: dict[bytes, _Ticket] = {}  # not used yet; the oldest first
+        self._begun_tickets: dict[MovePart, bytes] = {}  # in use on an open channel, by request
 
     @property
     def hits(self) -> int:
@@ -178,20 +222,24 @@ class PartService(Job):
         return bool(self._table.held) and self.replicator.is_busy
 
     def tick(self, now: float) -> None:
-        if self._table.changes or self._store.budget.wanted_bytes:
-            if not self._store.is_sealed:
-                self.collector.tick(now)
-                self.replicator.tick(now)
-                self.room.end_loan_if_due(self.replicator)
-            self.room.tick(now)
-            self._files.tick(now)
+        """Run the background work for parts, unless this node has never had or needed one."""
+        if not (self._table.changes or self._store.budget.wanted_bytes):
+            return
+
+        if not self._store.is_sealed:
+            self.collector.tick(now)
+            self.replicator.tick(now)
+            self.room.end_loan_if_due(self.replicator)
+        self.room.tick(now)
+        self._files.tick(now)
 
     def are_removed(self, values: Iterable[LargeValue]) -> bool:
         """Return whether the files of these dead large values have been deleted from the disk."""
-        left = [value for value in values if value in self._table.ended]
-        return not (left or self._table.unlinked or self._files.unlinking)
+        still_in_table = [value for value in values if value in self._table.ended]
+        return not (still_in_table or self._table.unlinked or self._files.unlinking)
 
     def _are_moving(self) -> bool:
+        """Return whether some parts may still have to be sent to other members."""
         return self.replicator.missing > 0 or not self._files.takes_parts
 
     # --- requests ---------------------------------------------------------------------------------
@@ -208,187 +256,255 @@ class PartService(Job):
         try:
             match args:
                 case FindParts():
-                    return self._find(args, list(map(read_part, args.parts)), origin, now)
+                    parts = [read_part(packed) for packed in args.parts]
+                    return self._handle_find(args, parts, origin, now)
                 case MovePart():
-                    return self._move(args, self._checked(args, body), body, sender, origin, now)
+                    part = self._validate(args, body)
+                    return self._handle_move(_MoveRequest(args, part, body, sender, origin), now)
         except SerializationError as error:
             return Status.BAD_REQUEST, Refusal(str(error)), b""
-        for id in args.ids:
-            self._note_evicted(id, args)
+
+        # The remaining kind of request is DropValues.
+        for value_id in args.ids:
+            self._note_evicted(value_id, args)
         return ACK
 
-    def _note_evicted(self, id: bytes, drop: DropValues) -> None:
+    def _note_evicted(self, value_id: bytes, drop: DropValues) -> None:
         """Handle another member's eviction: drop the value here too, or recheck its copies."""
-        value = self._table.values.get(id)
-        budget = self._store.budget
-        if value and (drop.limit_bytes, drop.is_short) != NOT_TO_FOLLOW:
+        value = self._table.values.get(value_id)
+        if value is None:
+            if drop.is_final:
+                self._table.end(value_id)  # so that its parts are refused from now on
+            return
+
+        # A member that has only lost its copy, or is still joining, wants to get the value again.
+        wants_new_copy = (drop.limit_bytes, drop.is_short) == NOT_TO_FOLLOW
+        if not wants_new_copy:
             value.note_evicted_elsewhere()
-        if drop.is_final or (value and budget.follows(value.band, drop.limit_bytes, drop.is_short)):
-            self._table.end(id)
-        elif value and (drop.limit_bytes, drop.is_short) == NOT_TO_FOLLOW:
+
+        if drop.is_final or self._store.budget.follows(value.band, drop.limit_bytes, drop.is_short):
+            self._table.end(value_id)
+        elif wants_new_copy:
             self._table.doubt(value.parts)
-        elif value:
+        else:
             self.replicator.recheck(value)
 
-    def _find(self, args: FindParts, parts: list[Part], origin: Origin, now: float) -> Answer:
+    def _handle_find(
+        self, args: FindParts, parts: list[Part], origin: Origin, now: float
+    ) -> Answer:
+        """Tell a client or another member which of these parts this node has."""
         table = self._table
+
+        # Another member sends its hit counts along, so that all copies have the same rank.
         for part, hits in zip(parts, args.hits, strict=False):
-            if (value := table.values.get(part.id)) and value.key == part.key:
+            value = table.values.get(part.id)
+            if value is not None and value.key == part.key:
                 table.note_hits(value, hits)
-        for part in parts:
-            if args.ends_lease and part in table.held:
-                table.end_lease(table.values[part.id])
-        ids = dict.fromkeys(part.id for part in parts if args.use and part in table.held)
-        for value in map(table.values.__getitem__, ids):
-            value.note_use(now)
-            if args.use == Use.HIT:
-                self._note_hit(value.id, now)
-        if args.use:
-            states = bytes([self._state_for_reader(part, origin, now) for part in parts])
+
+        if args.ends_lease:
+            for part in parts:
+                if part in table.held:
+                    table.end_lease(table.values[part.id])
+
+        if args.use:  # the requester is about to read the parts
+            self._note_reader(parts, now, is_hit=args.use == Use.HIT)
+            states = [self._state_for_reader(part, origin, now) for part in parts]
         else:
-            states = bytes(map(self._files.state_of, parts))
-        return Status.OK, PartStates(states, self._files.takes_parts), b""
+            states = [self._files.state_of(part) for part in parts]
+        return Status.OK, PartStates(bytes(states), self._files.takes_parts), b""
+
+    def _note_reader(self, parts: list[Part], now: float, *, is_hit: bool) -> None:
+        """Record that a client is reading these parts, once for each value that this node has."""
+        value_ids = dict.fromkeys(part.id for part in parts if part in self._table.held)
+        for value_id in value_ids:
+            self._table.values[value_id].note_use(now)
+            if is_hit:
+                self._note_hit(value_id, now)
 
     def _state_for_reader(self, part: Part, origin: Origin, now: float) -> PartState:
-        """Return a part's state. For a silent disk, the reader turns to a replica, or misses."""
+        """Return a part's state for a reader, who is sent elsewhere if the disk hangs."""
         state = self._files.state_of(part)
         if state is not PartState.STORED:
             return state
-        value = self._table.values[part.id]
-        cost_s = value.cost * value.size_bytes
-        return self._files.if_silent(cost_s, until_of(origin, now) - now, now) or state
 
-    def _note_hit(self, id: bytes, now: float) -> None:
-        value = self._table.values[id]
+        value = self._table.values[part.id]
+        compute_time_s = value.cost * value.size_bytes
+        patience_s = until_of(origin, now) - now
+        silent_state = self._files.if_silent(compute_time_s, patience_s, now)
+        return state if silent_state is None else silent_state
+
+    def _note_hit(self, value_id: bytes, now: float) -> None:
+        """Count a read of a large value, and have the new count sent to its other holders."""
+        value = self._table.values[value_id]
         self._table.note_read(value, now)
         self.replicator.recheck(value)
 
-    def _checked(self, args: MovePart, body: bytes) -> Part:
+    def _validate(self, args: MovePart, body: bytes) -> Part:
         """Validate a request to read or write a part, and return its description.
 
         Raises:
             SerializationError: No correct client would send this request.
         """
         part = read_part(args.part)
-        size_bytes = args.end - args.start
-        is_relayed = args.via == Via.RELAY
-        if not part.has_range(args.start, args.end) or (
-            is_relayed and size_bytes > bytes_of(RELAYED_PIECES)
-        ):
+        range_bytes = args.end - args.start
+        is_relayed = args.via == Via.RELAY  # the bytes travel in the request or its answer
+
+        is_too_large = is_relayed and range_bytes > bytes_of(RELAYED_PIECES)
+        if not part.has_range(args.start, args.end) or is_too_large:
             raise SerializationError("not a range of whole pieces, or too many for one message")
-        if len(body) != (size_bytes if is_relayed and args.is_write else 0):
+
+        expected_body_bytes = range_bytes if is_relayed and args.is_write else 0
+        if len(body) != expected_body_bytes:
             raise SerializationError("the body does not match the range of the part")
+
         if args.is_write and part.size_bytes > bytes_of(PART_PIECES):
             raise SerializationError(f"a part has at most {bytes_of(PART_PIECES)} bytes")
+
         value = self._table.values.get(part.id)
-        is_new = args.is_write and part not in self._table.held
-        if is_new and value and (value.key != part.key or value.has_part(part.number)):
+        is_new_part = args.is_write and part not in self._table.held
+        if is_new_part and value and (value.key != part.key or value.has_part(part.number)):
             raise SerializationError("the part contradicts another of the same value")
         return part
 
-    def _move(
-        self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
-    ) -> Answer | None:
+    def _handle_move(self, request: _MoveRequest, now: float) -> Answer | None:
+        """Serve a request to read or write a part. Return None if the answer is sent later."""
+        args = request.args
+
         # A client repeats a request if this node pauses, and uses whichever answer it reads first.
         # Told BUSY, it would wait for its own first transfer, which in turn waits for the client.
-        if args.channel and (ticket := self._begun.get(args)):
-            return Status.OK, PartMoved(PartState.READY, 0, ticket), b""
+        if args.channel and args in self._begun_tickets:
+            return _ticket_answer(self._begun_tickets[args])
 
-        held = self._table.held.get(part)
         if not args.is_copy:
             self._background.note_request(now, work_of(args.end - args.start))
+
+        held = self._table.held.get(request.part)
         if args.is_write:
-            state = self._state_for_writer(args, part, origin, now)
+            state = self._state_for_writer(args, request.part, request.origin, now)
+            can_transfer = state in (PartState.ABSENT, PartState.ARRIVING)
         else:
-            state = self._state_for_reader(part, origin, now)
-        if state not in ((PartState.ABSENT, PartState.ARRIVING) if args.is_write else _STORED):
-            return _moved(state, held)
-        if not self._has_place(sender, now):
+            state = self._state_for_reader(request.part, request.origin, now)
+            can_transfer = state == PartState.STORED
+        if not can_transfer:
+            return _move_answer(state, held)
+
+        if not self._may_start_transfer(request.sender, now):
             self._table.counts["transfers_deferred"] += 1
-            return _moved(PartState.QUEUED if self._files.is_loaded(now) else PartState.BUSY)
+            return _move_answer(PartState.QUEUED if self._files.is_loaded(now) else PartState.BUSY)
+
         if held is None:
-            return self._reserve(args, part, body, sender, origin, now)
-        return self._transfer(args, held, body, sender, origin, now)
+            return self._reserve_and_transfer(request, now)
+        return self._transfer(request, held, now)
 
     def _state_for_writer(
         self, args: MovePart, part: Part, origin: Origin, now: float
     ) -> PartState:
+        """Return a part's state for a writer. It may write only if that is ABSENT or ARRIVING."""
         state = self._files.state_of(part)
+        is_absent = state is PartState.ABSENT
+        if state is PartState.OUT or (is_absent and not self._files.takes_parts):
+            return PartState.NO_DISK
+        if is_absent and args.is_cheap and self._files.has_long_queue(now):
+            return PartState.NO_DISK  # recomputing the value is quicker than waiting
+
+        compute_time_s = args.cost * args.value_bytes
+        patience_s = until_of(origin, now) - now
+        silent_state = self._files.if_silent(compute_time_s, patience_s, now)
+        if silent_state is not None and state in (PartState.ABSENT, PartState.ARRIVING):
+            should_wait = silent_state is PartState.BUSY and args.is_patient
+            return PartState.BUSY if should_wait else PartState.NO_DISK
+
         held = self._table.held.get(part)
-        if state is PartState.OUT or (state is PartState.ABSENT and not self._files.takes_parts):
-            return PartState.NO_DISK
-        if args.is_cheap and state is PartState.ABSENT and self._files.has_long_queue(now):
-            return PartState.NO_DISK
-        cost_s = args.cost * args.value_bytes
-        silent = self._files.if_silent(cost_s, until_of(origin, now) - now, now)
-        if silent and state in (PartState.ABSENT, PartState.ARRIVING):
-            return silent if silent is PartState.BUSY and args.is_patient else PartState.NO_DISK
         if held is None or state is not PartState.ARRIVING:
             return state
-        # Writers of one part do no harm to each other, but a second copy need not race the first.
-        is_beginning = args.via == Via.CHANNEL or not args.end
-        is_raced = args.evicts <= Evicts.LESSER and is_beginning and held.is_active(now, WRITER_S)
-        return PartState.BUSY if is_raced or held.is_being_created else state
 
-    def _reserve(
-        self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
-    ) -> Answer | None:
+        # Two writers of one part do each other no harm, but a replica need not race the first.
+        is_redundant_copy = args.evicts <= Evicts.LESSER
+        is_first_request = args.via == Via.CHANNEL or args.end == 0
+        would_race = is_redundant_copy and is_first_request and held.is_active(now, WRITER_S)
+        return PartState.BUSY if would_race or held.is_being_created else state
+
+    def _reserve_and_transfer(self, request: _MoveRequest, now: float) -> Answer | None:
+        """Make room for a new part, and begin to write it. None means a later answer."""
+        args = request.args
+        part = request.part
         value = self._table.value_for(part, args.cost, args.hits, args.lease_s)
-        counts = self._table.counts
-        value.note_writer(sender.application)
-        if self.room.exceeds_limit(value, args.value_bytes):
-            return _moved(PartState.OVER_QUOTA)
-        is_last = args.is_copy and args.evicts > Evicts.LESSER
-        is_extra = self.extras.includes(part) and not is_last
-        if is_extra and not self._store.budget.admits_extra(room_for(part), value.band):
-            return _moved(PartState.NO_ROOM)
-        if self._store.budget.crowds_newcomers(room_for(part), value.band, args.evicts):
-            return _moved(PartState.NO_ROOM)
-        before = counts["large_values_evicted"]
+        value.note_writer(request.sender.application)
+
+        # An extra copy is held only in place of an absent node, and may use only spare room.
+        is_last_copy = args.is_copy and args.evicts > Evicts.LESSER
+        is_extra_copy = self.extras.includes(part) and not is_last_copy
+        refusal = self._check_admission(request, value, is_extra_copy=is_extra_copy)
+        if refusal is not None:
+            return _move_answer(refusal)
+
+        evictions_before = self._table.counts["large_values_evicted"]
         if args.is_copy and self._rule.is_repair(args.evicts):
             self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
         state = self.room.make(value, part, args.evicts, now)
-        evicted = counts["large_values_evicted"] - before
+        evicted_count = self._table.counts["large_values_evicted"] - evictions_before
         if state is not PartState.READY:
-            return _with_costs(_moved(state), evicted)
+            return _with_costs(_move_answer(state), evicted_count)
+
         held = self._table.reserve(value, part, now)
-        if is_extra:
+        if is_extra_copy:
             self._table.extra[held] = None
-        work_s = work_of_part(part)
-        rest_ms = self._throttle.spend_for_peer(work_s, now) if args.is_copy else 0
-        answer = self._transfer(args, held, body, sender, origin, now)
-        return answer and _with_costs(answer, evicted, rest_ms)
+        rest_ms = self._throttle.spend_for_peer(work_of_part(part), now) if args.is_copy else 0
 
-    def _transfer(
-        self,
-        args: MovePart,
-        held: HeldPart,
-        body: bytes,
-        sender: Sender,
-        origin: Origin,
-        now: float,
-    ) -> Answer | None:
-        def answer(data: bytes | memoryview = b"") -> Answer:
-            is_done = args.is_write and held.is_stored
-            return _moved(PartState.STORED if is_done else PartState.READY, held, bytes(data))
+        answer = self._transfer(request, held, now)
+        if answer is None:
+            return None
+        return _with_costs(answer, evicted_count, rest_ms)
 
-        def moved(outcome: ColdPartDone | None, now: float) -> None:
-            self._answer_late(origin, answer(outcome.data) if outcome else _moved(PartState.FAILED))
+    def _check_admission(
+        self, request: _MoveRequest, value: LargeValue, *, is_extra_copy: bool
+    ) -> PartState | None:
+        """Return why a new part is refused without any eviction, or None if it is not."""
+        if self.room.exceeds_limit(value, request.args.value_bytes):
+            return PartState.OVER_QUOTA
 
+        budget = self._store.budget
+        needed_bytes = room_for(request.part)
+        if is_extra_copy and not budget.admits_extra(needed_bytes, value.band):
+            return PartState.NO_ROOM
+        if budget.crowds_newcomers(needed_bytes, value.band, request.args.evicts):
+            return PartState.NO_ROOM
+        return None
+
+    def _transfer(self, request: _MoveRequest, held: HeldPart, now: float) -> Answer | None:
+        """Start to read or write the requested bytes. Return None if the answer is sent later."""
+        args = request.args
+        value = self._table.values[held.part.id]
         if args.is_write:
             held.note_writer(now)
-            self._table.values[held.part.id].note_writer(sender.application)
+            value.note_writer(request.sender.application)
         else:
-            self._table.values[held.part.id].note_use(now)
-        if args.start == args.end or args.start > held.written:  # tell the writer where to go on
-            return answer()
-        order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
+            value.note_use(now)
+
+        # For an empty range, or one beyond the file's end, only say where to continue.
+        if args.start == args.end or args.start > held.written:
+            return _progress_answer(args, held)
+
+        command = ColdMovePart(
+            request_id=0,
+            part=args.part,
+            start=args.start,
+            end=args.end,
+            is_write=args.is_write,
+            data=request.body,
+        )
         if args.via == Via.CHANNEL:
-            order = replace(order, channel=args.channel, is_patient=args.is_patient)
-            ticket = self._ticket(args, held, order, sender, now)
-            return Status.OK, PartMoved(PartState.READY, 0, ticket), b""
-        is_begun = self._files.move(held, order, moved, now, sender)
-        return None if is_begun else _moved(PartState.FAILED)
+            command = replace(command, channel=args.channel, is_patient=args.is_patient)
+            return _ticket_answer(self._issue_ticket(args, held, command, request.sender, now))
+
+        def on_done(outcome: ColdPartDone | None, now: float) -> None:
+            if outcome:
+                self._answer_late(request.origin, _progress_answer(args, held, outcome.data))
+            else:
+                self._answer_late(request.origin, _move_answer(PartState.FAILED))
+
+        has_begun = self._files.move(held, command, on_done, now, request.sender)
+        return None if has_begun else _move_answer(PartState.FAILED)
 
     def _answer_late(self, origin: Origin, answer: Answer) -> None:
         """Send the answer to a request that has waited for the disk, without awaiting replicas.
@@ -399,56 +515,87 @@ class PartService(Job):
 
     # --- channels ---------------------------------------------------------------------------------
 
-    def _has_place(self, sender: Sender, now: float) -> bool:
+    def _may_start_transfer(self, sender: Sender, now: float) -> bool:
         """Return whether the limit on concurrent transfers lets this sender begin another.
 
         A transfer that is authorized but not yet connected counts until its ticket expires.
         """
-        for number in [number for number, ticket in self._tickets.items() if ticket.expires <= now]:
+        expired_numbers = [
+            number for number, ticket in self._tickets.items() if ticket.expires <= now
+        ]
+        for number in expired_numbers:
             del self._tickets[number]
-        places = Counter([ticket.sender.application for ticket in self._tickets.values()])
-        places.update([transfer.sender.application for transfer in self._files.moving.values()])
-        return may_take(places, sender.application, self._store.memory.transfers(MAX_TRANSFERS))
 
-    def _ticket(
+        transfers_by_application = Counter(
+            [ticket.sender.application for ticket in self._tickets.values()]
+        )
+        transfers_by_application.update(
+            [transfer.sender.application for transfer in self._files.moving.values()]
+        )
+        max_transfers = self._store.memory.transfers(MAX_TRANSFERS)
+        return may_take(transfers_by_application, sender.application, max_transfers)
+
+    def _issue_ticket(
         self, args: MovePart, held: HeldPart, order: ColdMovePart, sender: Sender, now: float
     ) -> bytes:
+        """Authorize a transfer over a direct connection, and return the ticket for the requester.
+
+        The result is empty if this node offers no direct connections.
+        """
         offer = self._offer
-        self._issued = self._issued + 1
+        self._issued_count += 1
         if not offer.port:
             return b""
-        drawn = hmac.digest(offer.secret, b"%d" % self._issued, "sha256")
-        ticket = ChannelTicket(
-            offer.port, drawn[:NUMBER_BYTES], drawn[NUMBER_BYTES:], offer.fingerprint
-        )
-        order = replace(order, ticket=ticket.pack(), identity=offer.identity)
-        if order.channel:
-            self._begun[args] = order.ticket
 
-            def forget(*_: object) -> None:
-                self._begun.pop(args, None)
+        random_bytes = hmac.digest(offer.secret, b"%d" % self._issued_count, "sha256")
+        number = random_bytes[:NUMBER_BYTES]
+        secret = random_bytes[NUMBER_BYTES:]
+        packed_ticket = ChannelTicket(offer.port, number, secret, offer.fingerprint).pack()
+        order = replace(order, ticket=packed_ticket, identity=offer.identity)
 
-            if not self._files.move(held, order, forget, now, sender):
-                forget()
-        else:
-            self._tickets[ticket.number] = _Ticket(now + TICKET_S, held, order, sender)
-        return order.ticket
+        if not order.channel:  # the transfer begins when the requester connects
+            self._tickets[number] = _Ticket(now + TICKET_S, held, order, sender)
+            return packed_ticket
+
+        # The requester has a connection open already, so the transfer begins at once.
+        def forget_ticket(outcome: ColdPartDone | None, now: float) -> None:
+            self._begun_tickets.pop(args, None)
+
+        self._begun_tickets[args] = packed_ticket
+        has_begun = self._files.move(held, order, forget_ticket, now, sender)
+        if not has_begun:
+            self._begun_tickets.pop(args, None)
+        return packed_ticket
 
     def connected(self, number: bytes, descriptor: int, now: float) -> None:
         """Begin the transfer on a new connection, if it has presented a valid ticket's number."""
-        if (found := self._tickets.pop(number, None)) and now < found.expires:
-            order = replace(found.order, descriptor=descriptor)
-            self._files.move(found.held, order, lambda *_: None, now, found.sender)
+        ticket = self._tickets.pop(number, None)
+        if ticket is None or now >= ticket.expires:
+            return
+
+        order = replace(ticket.order, descriptor=descriptor)
+        self._files.move(ticket.held, order, lambda outcome, now: None, now, ticket.sender)
 
 
-_STORED = (PartState.STORED,)
+def _ticket_answer(ticket: bytes) -> Answer:
+    """Build the answer that allows a transfer over a direct connection."""
+    return Status.OK, PartMoved(PartState.READY, written=0, ticket=ticket), b""
+
+
+def _progress_answer(args: MovePart, held: HeldPart, data: bytes | memoryview = b"") -> Answer:
+    """Build the answer to a successful read or write, with the ``data`` that was read."""
+    is_write_complete = args.is_write and held.is_stored
+    state = PartState.STORED if is_write_complete else PartState.READY
+    return _move_answer(state, held, bytes(data))
 
 
 def _with_costs(answer: Answer, evicted: int, rest_ms: int = 0) -> Answer:
+    """Add to an answer how many values were evicted, and how long the sender should pause."""
     status, fields, body = answer
     assert isinstance(fields, PartMoved)
     return status, replace(fields, evicted=evicted, rest_ms=rest_ms), body
 
 
-def _moved(state: PartState, held: HeldPart | None = None, data: bytes = b"") -> Answer:
+def _move_answer(state: PartState, held: HeldPart | None = None, data: bytes = b"") -> Answer:
+    """Build the answer to a `MovePart`, which says how many bytes of the part are written."""
     return Status.OK, PartMoved(state, held.written if held else 0), data

@@ -86,7 +86,7 @@ def test_an_owner_in_trouble_leaves_the_read_to_a_replica(
     elif trouble == "no memory":
         monkeypatch.setattr(inliner, "MAX_WAITING_BYTES", PIECE)
     else:
-        monkeypatch.setattr(owner.core.engine.parts.inliner, "_has_place", lambda *_: False)
+        monkeypatch.setattr(owner.core.engine.parts.inliner, "may_start_transfer", lambda *_: False)
     assert sources(three, key) in (["n2"], ["n3"])
 
 

@@ -46,7 +46,14 @@ class Disk:
         store.ledger_index = SimpleNamespace(former=None, is_open=True, yielding={})
         view = SimpleNamespace(others_up=["n2"], map=SimpleNamespace(copies=1))
         extras = ExtraCopies(store, SecondCopies(view), lambda ids: None)
-        self.room = Room(view, store, self.collector, self.sent, lambda: False, extras)
+        self.room = Room(
+            view=view,
+            store=store,
+            collector=self.collector,
+            outbox=self.sent,
+            are_moving=lambda: False,
+            extras=extras,
+        )
         self._random, self._ids = Random(seed), dict[object, bytes]()
 
     def __contains__(self, key: object) -> bool:
