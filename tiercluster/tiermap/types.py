@@ -198,9 +198,9 @@ class ReasonCode(StrEnum):
     PROBED = "probed"  # it has passed its first probe
     RECOVERED = "recovered"
     RESTARTED = "restarted"  # its node has restarted
-    DRAIN_REQUESTED = "drain_requested"  # the drain waits until other members have the data
-    DRAIN_FORCED = "drain_forced"  # the drain waits only while data is being copied
-    DRAIN_GIVEN_UP = "drain_given_up"  # a forced drain no longer waits
+    DRAIN_REQUESTED = "drain_requested"
+    DRAIN_FORCED = "drain_forced"
+    DRAIN_GIVEN_UP = "drain_given_up"
     DRAINED = "drained"
     RESTORED = "restored"
     DISK_UNPLACED = "disk_unplaced"  # only in events: a failed disk no longer counts as a replica
@@ -245,6 +245,14 @@ class AdminState(StrEnum):
     IN = "IN"
     DRAINING = "DRAINING"
     OUT = "OUT"
+
+
+class DrainMode(StrEnum):
+    """How long the drain of a tier waits for other members to copy the tier's data."""
+
+    NORMAL = "normal"  # until they have all of it
+    FORCED = "forced"  # for as long as the copying makes progress
+    GIVEN_UP = "given_up"  # not at all: a forced drain has stalled, or nobody can take the data
 
 
 class NodeState(StrEnum):
@@ -330,6 +338,7 @@ class TierRecord:
     evidence: Evidence = ()
     is_read_only: bool = False  # it counts as DOWN, but its node still reads it (`DiskReadOnly`)
     reason_code: ReasonCode | None = None  # None until the first change
+    drain_mode: DrainMode | None = None  # None unless the tier is DRAINING
 
     @property
     def is_usable(self) -> bool:
@@ -347,7 +356,7 @@ class TierRecord:
     @property
     def is_forced(self) -> bool:
         """Whether the tier is in a forced drain, and still waits for others to copy its data."""
-        return self.admin is AdminState.DRAINING and self.reason_code is ReasonCode.DRAIN_FORCED
+        return self.drain_mode is DrainMode.FORCED
 
     @property
     def is_readable(self) -> bool:
@@ -423,7 +432,7 @@ class Member:
     out_of_sync: NodeIds = ()  # owners whose writes do not reach it, sorted
     out_of_sync_version: Count = 0  # the last version that added an owner to ``out_of_sync``
     handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
-    catching_up: NodeIds = ()  # owners whose writes it missed while out of sync, and still lacks
+    catching_up: NodeIds = ()  # owners whose writes it missed while out of sync, and must copy
     host: DomainName = ""  # its machine; if empty, the member shares no machine
     zone: DomainName = ""  # the hosts that may fail together with its own; empty: not known
     stopping: bool = False  # it is UP, and was asked to stop
@@ -432,7 +441,7 @@ class Member:
     emptied_in: Count = 0  # the last version in which its earlier entries became invalid
     has_crashed: bool = False  # it did not stop cleanly, so only its persistent entries are valid
     ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
-    unplaced_in: Count = 0  # the version since which its disk is no replica; 0 if it is one
+    unplaced_in: Count = 0  # the version since which its disk is not a replica, or 0
     whole_in: Count = 0  # the resumption at which it had all entries while others had crashed
     declines_vote: bool = False  # it gets no vote unasked (`start --no-vote`, `voter remove`)
     visits: Slots = ()  # the slots of which it is temporarily an extra replica (`Visit`)

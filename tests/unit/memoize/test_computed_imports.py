@@ -548,15 +548,19 @@ def test_a_request_for_a_module_leaves_the_callers_variables_alone(project: Proj
     assert project.load(program("import base, importlib", body), FILES).f() == []
 
 
-def test_a_variable_without_a_hash_gets_the_same_warning_in_a_plugin(
-    project: Project, caplog: Log
+@pytest.mark.usefixtures("lenient")
+def test_a_variable_without_a_hash_in_a_plugin_keeps_the_result_from_being_stored(
+    project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The tests share a client, which may just have logged an error for another `app.f`.
+    monkeypatch.setattr("tiercluster.calls.api.QUIET_S", 0)
     files = {
         "plugin.py": "import base\ndef apply(x): return next(base.NUMBERS)",
         "base.py": "NUMBERS = (n for n in range(3))",
     }
-    load_app(project, "import_module", files).f()
-    assert "will not notice all changes of the global base.NUMBERS" in caplog.text
+    app = load_app(project, "import_module", files)
+    assert app.f() != app.f()
+    assert "the global base.NUMBERS cannot be hashed" in caplog.text
 
 
 def test_a_variable_counts_that_is_set_between_two_calls(project: Project) -> None:
