@@ -246,7 +246,7 @@ def watch_ledger(
     writer = core.engine.ledger_writer
     store = core.engine.store
     unseen = set[bytes]()
-    change_unseen = store.ledger_index._change_unseen
+    change_unseen = store.ledger_index._note_unindexed_change
 
     def watched_holds(origin: Origin, *rest: Any) -> bool:
         # The method is looked up at each call, so that a bug can be planted in a running node.
@@ -266,7 +266,7 @@ def watch_ledger(
             overflows()
 
     writer.holds = watched_holds
-    store.ledger_index._change_unseen = watched_change
+    store.ledger_index._note_unindexed_change = watched_change
 
 
 def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:
