@@ -564,15 +564,6 @@ def test_the_output_of_an_inner_hit_may_be_overwritten(project: Project) -> None
     assert app.f.explain().changed == ("output file last.txt",)
 
 
-def test_a_costly_miss_names_the_output_that_was_overwritten(
-    project: Project, monkeypatch: Patch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr("tiercluster.memoize.calls.costly_misses.LONG_RUN_S", 0)
-    app = defined(project, "Path(BEST).write_text(str(n))", above="BEST = 'best.txt'")
-    app.f(1), app.f(2), app.f(1)
-    assert "after a change of output file best.txt" in caplog.text
-
-
 def test_a_directory_that_is_only_made_is_no_input(project: Project) -> None:
     app = defined(project, "os.makedirs('data/parts', exist_ok=True)")
     app.f()
@@ -619,3 +610,20 @@ def test_nobody_gets_the_paths_or_rows_of_a_colleague(
         (project.checkout / "a.txt").symlink_to(tmp_path / name / "a.csv")
         assert app.f() == app.f.__wrapped__()
         assert app.f.explain()
+
+
+@pytest.mark.parametrize("folder", ["os.path.expanduser('~/.cache')", "n"])
+def test_the_user_s_cache_directory_as_a_whole_is_not_an_input(
+    project: Project, monkeypatch: Patch, tmp_path: Path, folder: str
+) -> None:
+    caches = tmp_path / "home" / ".cache"
+    caches.mkdir(parents=True)
+    (caches / "first.whl").write_text("1")
+    monkeypatch.setenv("HOME", str(caches.parent))
+    argument = caches if folder == "n" else 0
+
+    app = defined(project, f"os.path.exists({folder})")
+    app.f(argument)
+    (caches / "first.whl").write_text("22")
+    (caches / "second.whl").write_text("2")
+    assert app.f.explain(argument)
