@@ -287,7 +287,8 @@ def _read_certificate(path: Path) -> tuple[bytes, bytes | None]:
         if path.stat().st_size <= MAX_FILE_BYTES and path.is_file():
             public, secret = zmq.auth.load_certificate(path)
         else:
-            public, secret = b"", None  # refused below
+            public = b""  # refused below
+            secret = None
     except OSError as error:
         raise _describe_unreadable(path, error) from None
     except (ValueError, IndexError):
