@@ -409,7 +409,7 @@ class MemoryNode:
         if isinstance(report, AdminRequested):
             orders = self._decide(report)
         else:
-            orders = self._admin.probed(report) if isinstance(report, Probed) else []
+            orders = self._admin.answer_probe_requests(report) if isinstance(report, Probed) else []
         for order in orders:
             self._cluster.post(self, order)
 

@@ -125,7 +125,7 @@ def _skips_backfill(original: Any) -> Any:
 def _no_hold_down(original: Any) -> Any:
     def hold(self: Any, watch: Any, now: float, jitter: float) -> None:
         original(self, watch, now, jitter)
-        watch.due = now
+        watch.next_probe_at = now
 
     return hold
 
@@ -303,7 +303,7 @@ BUGS: dict[str, Bug] = (
             only("generations grow"),
         ),
         "no hold-down": Bug(
-            wrapped(prober.Prober, "_hold", _no_hold_down),
+            wrapped(prober.Prober, "_start_hold_down", _no_hold_down),
             3,
             only("hold-down"),
             ("disk", "operator"),

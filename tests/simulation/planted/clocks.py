@@ -26,7 +26,7 @@ REBOOTS = {"has_reboots": True}
 
 def _anew_at_each_tick(original: Any) -> Any:
     def hold_down(self: Any, events: Any, now: float, wall: float) -> Any:
-        self._last_loss = None
+        self._last_failure = None
         return original(self, events, now, wall)
 
     return hold_down
@@ -34,7 +34,7 @@ def _anew_at_each_tick(original: Any) -> Any:
 
 CLOCK_BUGS = {
     "a node waits until its clock reaches its last loss": Bug(
-        wrapped(Lifecycle, "_hold_down", _anew_at_each_tick),
+        wrapped(Lifecycle, "_back_off_if_flapping", _anew_at_each_tick),
         2,
         only(WELL),
         ("crash",),

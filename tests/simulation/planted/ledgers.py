@@ -141,10 +141,10 @@ LEDGER_BUGS = {
         set_to(PartTable, "records", lambda self, commit: {}), 7, KEPT, 1, has_large_values=True
     ),
     "a crashed node does not offer its ledger": _bug(
-        set_to(Lifecycle, "_ledger_of", ""), 0, AWAITED, 3
+        set_to(Lifecycle, "_crashed_incarnation", ""), 0, AWAITED, 3
     ),
     "one ping proves that the cluster went on": _bug(
-        set_to(Resumption, "_is_running", _any_ping), 0, STALLED, 3, "majority"
+        set_to(Resumption, "_do_pings_show_running_cluster", _any_ping), 0, STALLED, 3, "majority"
     ),
     "a backfill gives up a disk that is away": _bug(
         wrapped(Walk, "_own_keys", _gives_up_hidden), 0, LOST, 3, "disks_away", user_every_s=1.0

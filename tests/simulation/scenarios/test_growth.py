@@ -99,7 +99,7 @@ def test_a_disk_that_returns_just_before_the_slots_move_has_lost_nothing(
     # The report that the new member lacks entries again is still on its way.
     with (
         patch.object(*held_up, lambda *asked: None),
-        patch.object(Rebalancer, "_have_all", lambda *asked: True),
+        patch.object(Rebalancer, "_are_fully_synced", lambda *asked: True),
     ):
         cluster.wait(0.5)
     assert len(cluster.consensus.state.map.serving) == 2

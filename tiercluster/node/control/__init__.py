@@ -1,1 +1,4 @@
-"""This node's proposals for the tier map: failures, recoveries, membership. Pure."""
+"""Decides which changes to the tier map this node proposes: failures, recoveries, membership.
+
+Nothing in this package performs I/O or reads a clock.
+"""

@@ -40,14 +40,14 @@ class TellShard:
 
 @dataclass(frozen=True, slots=True)
 class ProposeFrame:
-    """The action of submitting an encoded tier map command to the consensus, to be committed."""
+    """Submit an encoded tier map command to the consensus, to be committed."""
 
     frame: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class AskBarrier:
-    """The action of committing a no-op, to ensure that this node has applied all earlier commits.
+    """Commit a no-op (a barrier), to ensure that this node has applied all earlier commits.
 
     The result arrives as a `BarrierDone` event with the same ``barrier_id``.
     """
@@ -77,7 +77,7 @@ class LeaveFeed:
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """The action of getting tier maps elsewhere, if they now come from the silent ``node``."""
+    """Get tier maps from another member, if they currently come from the silent ``node``."""
 
     node: str
 
@@ -98,7 +98,7 @@ class UseVoters:
 
 @dataclass(frozen=True, slots=True)
 class BecomeReady:
-    """The action of telling whoever started this process that the node has started successfully."""
+    """Tell whoever started this process that the node has started successfully."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +124,7 @@ class Log:
 
 
 def log(level: str, event: str, **facts: object) -> Log:
+    """Return the action that writes a log line, with ``facts`` as its fields."""
     return Log(level, event, tuple(facts.items()))
 
 

@@ -1,4 +1,4 @@
-"""Requests from operators and subscribers to commit a command or to probe a tier. Pure.
+"""Tracks requests from operators and other members to commit a tier map command or test a tier.
 
 A command is proposed repeatedly, unchanged and under its own id, until its outcome is applied here.
 Without a quorum the answer is NO_QUORUM, at once if the quorum has been missing for a while.
@@ -10,6 +10,7 @@ provided that a request can wait that long.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import cbor2
 
@@ -37,24 +38,28 @@ from tiercluster.tiermap import (
 from .quorum import ALONE_S
 
 DECIDE_S = 1.3  # timeout for a command's outcome, so that operators get an answer within 2 s
-PROBE_S = 1.3
-AGAIN_S = 0.3
+PROBE_S = 1.3  # timeout for a probe's result
+REPEAT_INTERVAL_S = 0.3  # between two proposals of the same command
 QUORUM_TIMEOUT_S = 0.6  # without a quorum for this long, refuse commands; allows for an election
 REQUESTS_LIMIT = 1000
 
 
 @dataclass(slots=True)
-class _Waiting:
-    """A requested command whose outcome is not known yet.
-
-    It is proposed next at ``again_at``, and times out at ``until``.
-    """
+class _PendingCommand:
+    """A requested command whose outcome is not known yet."""
 
     request_id: int
     command_id: str
     frame: bytes
-    until: float
-    again_at: float
+    deadline: float
+    propose_at: float
+
+
+class _PendingProbe(NamedTuple):
+    """A request that waits for the result of a tier's probe."""
+
+    request_id: int
+    deadline: float
 
 
 class AdminRequests:
@@ -64,208 +69,251 @@ class AdminRequests:
     """
 
     def __init__(self) -> None:
-        self._commands: dict[int, _Waiting] = {}
-        self._probes: dict[Tier, list[tuple[int, float]]] = {tier: [] for tier in TIERS}
-        self._probe_at: dict[Tier, float] = {}  # when to repeat a probe that the breaker denied
+        self._commands: dict[int, _PendingCommand] = {}  # by request id
+        self._probes: dict[Tier, list[_PendingProbe]] = {tier: [] for tier in TIERS}
+        # When to repeat a probe that the tier's circuit breaker has denied.
+        self._retry_probe_at: dict[Tier, float] = {}
 
     def begin(
-        self, asked: AdminRequested, state: MapState, now: float
+        self, event: AdminRequested, state: MapState, now: float
     ) -> AdminAnswer | Tier | RecoverVoters | None:
-        """Accept a request, and return what the coordinator has to do about it.
+        """Accept a request, and return what the caller has to do about it.
 
-        The result is an answer to send, a tier to probe, or a command to pass to `recover`. None
-        means that a command was queued, which `tick` will propose.
+        Returns:
+            An answer to send, a tier to probe, or a command to pass to `force_recovery`. None means
+            that the requested command was queued, and that `tick` will propose it.
         """
-        if self._count() >= REQUESTS_LIMIT:
-            return _refused(
-                asked.request_id, Status.SHED, "too many requests are waiting for a decision"
-            )
-        match asked.request.fields:
+        request_id = event.request_id
+        if self._count_pending() >= REQUESTS_LIMIT:
+            return _refusal(request_id, Status.SHED, "too many requests are waiting for a decision")
+
+        match event.request.fields:
             case Propose(command=frame):
-                return self._propose(asked.request_id, frame, state, now)
+                return self._accept_command(request_id, frame, state, now)
             case Probe(tier=name) if name in set(TIERS):
                 tier = Tier(name)
-                self._probes[tier].append((asked.request_id, now + PROBE_S))
+                self._probes[tier].append(_PendingProbe(request_id, deadline=now + PROBE_S))
                 return tier
             case Probe(tier=name):
-                return _refused(asked.request_id, Status.UNKNOWN_REF, f"no tier {name!r} here")
+                return _refusal(request_id, Status.UNKNOWN_REF, f"no tier {name!r} here")
             case _:
-                return _refused(
-                    asked.request_id, Status.BAD_REQUEST, "not a request for the control worker"
-                )
+                message = "not a request for the control worker"
+                return _refusal(request_id, Status.BAD_REQUEST, message)
 
     @property
     def is_idle(self) -> bool:
-        return not self._count()
+        """Whether no request is waiting for an answer."""
+        return self._count_pending() == 0
 
-    def _count(self) -> int:
-        return len(self._commands) + sum(map(len, self._probes.values()))
+    def _count_pending(self) -> int:
+        return len(self._commands) + sum(len(requests) for requests in self._probes.values())
 
-    def _propose(
+    def _accept_command(
         self, request_id: int, frame: bytes, state: MapState, now: float
     ) -> AdminAnswer | RecoverVoters | None:
-        """Queue a command for proposing, or answer at once if it is invalid or decided already.
+        """Queue an encoded command, so that it is proposed until its outcome is known.
 
-        `RecoverVoters` is returned instead, because it is meant for a cluster that cannot commit.
+        Returns:
+            None if the command was queued, or an answer if it is invalid or already decided.
+            A `RecoverVoters` command is returned instead of queued, because it is meant for a
+            cluster that cannot commit anything.
         """
         try:
             command = decode_command(frame)
         except ValueError as error:
-            return _refused(request_id, Status.BAD_REQUEST, f"invalid command: {error}")
-        answer = _answer_in(state, request_id, command.id)
-        if answer is None and isinstance(command, RecoverVoters):
+            return _refusal(request_id, Status.BAD_REQUEST, f"invalid command: {error}")
+
+        answer = _answer_if_decided(state, request_id, command.id)
+        if answer is not None:
+            return answer
+        if isinstance(command, RecoverVoters):
             return command
-        if answer is None:
-            waiting = _Waiting(request_id, command.id, frame, now + DECIDE_S, now)
-            self._commands[request_id] = waiting
-        return answer
 
-    def applied(self, state: MapState) -> list[AdminAnswer]:
-        """Answer the requests whose commands have an outcome in this state."""
-        answers = [_answer_in(state, w.request_id, w.command_id) for w in self._commands.values()]
-        return self._remove([a for a in answers if a is not None])
-
-    def probed(self, report: Probed) -> list[AdminAnswer]:
-        """Return the responses for all operators who were waiting for this tier probe's result."""
-        waiting, self._probes[report.tier] = self._probes[report.tier], []
-        self._probe_at.pop(report.tier, None)
-        return [
-            AdminAnswer(request_id, Status.OK, _probe_report(report)) for request_id, _ in waiting
-        ]
-
-    def denied(self, report: ProbeDenied, now: float) -> list[AdminAnswer]:
-        """Reschedule a probe that the tier's open breaker has denied.
-
-        Returns:
-            The answers to the requests that would time out before the breaker is half-open.
-        """
-        tier = report.tier
-        at = now + report.wait_s
-        text = f"its breaker is open: the next probe is allowed in {report.wait_s:.1f} s"
-        answers = self._give_up_probes(
-            tier, at, _report(tier, ok=False, failure="not_now", detail=text, took_s=0.0)
+        self._commands[request_id] = _PendingCommand(
+            request_id, command.id, frame, deadline=now + DECIDE_S, propose_at=now
         )
-        if self._probes[tier]:
-            self._probe_at[tier] = at
+        return None
+
+    def answer_decided_commands(self, state: MapState) -> list[AdminAnswer]:
+        """Remove the requests whose commands have an outcome in ``state``; return their answers."""
+        answers = []
+        for pending in list(self._commands.values()):
+            answer = _answer_if_decided(state, pending.request_id, pending.command_id)
+            if answer is not None:
+                answers.append(answer)
+                del self._commands[pending.request_id]
         return answers
 
-    def probes_due(self, now: float) -> list[Tier]:
-        """Remove and return the tiers whose probe waited for the circuit breaker and is due."""
-        due = [tier for tier, at in self._probe_at.items() if now >= at]
-        for tier in due:
-            del self._probe_at[tier]
-        return due
+    def answer_probe_requests(self, result: Probed) -> list[AdminAnswer]:
+        """Remove the requests that were waiting for this probe result, and return their answers."""
+        requests = self._probes[result.tier]
+        self._probes[result.tier] = []
+        self._retry_probe_at.pop(result.tier, None)
+
+        report = _encode_probe_result(result)
+        return [AdminAnswer(request.request_id, Status.OK, report) for request in requests]
+
+    def reschedule_denied_probe(self, denial: ProbeDenied, now: float) -> list[AdminAnswer]:
+        """Schedule another try of a probe that the tier's open circuit breaker has denied.
+
+        Returns:
+            The answers to the requests that would time out before the next try.
+        """
+        tier = denial.tier
+        retry_at = now + denial.wait_s
+
+        detail = f"its breaker is open: the next probe is allowed in {denial.wait_s:.1f} s"
+        report = _encode_report(tier, ok=False, failure="not_now", detail=detail, took_s=0.0)
+        answers = self._expire_probe_requests(tier, cutoff=retry_at, report=report)
+
+        if self._probes[tier]:  # Some requests can wait that long.
+            self._retry_probe_at[tier] = retry_at
+        return answers
+
+    def pop_probes_to_retry(self, now: float) -> list[Tier]:
+        """Remove and return the tiers whose denied probe should be tried again now."""
+        tiers = [tier for tier, retry_at in self._retry_probe_at.items() if now >= retry_at]
+        for tier in tiers:
+            del self._retry_probe_at[tier]
+        return tiers
 
     def tick(
-        self, quorum_lost_s: float, now: float, why: str = ""
+        self, quorum_lost_s: float, now: float, raft_problem: str | None = None
     ) -> tuple[list[bytes], list[AdminAnswer]]:
         """Return the commands to propose now, and the answers to requests that have timed out.
 
         Args:
             quorum_lost_s: How long there has been no quorum; 0 if there is one.
             now: Monotonic seconds.
-            why: The cause of the missing quorum, if known.
+            raft_problem: The cause of the missing quorum, if known.
         """
-        answers = self._late_probes(now)
+        answers = self._time_out_probes(now)
+        answers += self._time_out_commands(quorum_lost_s, raft_problem, now)
+
+        frames = []
+        for pending in self._commands.values():
+            if now >= pending.propose_at:
+                pending.propose_at = now + REPEAT_INTERVAL_S
+                frames.append(pending.frame)
+        return frames, answers
+
+    def _time_out_commands(
+        self, quorum_lost_s: float, raft_problem: str | None, now: float
+    ) -> list[AdminAnswer]:
+        """Remove the commands that are past their deadline, and return NO_QUORUM answers for them.
+
+        If the quorum has been missing for longer than an election takes, all commands fail at once.
+        """
         if quorum_lost_s > QUORUM_TIMEOUT_S:
-            why = why or "too few voters can reach each other"
-            text = f"no quorum for {quorum_lost_s:.1f} s: {why}"
-            late = [_refused(request_id, Status.NO_QUORUM, text) for request_id in self._commands]
+            cause = raft_problem or "too few voters can reach each other"
+            message = f"no quorum for {quorum_lost_s:.1f} s: {cause}"
+            request_ids = list(self._commands)
         else:
-            text = f"no quorum: not decided within {DECIDE_S} s; it may still be applied"
-            overdue = [w.request_id for w in self._commands.values() if now >= w.until]
-            late = [_refused(request_id, Status.NO_QUORUM, text) for request_id in overdue]
-        answers += self._remove(late)
-        return [
-            self._schedule_repeat(w, now) for w in self._commands.values() if now >= w.again_at
-        ], answers
+            message = f"no quorum: not decided within {DECIDE_S} s; it may still be applied"
+            request_ids = [
+                pending.request_id for pending in self._commands.values() if now >= pending.deadline
+            ]
 
-    def _schedule_repeat(self, waiting: _Waiting, now: float) -> bytes:
-        """Schedule the next repetition of a command, and return its frame."""
-        waiting.again_at = now + AGAIN_S
-        return waiting.frame
+        for request_id in request_ids:
+            del self._commands[request_id]
+        return [_refusal(request_id, Status.NO_QUORUM, message) for request_id in request_ids]
 
-    def _remove(self, answers: list[AdminAnswer]) -> list[AdminAnswer]:
-        """Stop tracking the answered commands, and pass the answers on."""
-        for answer in answers:
-            del self._commands[answer.request_id]
+    def _time_out_probes(self, now: float) -> list[AdminAnswer]:
+        """Remove the probe requests that are past their deadline, and return their answers."""
+        answers: list[AdminAnswer] = []
+        for tier in TIERS:
+            if not self._probes[tier]:
+                continue
+
+            detail = "the probe was not answered"
+            report = _encode_report(
+                tier, ok=False, failure="timeout", detail=detail, took_s=PROBE_S
+            )
+            answers += self._expire_probe_requests(tier, cutoff=now, report=report)
         return answers
 
-    def _late_probes(self, now: float) -> list[AdminAnswer]:
-        """Answer the probe requests that have timed out."""
-        late: list[AdminAnswer] = []
-        for tier in filter(self._probes.get, TIERS):
-            report = _report(
-                tier,
-                ok=False,
-                failure="timeout",
-                detail="the probe was not answered",
-                took_s=PROBE_S,
-            )
-            late += self._give_up_probes(tier, now, report)
-        return late
+    def _expire_probe_requests(
+        self, tier: Tier, cutoff: float, report: Result
+    ) -> list[AdminAnswer]:
+        """Remove a tier's probe requests whose deadline is at or before ``cutoff``.
 
-    def _give_up_probes(self, tier: Tier, by: float, report: Result) -> list[AdminAnswer]:
-        """Remove a tier's probe requests that expire by ``by``, and respond with ``report``."""
-        waiting = self._probes[tier]
-        self._probes[tier] = [(request_id, until) for request_id, until in waiting if by < until]
-        expired = [request_id for request_id, until in waiting if by >= until]
-        return [AdminAnswer(request_id, Status.OK, report) for request_id in expired]
+        Returns:
+            An answer with ``report`` for each removed request.
+        """
+        requests = self._probes[tier]
+        expired = [request for request in requests if request.deadline <= cutoff]
+        self._probes[tier] = [request for request in requests if request.deadline > cutoff]
+        return [AdminAnswer(request.request_id, Status.OK, report) for request in expired]
 
 
-def recover(
+def force_recovery(
     request_id: int, command: RecoverVoters, state: MapState, node: str, quorum_lost_s: float
 ) -> tuple[AdminAnswer, MapState]:
     """Replace lost Raft voters by force, by applying the command locally without a quorum.
 
-    Bypassing the consensus risks a split brain, so only the node named in the command may do it,
-    and only after ALONE_S without a quorum. If the map is unchanged, ``state`` itself is returned.
+    Bypassing the consensus risks a split brain. So only the node named in the command may do it,
+    and only after it has been without a quorum for ALONE_S seconds.
 
-    Return the response for the operator, and the resulting state.
+    Returns:
+        The answer for the operator, and the resulting state. If the map is unchanged, that is the
+        ``state`` object itself.
     """
     if command.node != node:
-        return _refused(request_id, Status.REFUSED, f"only {command.node} can do that"), state
+        return _refusal(request_id, Status.REFUSED, f"only {command.node} can do that"), state
     if quorum_lost_s <= ALONE_S:
-        text = f"{node} has had a quorum within the last {ALONE_S:g} s: try again after that"
-        return _refused(request_id, Status.REFUSED, text), state
-    after = apply(state, command)
-    answer = _answer_in(after, request_id, command.id)
+        message = f"{node} has had a quorum within the last {ALONE_S:g} s: try again after that"
+        return _refusal(request_id, Status.REFUSED, message), state
+
+    new_state = apply(state, command)
+    answer = _answer_if_decided(new_state, request_id, command.id)
     assert answer is not None
-    return answer, state if after.map is state.map else after
+
+    if new_state.map is state.map:
+        return answer, state
+    return answer, new_state
 
 
-def _answer_in(state: MapState, request_id: int, command_id: str) -> AdminAnswer | None:
+def _answer_if_decided(state: MapState, request_id: int, command_id: str) -> AdminAnswer | None:
     """Translate a command's outcome into an answer; None if the state has no outcome for it."""
     outcome = outcome_of(state, command_id)
     if outcome is None:
         return None
+
     match outcome.code:
         case OutcomeCode.DONE | OutcomeCode.NOOP | OutcomeCode.STALE:
             decided = Decided(str(outcome.code), outcome.reason, outcome.version)
             return AdminAnswer(request_id, Status.OK, decided)
         case OutcomeCode.REFUSED:
-            return _refused(request_id, Status.REFUSED, outcome.reason)
+            return _refusal(request_id, Status.REFUSED, outcome.reason)
         case OutcomeCode.UNKNOWN:
-            return _refused(request_id, Status.UNKNOWN_REF, outcome.reason)
+            return _refusal(request_id, Status.UNKNOWN_REF, outcome.reason)
 
 
-def _refused(request_id: int, status: Status, text: str) -> AdminAnswer:
+def _refusal(request_id: int, status: Status, text: str) -> AdminAnswer:
     return AdminAnswer(request_id, status, Refusal(text))
 
 
-def _probe_report(probed: Probed) -> Result:
-    failure = probed.failure
-    kind, detail = (str(failure.kind), failure.detail) if failure is not None else ("", "")
-    return _report(probed.tier, failure is None, kind, detail, probed.took_s)
+def _encode_probe_result(result: Probed) -> Result:
+    """Encode the result of a probe that has run, for the operator."""
+    failure = result.failure
+    if failure is None:
+        return _encode_report(result.tier, ok=True, failure="", detail="", took_s=result.took_s)
+    return _encode_report(
+        result.tier,
+        ok=False,
+        failure=str(failure.kind),
+        detail=failure.detail,
+        took_s=result.took_s,
+    )
 
 
-def _report(tier: Tier, ok: bool, failure: str, detail: str, took_s: float) -> Result:
-    """Encode the result of a probe for the operator."""
-    plain = {
+def _encode_report(tier: Tier, *, ok: bool, failure: str, detail: str, took_s: float) -> Result:
+    """Encode the reply to an operator's probe request as CBOR."""
+    fields = {
         "tier": str(tier),
         "ok": ok,
         "failure": failure,
         "detail": detail,
         "took_ms": round(took_s * 1000, 3),
     }
-    return Report(cbor2.dumps(plain))
+    return Report(cbor2.dumps(fields))

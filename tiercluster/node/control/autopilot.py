@@ -1,4 +1,4 @@
-"""Gives a cluster three voters once it has three machines, like Consul's autopilot. Pure.
+"""Automatically grows a cluster from one Raft voter to three, once it has three machines.
 
     one voter --C offers, and is ready--> C stands by --B offers, and is ready--> two voters
         ^                                                                          |      |
@@ -21,23 +21,24 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import AbandonStep, Member, OfferVote, TierMap, growth
 
 SUBJECT = "autopilot"  # of this module's proposals
-# Both are multiples of `NodeSettings.stable_s`.
+# These two durations are in multiples of `NodeSettings.stable_s`.
 STEP_TIMEOUT = 2
 MAX_PAUSE = 64  # after a failed offer; the pause doubles up to this
 
 
-class _Timer:
-    """Tells how long a value has stayed the same."""
+class _UnchangedTimer:
+    """Measures how long a value has stayed the same."""
 
     def __init__(self) -> None:
         self._value: Hashable = None
-        self._since = 0.0
+        self._changed_at = 0.0
 
-    def age_s(self, value: Hashable, now: float) -> float:
+    def observe(self, value: Hashable, now: float) -> float:
+        """Record the current value, and return the seconds since it last changed."""
         if value != self._value:
             self._value = value
-            self._since = now
-        return now - self._since
+            self._changed_at = now
+        return now - self._changed_at
 
 
 class Autopilot:
@@ -47,69 +48,98 @@ class Autopilot:
     is stuck.
 
     Attributes:
-        obstacle: Why this candidate's last offer has not succeeded; empty if none has failed.
+        obstacle: Why this candidate's last offer has not succeeded; None if none has failed.
     """
 
     def __init__(self, settings: NodeSettings) -> None:
         self._settings = settings
-        self._stable = _Timer()
-        self._step = _Timer()
-        self._pause = 1
-        self._is_learning = False
-        self._failed_at = -inf
-        self.obstacle = ""
+        self._health_timer = _UnchangedTimer()
+        self._voter_change_timer = _UnchangedTimer()
+        # The learner is the member that is about to gain a vote.
+        self._is_learner = False
+        self._offer_failed_at = -inf
+        self._backoff_factor = 1
+        self.obstacle: str | None = None
 
-    def proposals(self, tier_map: TierMap, obstacle: str, now: float) -> list[Proposal]:
-        """Return any due command that makes this node a Raft voter or cancels a stuck promotion.
+    def proposals(self, tier_map: TierMap, obstacle: str | None, now: float) -> list[Proposal]:
+        """Return the command, if any, that makes this node a voter or cancels a stuck promotion.
 
         Args:
             tier_map: The current map.
-            obstacle: Why this node, as a Raft learner, cannot vote yet (`NextVoters.obstacle`).
+            obstacle: Why this node cannot vote yet, if it is being promoted to a voter.
             now: Monotonic seconds.
         """
         me = tier_map.member(self._settings.id)
         if me is None:
             return []
-        self._note_outcome(tier_map, me, obstacle, now)
-        is_stable = self._is_stable(tier_map, me, now)
+
+        # Both calls update timers, so they must run on voters too.
+        self._track_own_promotion(tier_map, me, obstacle, now)
+        is_stable = self._is_stable_candidate(tier_map, me, now)
+
         if me.votes:
-            return self._abandon(tier_map, now)
-        if not (is_stable and me in growth.next_in_line(tier_map)):
+            return self._cancel_stuck_promotion(tier_map, now)
+        if not is_stable or me not in growth.next_in_line(tier_map):
             return []
-        raft = self._settings.raft_address
-        offer = OfferVote(id="", by=me.id, node=me.id, incarnation=me.incarnation, raft=raft)
-        return [Proposal(SUBJECT, tier_map.version, offer)]
 
-    def _note_outcome(self, tier_map: TierMap, me: Member, obstacle: str, now: float) -> None:
-        """Track this node's attempt to become a Raft voter; if it failed, double the retry delay.
+        offer = OfferVote(
+            id="",
+            by=me.id,
+            node=me.id,
+            incarnation=me.incarnation,
+            raft=self._settings.raft_address,
+        )
+        return [Proposal(SUBJECT, key=tier_map.version, command=offer)]
 
-        ``obstacle`` is the reason why the node cannot vote yet, if any.
+    def _track_own_promotion(
+        self, tier_map: TierMap, me: Member, obstacle: str | None, now: float
+    ) -> None:
+        """Follow this node's attempt to become a Raft voter, and back off if the attempt fails.
+
+        ``obstacle`` is the reason why this node cannot vote yet, if there is one.
         """
-        was_learning, self._is_learning = self._is_learning, tier_map.voter_change.learner == me.id
-        if self._is_learning:
+        was_being_promoted = self._is_learner
+        self._is_learner = tier_map.voter_change.learner == me.id
+
+        if self._is_learner:
             self.obstacle = obstacle
         elif me not in growth.candidates(tier_map) or me == growth.standby(tier_map):
-            self.obstacle = ""
-        elif was_learning:
-            self._pause = min(2 * self._pause, MAX_PAUSE)
-            self._failed_at = now
+            # This node needs no vote any more, or has shown that it could vote.
+            self.obstacle = None
+        elif was_being_promoted:
+            # The promotion has ended, and this node is still only a candidate.
+            self._backoff_factor = min(2 * self._backoff_factor, MAX_PAUSE)
+            self._offer_failed_at = now
 
-    def _is_stable(self, tier_map: TierMap, me: Member, now: float) -> bool:
-        """Return whether this node has been a healthy candidate for `stable_s`.
+    def _is_stable_candidate(self, tier_map: TierMap, me: Member, now: float) -> bool:
+        """Return whether this node has been healthy for long enough to offer itself as a voter.
 
         A change of voters restarts the wait, so that the autopilot does not interfere with an
         operator who adds one voter after another.
         """
-        stable_s = self._settings.stable_s
-        is_sound = me.serves and not me.unreachable_by and me in growth.candidates(tier_map)
-        age_s = self._stable.age_s((is_sound, me.incarnation, tier_map.voters_since), now)
-        if tier_map.autopilot.second and me == growth.standby(tier_map):
-            return True
-        return is_sound and age_s >= stable_s and now - self._failed_at >= self._pause * stable_s
+        is_healthy = me.serves and not me.unreachable_by and me in growth.candidates(tier_map)
+        situation = (is_healthy, me.incarnation, tier_map.voters_since)
+        unchanged_s = self._health_timer.observe(situation, now)
 
-    def _abandon(self, tier_map: TierMap, now: float) -> list[Proposal]:
-        since = growth.unfinished_since(tier_map)
-        is_late = self._step.age_s(since, now) >= STEP_TIMEOUT * self._settings.stable_s
-        if not since or not (is_late or growth.is_stranded(tier_map)):
+        # Two voters are worse than one, so the designated third voter follows without a wait.
+        has_second_voter = bool(tier_map.autopilot.second)
+        if has_second_voter and me == growth.standby(tier_map):
+            return True
+
+        stable_s = self._settings.stable_s
+        is_backing_off = now - self._offer_failed_at < self._backoff_factor * stable_s
+        return is_healthy and unchanged_s >= stable_s and not is_backing_off
+
+    def _cancel_stuck_promotion(self, tier_map: TierMap, now: float) -> list[Proposal]:
+        """Propose cancelling the addition of a voter, if that has timed out or cannot finish."""
+        began_in_version = growth.unfinished_since(tier_map)
+        pending_s = self._voter_change_timer.observe(began_in_version, now)
+        if not began_in_version:  # No addition is under way.
             return []
-        return [Proposal(SUBJECT, since, AbandonStep(id="", by=self._settings.id, since=since))]
+
+        has_timed_out = pending_s >= STEP_TIMEOUT * self._settings.stable_s
+        if not has_timed_out and not growth.is_stranded(tier_map):
+            return []
+
+        command = AbandonStep(id="", by=self._settings.id, since=began_in_version)
+        return [Proposal(SUBJECT, key=began_in_version, command=command)]

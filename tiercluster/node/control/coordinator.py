@@ -1,4 +1,6 @@
-"""The control plane's decisions on one node: events in, actions out. Pure and level-triggered.
+"""Routes events to the components that manage this node's membership, and collects their actions.
+
+The *shard* is the thread that serves requests. A *tick* is a periodic run of all checks.
 
 The coordinator holds the last applied map, the shard's reports and the state of the consensus. At
 every event and tick it compares the three and returns the actions needed. No action is remembered
@@ -78,7 +80,7 @@ from .actions import (
     UseVoters,
     log,
 )
-from .admin_requests import AdminRequests, recover
+from .admin_requests import AdminRequests, force_recovery
 from .autopilot import Autopilot
 from .disk_placement import DiskPlacement
 from .failure_detector import FailureDetector
@@ -131,18 +133,25 @@ class Coordinator:
     ) -> None:
         self._settings = settings
         self._jitter = jitter
-        # The last applied state. The version of its map never falls.
-        self._state = MapState()
-        self._quorum = QuorumStatus(
-            process_id, settings.joins_through, now, settings.join, is_on_etcd=bool(settings.map)
-        )
+        self._state = MapState()  # The last applied state. The version of its map never falls.
         self.counters: Counter[str] = Counter()
+
+        # The components that decide about this node's membership.
+        self._quorum = QuorumStatus(
+            process_id,
+            join=settings.joins_through,
+            now=now,
+            seed=settings.join,
+            is_on_etcd=bool(settings.map),
+        )
         self._lifecycle = Lifecycle(settings, process_id, self.counters, now, hash_secret)
         self._identity = Identity(settings, process_id, saved.map, now)
         self._room = RoomCheck(settings, room)
         self._resumption = Resumption(settings)
-        # The shard's last periodic report.
-        self._turn = ShardTurn(now, frozenset())
+        self._next_voters = NextVoters(settings.id)
+        self._autopilot = Autopilot(settings)
+
+        # The components that decide about failures, and about where data is stored.
         self._tiers = TierFailover(settings.id, settings.recovery)
         self._detector = FailureDetector(settings.detector, settings.id)
         self._replicas = ReplicaHealth(settings.id)
@@ -150,27 +159,31 @@ class Coordinator:
         self._losses = LossReports(settings.id)
         self._rebalance = Rebalancer(settings.id)
         self._forced_drains = ForcedDrains()
-        # By member, its last reported counter of copying progress.
-        self._progress: dict[str, int] = {}
-        self._next_voters = NextVoters(settings.id)
-        self._autopilot = Autopilot(settings)
+
+        # Commands that wait for their outcome.
         self._proposer = Proposer(new_id)
         self._admin = AdminRequests()
+
+        # The latest reports from the shard and from other members.
+        self._shard_report = ShardTurn(now, frozenset())
         self._serving = ServingChanged(serving=False, reason="starting", map_version=0)
-        # Whether nothing is pending, so that ticks come only every CALM_S.
-        self._is_calm = False
-        # Until when ticks skip most checks. An event that may need an action resets it to 0.
-        self._rests_until = 0.0
-        self._ran_at = now
+        self._stats: ShardStats | None = None
+        self._copy_progress: dict[str, int] = {}  # a rising counter for each member
+        self._last_mismatched_version: int | None = None  # at which a peer had a different map
+
+        # While the node is idle, ticks come only every CALM_S, and may skip most checks.
+        self._is_idle = False
+        self._skip_checks_until: float | None = None
+        self._last_ran_at = now
+
         # What the shard was last told, so that only changes are sent. None forces a resend.
         self._sent_withhold: Withhold | None = None
         self._sent_report: ConsensusReport | None = None
-        self._differed_at = -1  # the last version at which a peer had another map
-        self._stats: ShardStats | None = None
+
         # The actions collected for the result of the next `handle` or `tick`.
         self._actions: list[Action] = []
         if saved.map.members:
-            self._applied(saved, now)
+            self._adopt_state(saved, now)
 
     # --- state ----------------------------------------------------------------------------------
 
@@ -211,116 +224,149 @@ class Coordinator:
         It covers the quorum, the tiers that stay out until an operator restores them, and nodes of
         other clusters at members' addresses.
         """
-        report = self._quorum.report(self.counters["digest_mismatches"])
-        obstacle = self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle
-        latched = self._tiers.prober.latched
-        strangers = self._identity.strangers
-        if not (obstacle or latched or strangers):  # `replace` is slow
+        report = self._quorum.report(map_mismatches=self.counters["digest_mismatches"])
+        voting_obstacle = self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle
+        latched_tiers = self._tiers.prober.latched
+        foreign_nodes = self._identity.strangers
+
+        # Usually there is nothing to add, and `replace` is too slow to call at every tick.
+        if not (voting_obstacle or latched_tiers or foreign_nodes):
             return report
+
         return replace(
             report,
-            note=obstacle or report.note,
-            cannot_vote_yet=bool(obstacle),
-            latched=latched,
-            strangers=strangers,
+            note=voting_obstacle or report.note,
+            cannot_vote_yet=bool(voting_obstacle),
+            latched=latched_tiers,
+            strangers=foreign_nodes,
         )
 
     # --- events ---------------------------------------------------------------------------------
 
     def handle(self, event: ControlEvent, now: float, wall: float) -> list[Action]:
-        """Pass an event to the components that need it, and return the resulting actions.
+        """Pass an event to the components that need it, and return the resulting actions."""
+        self._extend_timeouts_after_pause(now)
 
-        Pings, shard turns and peers' latencies are frequent, so they are only recorded. Any other
-        event is followed by a `tick`.
-        """
-        self._discount_pause(now)
-        if isinstance(event, PingReceived):  # frequent, and needs no action at once
-            self._ping_received(event)
+        # Pings and the shard's periodic reports are frequent, so they are only recorded.
+        if isinstance(event, PingReceived):
+            self._on_ping(event)
             return self._take_actions()
-        if not isinstance(event, ShardTurn) or event.is_news:
-            self._rests_until = 0.0
         if isinstance(event, ShardTurn):
-            self._stalled(self._detector.shard_turned(event), "shard")
-            self._turn = event
-            self._replicas.shard_turned(event)
-            self._lifecycle.shard_turned(event, now)
-            mine = self._lifecycle.incarnation
-            self._rebalance.note(self._settings.id, mine, event.version, event.fully_synced)
-            self._note_copying(self._settings.id, event, now)
-            if not self._quorum.is_voting:
-                self._actions += map(Suspect, sorted(event.unreachable))
+            self._on_shard_report(event, now)
             return self._take_actions()
+
+        # Any other event may need a reaction, so it is followed by a run of all checks.
+        self._skip_checks_until = None
         if isinstance(event, TierTripped | RecoveryAttempted | DrainDone | ServingChanged):
-            self._actions.append(_log_line(event))
+            self._actions.append(_make_log_line(event))
+        self._dispatch(event, now)
+        return self.tick(now, wall)
+
+    def _on_shard_report(self, report: ShardTurn, now: float) -> None:
+        """Pass the periodic report of the request-serving thread to the components that use it."""
+        self._shard_report = report
+        if report.is_news:
+            self._skip_checks_until = None
+
+        stalled_s = self._detector.shard_turned(report)
+        self._log_stall(stalled_s, worker="shard")
+
+        node = self._settings.id
+        self._replicas.shard_turned(report)
+        self._lifecycle.shard_turned(report, now)
+        self._rebalance.note(node, self._lifecycle.incarnation, report.version, report.fully_synced)
+        self._record_copy_progress(node, report, now)
+
+        # A node that is not voting gets its maps from another member, which may be one of these.
+        if not self._quorum.is_voting:
+            self._actions += [Suspect(member_id) for member_id in sorted(report.unreachable)]
+
+    def _dispatch(self, event: ControlEvent, now: float) -> None:
+        """Pass an event to the component that is responsible for it."""
         match event:
-            case Applied(state) if are_different_clusters(
-                state.map.founded, self._state.map.founded
-            ):
-                self._actions += self._lifecycle.superseded("the voters", now)
-            case Superseded(voters):
-                self._actions += self._lifecycle.superseded(", ".join(voters), now)
+            # Events from the consensus and from other members.
             case Applied(state):
-                self._applied(state, now)
+                self._on_state_applied(state, now)
+            case Superseded(voters):
+                self._actions += self._lifecycle.exit_as_superseded(", ".join(voters), now)
             case ClusterHeard():
                 is_voting = self._quorum.is_voting
-                self._actions += self._identity.heard(event, self._state.map, is_voting)
+                self._actions += self._identity.on_cluster_info(event, self._state.map, is_voting)
             case BarrierDone():
-                self._barrier_done(event, now)
+                self._on_barrier_done(event, now)
             case StatusesHeard():
-                self._judge_room(event, now)
+                self._check_disk_room(event, now)
             case LearnerStatus():
-                self._next_voters.reached = event
+                self._next_voters.learner_status = event
+
+            # Events about this node's tiers.
             case TierTripped():
                 self._tiers.tripped(event, now)
             case RecoveryAttempted():
-                self.counters[f"{event.strategy}_{'done' if event.ok else 'not_done'}"] += 1
+                result = "done" if event.ok else "not_done"
+                self.counters[f"{event.strategy}_{result}"] += 1
             case Probed():
                 self._tiers.probed(event, now, self._jitter())
-                self._answer(self._admin.probed(event))
+                self._send_answers(self._admin.answer_probe_requests(event))
             case ProbeDenied():
                 self._tiers.denied(event, now)
-                self._answer(self._admin.denied(event, now))
-            case AdminRequested():
-                self._admin_requested(event, now)
+                self._send_answers(self._admin.reschedule_denied_probe(event, now))
             case DrainDone():
                 self._tiers.drained(event)
+            case ShardStats():
+                self._on_shard_stats(event, now)
+
+            # Events about this node's start and stop.
             case ColdAwaited(until):
                 self._lifecycle.awaits_cold_until = until
             case ColdReady():
                 self._lifecycle.cold = event
             case MissedChangesFound():
                 self._lifecycle.missed_changes = event
-            case ShardStats():
-                self._log_dropped(event)
-                self._log_slow_disk(event)
-                self._stats = event
-                self._tiers.stats(event, now)
             case ServingChanged():
                 self._serving = event
             case StoreClosed():
-                self._turn = replace(self._turn, lost=event.losses)
+                self._shard_report = replace(self._shard_report, lost=event.losses)
                 self._actions += self._lifecycle.store_closed(event, self._quorum.has_quorum, now)
             case ShardStopped(error):
                 self._actions += self._lifecycle.shard_stopped(error, now)
             case StopRequested():
-                self._log_last_copies()
+                self._warn_about_last_copies()
                 self._lifecycle.is_signalled = True
                 self._actions += self._lifecycle.stop(now)
+
+            case AdminRequested():
+                self._on_admin_request(event, now)
             case _:
                 self._actions += self._quorum.handle(event, self._state, now)
-        return self.tick(now, wall)
 
-    def _judge_room(self, heard: StatusesHeard, now: float) -> None:
+    def _on_state_applied(self, state: MapState, now: float) -> None:
+        """Adopt a committed state, or exit if it belongs to a different cluster."""
+        if are_different_clusters(state.map.founded, self._state.map.founded):
+            self._actions += self._lifecycle.exit_as_superseded("the voters", now)
+        else:
+            self._adopt_state(state, now)
+
+    def _on_shard_stats(self, stats: ShardStats, now: float) -> None:
+        """Warn about what has changed since the previous statistics, and store the new ones."""
+        self._warn_about_dropped_entries(stats)
+        self._warn_about_slow_disk(stats)
+        self._stats = stats
+        self._tiers.stats(stats, now)
+
+    def _check_disk_room(self, event: StatusesHeard, now: float) -> None:
         """Check that the members' disks have room if this node takes its share of the keys.
 
         If not, a new node exits, and an existing member keeps its previous share (weight).
         """
-        self._actions += self._room.judge(heard.statuses, self._state.map)
+        self._actions += self._room.judge(event.statuses, self._state.map)
         self._lifecycle.weight = self._room.weight
-        if self._room.stage is RoomStage.REFUSED:
-            self._actions += self._lifecycle.end(self._room.refusal, now, "join_refused")
 
-    def _barrier_done(self, done: BarrierDone, now: float) -> None:
+        refusal = self._room.refusal
+        if refusal is not None:
+            self._actions += self._lifecycle.exit_with_error(refusal, now, event="join_refused")
+
+    def _on_barrier_done(self, done: BarrierDone, now: float) -> None:
         """Pass on the result of a barrier: a no-op commit that proves the tier map to be current.
 
         Both `Identity` and `QuorumStatus` request barriers, so both get the result.
@@ -328,16 +374,28 @@ class Coordinator:
         self._actions += self._identity.barrier_done(done, self._state.map)
         self._actions += self._quorum.handle(done, self._state, now)
 
-    def _applied(self, state: MapState, now: float, is_ours: bool = False) -> None:
+    def _adopt_state(self, state: MapState, now: float, is_forced_by_us: bool = False) -> None:
         """Adopt a newly committed tier map, pass it to the shard, and react to its changes.
 
-        The components and operators whose commands were decided get their results. For ``is_ours``,
-        see `UseVoters`.
+        ``is_forced_by_us`` says that this process made the map by replacing the voters by force.
         """
-        if state.map.version < self._state.map.version:
-            return  # a recovering Raft worker replays maps that the feed has delivered
-        before = self._state.map
+        old_map = self._state.map
+        if state.map.version < old_map.version:
+            # A recovering Raft worker replays maps that another member has already delivered.
+            return
+
         self._state = state
+        self._deliver_outcomes(state, now)
+        self._actions.append(TellShard(UseMap(state)))
+        if state.map.version == old_map.version:
+            return
+
+        self._identity.use_map(state.map)
+        self._follow_voter_changes(old_map, state, is_forced_by_us)
+        self._update_membership(state.map, now)
+
+    def _deliver_outcomes(self, state: MapState, now: float) -> None:
+        """Tell the components and operators whose commands are decided in ``state`` the outcome."""
         for decision in self._proposer.applied(state, now):
             self._tiers.decided(decision.command, decision.outcome)
             self._losses.decided(decision.command, now)
@@ -349,118 +407,159 @@ class Coordinator:
                 reason=decision.outcome.reason,
                 version=decision.outcome.version,
             )
-        self._answer(self._admin.applied(state))
-        self._actions.append(TellShard(UseMap(state)))
-        if state.map.version == before.version:
-            return
-        self._identity.use_map(state.map)
-        self._use_voters(before, state, is_ours)
-        lifecycle = self._lifecycle
-        quorum = self._quorum
-        was_joined = lifecycle.stage is JoinStage.JOINED
-        has_lost_split_brain = bool(quorum.lost_split_brain_in)
-        self._actions += lifecycle.use_map(
-            state.map, now, quorum.is_caught_up, has_lost_split_brain
-        )
-        if lifecycle.stage is JoinStage.JOINED and not was_joined:
-            quorum.note_commit(now)
 
-    def _use_voters(self, before: TierMap, state: MapState, is_ours: bool) -> None:
-        """Start or stop voting if the map has changed the voters.
+        self._send_answers(self._admin.answer_decided_commands(state))
+
+    def _update_membership(self, tier_map: TierMap, now: float) -> None:
+        """Update from a new map whether this process is a member of the cluster."""
+        was_joined = self._lifecycle.stage is JoinStage.JOINED
+        self._actions += self._lifecycle.use_map(
+            tier_map,
+            now,
+            is_caught_up=self._quorum.is_caught_up,
+            has_lost_split_brain=self._quorum.missed_recovery_version is not None,
+        )
+
+        # The commit of this node's own join proves that there is a quorum.
+        is_joined = self._lifecycle.stage is JoinStage.JOINED
+        if is_joined and not was_joined:
+            self._quorum.note_commit(now)
+
+    def _follow_voter_changes(
+        self, old_map: TierMap, state: MapState, is_forced_by_us: bool
+    ) -> None:
+        """Start or stop voting in Raft if the new map has changed the voters.
 
         The map decides who votes, and overrides this node's flags and its Raft directory.
         """
-        new = state.map
-        has_vote = self._settings.id in dict(new.raft_voters)
-        is_next = new.voters_since != before.voters_since
-        if is_next or (new.raft_voters and has_vote != self._quorum.is_voter):
+        new_map = state.map
+        has_vote = self._settings.id in dict(new_map.raft_voters)
+        is_new_voter_group = new_map.voters_since != old_map.voters_since
+        has_wrong_role = bool(new_map.raft_voters) and has_vote != self._quorum.is_voter
+        if is_new_voter_group or has_wrong_role:
             self._quorum.use_role(has_vote)
-        is_asked = new.voter_change.since != before.voter_change.since
-        if is_next or is_asked or new.raft_voters != before.raft_voters:
-            self._actions.append(UseVoters(state, is_ours))
 
-    def _log_dropped(self, stats: ShardStats) -> None:
+        is_pending_change_different = new_map.voter_change.since != old_map.voter_change.since
+        are_voters_different = new_map.raft_voters != old_map.raft_voters
+        if is_new_voter_group or is_pending_change_different or are_voters_different:
+            self._actions.append(UseVoters(state, is_ours=is_forced_by_us))
+
+    def _warn_about_dropped_entries(self, stats: ShardStats) -> None:
         """Warn the operator that entries are being dropped as too large, or as damaged.
 
         To spare the log, warn at the first entry, and then each time that their number doubles.
         """
-        before = dict(self._stats.counters if self._stats else ())
+        previous_counts = self._shard_counters
         for name, count in stats.counters:
-            if name in REMEDIES and count.bit_length() > before.get(name, 0).bit_length():
+            if name not in REMEDIES:
+                continue
+
+            previous_count = previous_counts.get(name, 0)
+            has_reached_next_power_of_two = count.bit_length() > previous_count.bit_length()
+            if has_reached_next_power_of_two:
                 self._log("warning", name, entries=count, remedy=REMEDIES[name])
+
+    @property
+    def _shard_counters(self) -> dict[str, int]:
+        """The counters in the shard's latest statistics, by name."""
+        if self._stats is None:
+            return {}
+        return dict(self._stats.counters)
 
     @property
     def _slow_disk(self) -> SlowDiskReport | None:
         return self._stats.slow_disk if self._stats else None
 
-    def _log_slow_disk(self, stats: ShardStats) -> None:
-        """Warn the operator when the disk turns out to be slow, and when its fate changes."""
+    def _warn_about_slow_disk(self, stats: ShardStats) -> None:
+        """Warn that the disk is slow, and again if the decision to keep it in service changes."""
         report = stats.slow_disk
-        before = self._slow_disk
-        if report is None or (before is not None and before.stays_because == report.stays_because):
+        if report is None:
             return
+        previous_report = self._slow_disk
+        if previous_report is not None and previous_report.stays_because == report.stays_because:
+            return
+
+        will_be_taken_out = report.stays_because is None
         self._log(
             "warning",
             "tier_slow",
             tier=Tier.COLD,
-            goes=report.stays_because is None,
+            goes=will_be_taken_out,
             stays_because=report.stays_because or "",
             evidence=dict(evidence_of_slowness(report)),
         )
 
-    def _log_last_copies(self) -> None:
+    def _warn_about_last_copies(self) -> None:
         """Warn the operator if this node is told to stop while it has the only copies of values.
 
         A drain could be refused, but a signal cannot. A node that is the only member, or stops with
         its whole cluster, comes back with its disk and loses nothing.
         """
-        count = dict(self._stats.counters if self._stats else ()).get("last_copies", 0)
-        if count and not self.is_stopping and self._rebalance.has_to_hand_over(self._state.map):
-            effect = "those for which no other node has room miss until this one is back"
-            self._log("warning", "stops_with_last_copies", values=count, effect=effect)
+        last_copies = self._shard_counters.get("last_copies", 0)
+        if last_copies == 0 or self.is_stopping:
+            return
 
-    def _note_copying(self, node: str, report: ShardTurn | PingReceived, now: float) -> None:
+        if self._rebalance.has_to_hand_over(self._state.map):
+            effect = "those for which no other node has room miss until this one is back"
+            self._log("warning", "stops_with_last_copies", values=last_copies, effect=effect)
+
+    def _record_copy_progress(
+        self, node: str, report: ShardTurn | PingReceived, now: float
+    ) -> None:
         """Record what a member has yet to copy to others; if it made progress, extend timeouts."""
         self._rebalance.sole_parts[node] = report.sole_parts
         self._rebalance.keeps_last_copies[node] = report.keeps_last_copies
-        if report.progress > self._progress.get(node, 0):
+
+        has_made_progress = report.progress > self._copy_progress.get(node, 0)
+        self._copy_progress[node] = report.progress
+        if has_made_progress:
             self._replicas.note_progress(now)
             for deadline in self._handover_deadlines():
                 deadline.postpone(now)
-        self._progress[node] = report.progress
 
     def _handover_deadlines(self) -> list[HandoverDeadline]:
         """Return the deadlines of this node's stop and of its drains, if those are under way."""
-        return list(filter(None, (self._lifecycle.deadline, self._forced_drains.deadline)))
+        deadlines = (self._lifecycle.deadline, self._forced_drains.deadline)
+        return [deadline for deadline in deadlines if deadline is not None]
 
-    def _ping_received(self, ping: PingReceived) -> None:
+    def _on_ping(self, ping: PingReceived) -> None:
         """Pass a member's ping to all components that track members; compare its map with ours."""
-        mine = self._state.map
-        self._quorum.peer_has(ping.map_version, ping.node)
+        our_map = self._state.map
+        has_quorum = self._quorum.has_quorum
+        self._quorum.record_peer_version(ping.map_version, ping.node)
+
+        # Record how far the member has got with copying entries.
         self._rebalance.note(
-            ping.node, ping.incarnation, ping.map_version, ping.fully_synced, ping.leaving
+            ping.node,
+            ping.incarnation,
+            ping.map_version,
+            is_fully_synced=ping.fully_synced,
+            is_leaving=ping.leaving,
         )
         for deadline in self._handover_deadlines():
-            deadline.lacking[ping.node] = ping.lacking
-        self._note_copying(ping.node, ping, ping.at)
-        self._resumption.ping_received(ping, self._quorum.has_quorum)
-        # Without a quorum no member counts as behind: it could not be marked DOWN, and this node
-        # may need its grants.
-        is_behind = self._quorum.has_quorum and ping.map_version < mine.version
-        self._detector.ping_received(ping, is_behind)
-        if ping.map_version > mine.version or ping.leaving:
-            self._rests_until = 0.0
-        if ping.map_version == mine.version and ping.digest != mine.digest:
-            self._maps_differ(ping)
+            deadline.missing_slots[ping.node] = ping.lacking
+        self._record_copy_progress(ping.node, ping, ping.at)
 
-    def _maps_differ(self, ping: PingReceived) -> None:
+        # Record that the member is alive. Without a quorum no member counts as behind: it could not
+        # be marked DOWN, and this node may need the leases that it grants.
+        self._resumption.ping_received(ping, has_quorum)
+        is_member_behind = has_quorum and ping.map_version < our_map.version
+        self._detector.ping_received(ping, is_member_behind)
+
+        if ping.map_version > our_map.version or ping.leaving:
+            self._skip_checks_until = None  # The next tick has to react.
+        if ping.map_version == our_map.version and ping.digest != our_map.digest:
+            self._report_map_mismatch(ping)
+
+    def _report_map_mismatch(self, ping: PingReceived) -> None:
         """Count and log, once per version, that a peer has a different map of the same version.
 
-        That violates invariant I7.
+        That should never happen: a version must identify exactly one map (invariant I7).
         """
-        if self._differed_at == ping.map_version:
+        if self._last_mismatched_version == ping.map_version:
             return
-        self._differed_at = ping.map_version
+        self._last_mismatched_version = ping.map_version
+
         self.counters["digest_mismatches"] += 1
         self._log(
             "critical",
@@ -471,157 +570,244 @@ class Coordinator:
             theirs=ping.digest,
         )
 
-    def _admin_requested(self, asked: AdminRequested, now: float) -> None:
-        """Handle a request from an operator or from a member without a vote.
+    def _on_admin_request(self, event: AdminRequested, now: float) -> None:
+        """Handle a request from an operator, or from a member that has no vote of its own."""
+        next_step = self._admin.begin(event, self._state, now)
+        match next_step:
+            case Tier():
+                self._actions.append(TellShard(RunProbe(next_step)))
+            case RecoverVoters():
+                self._force_voter_recovery(event.request_id, next_step, now)
+            case AdminAnswer():
+                self._send_answers([next_step])
+            case None:
+                pass  # The command was queued, and the next tick proposes it.
 
-        Start a probe, force a reconfiguration, or answer at once. `_tick_admin` proposes any
-        command that needs a commit.
-        """
-        answer = self._admin.begin(asked, self._state, now)
-        if isinstance(answer, Tier):
-            self._actions.append(TellShard(RunProbe(answer)))
-        elif isinstance(answer, RecoverVoters):
-            self._recover(asked.request_id, answer, now)
-        elif answer is not None:
-            self._answer([answer])
-
-    def _recover(self, request_id: int, command: RecoverVoters, now: float) -> None:
+    def _force_voter_recovery(self, request_id: int, command: RecoverVoters, now: float) -> None:
         """Replace lost Raft voters by force at an operator's request; adopt the new tier map."""
-        lost_s = self._quorum.quorum_lost_s(now)
-        answer, state = recover(request_id, command, self._state, self._settings.id, lost_s)
-        self._answer([answer])
-        if state is not self._state:
-            self._log("critical", "voters_recovered", by=command.by, kept=command.survivors)
-            self._applied(state, now, is_ours=True)
+        answer, new_state = force_recovery(
+            request_id,
+            command,
+            self._state,
+            node=self._settings.id,
+            quorum_lost_s=self._quorum.quorum_lost_s(now),
+        )
+        self._send_answers([answer])
 
-    def _answer(self, answers: list[AdminAnswer]) -> None:
+        if new_state is not self._state:
+            self._log("critical", "voters_recovered", by=command.by, kept=command.survivors)
+            self._adopt_state(new_state, now, is_forced_by_us=True)
+
+    def _send_answers(self, answers: list[AdminAnswer]) -> None:
         self._actions += [TellShard(answer) for answer in answers]
 
-    def order_lost(self) -> None:
+    def resend_essential_orders(self) -> None:
         """Resend all orders that the shard must not miss, after its full inbox has dropped one."""
-        self._sent_withhold = self._sent_report = None
+        # Forgetting what was sent makes the next tick send these two again.
+        self._sent_withhold = None
+        self._sent_report = None
+
         self._actions.append(TellShard(UseMap(self._state)))
-        self._actions += map(TellShard, self._lifecycle.stop_orders)
+        self._actions += [TellShard(order) for order in self._lifecycle.stop_orders]
 
     # --- decisions ------------------------------------------------------------------------------
 
     def tick(self, now: float, wall: float) -> list[Action]:
-        """Compare what this node knows with the map, and return all actions that are due.
+        """Compare what this node knows with the tier map, and return all actions that are due.
 
-        Call it after new events, and `pause_s` after the last call. Proposals about other members
-        and about replicas require that this node has joined and caught up, because an old map would
-        lead to wrong ones.
+        Call it after new events, and `pause_s` seconds after the last call.
         """
-        self._discount_pause(now)
-        self._watch_peers(now)
+        # These checks run at every tick, even on an idle node.
+        self._extend_timeouts_after_pause(now)
+        self._run_failure_detector(now)
         self._actions += self._quorum.subscribe_if_behind(self._state, now)
         self._check_identity(now)
-        self._hand_over(now)
+        self._advance_clean_stop(now)
         self._update_shard()
-        if now < self._rests_until and self._detector.is_idle:
+
+        may_skip_checks = self._skip_checks_until is not None and now < self._skip_checks_until
+        if may_skip_checks and self._detector.is_idle:
             return self._take_actions()
+
         self._quorum.compare_voters(self._state.map, now)
-        jitter = self._jitter()
-        map_ = self._state.map
-        takes_part = self._lifecycle.takes_part
-        me = map_.member(self._settings.id) if takes_part else None
-        self._tiers.use_member(me, now, jitter)
-        probes, proposals = self._tiers.tick(now, jitter)
-        losses = self._losses.proposals(self._turn, inf if self.is_stopping else now)
-        proposals += losses
-        if takes_part:
-            proposals += self._tiers.ledger_proposals(self._turn, map_)
-            proposals += self._tiers.slow_disk_proposals(self._slow_disk)
-        probes += self._admin.probes_due(now)
-        self._actions += [TellShard(RunProbe(tier)) for tier in dict.fromkeys(probes)]
-        is_caught_up = self._quorum.is_caught_up
-        incarnation = self._lifecycle.incarnation
-        if is_caught_up:
-            proposals += self._resumption_proposals(now)
-            self._actions += self._room.begin(map_)
-        if takes_part and is_caught_up and not (map_.is_stopped or self._resumption.is_in_doubt):
-            proposals += self._detector.proposals
-            have_all = self._rebalance.serving_have_all(map_)
-            if not self._quorum.has_quorum:
-                self._replicas.without_quorum(now)
-            proposals += self._replicas.proposals(
-                map_, incarnation, now, self._detector.timeout_multiplier, have_all
-            )
-            if me is not None:
-                has_all = self._replicas.has_all(me, map_)
-                proposals += self._placement.proposals(map_, me, self._turn, has_all, now)
-                proposals += self._forced_drains.proposals(me, map_.version, now)
-            proposals += self._rebalance.proposals(map_)
-            proposals += self._rebalance.hand_over_proposals(map_, self._lifecycle.may_leave(now))
-            proposals += self._next_voters.proposals(map_, self._quorum.is_voting)
-            proposals += self._autopilot.proposals(map_, self._next_voters.obstacle(map_), now)
-        for split_brain in (self._quorum.split_brain, self._identity.rollback):
-            proposals += split_brain_proposals(self._settings.id, split_brain, map_)
-        may_join = self._identity.allows_join(map_, now) and not self._resumption.holds_join
-        may_join = may_join and self._room.stage is RoomStage.PASSED
-        own_proposals, actions = self._lifecycle.proposals(
-            self._state, is_caught_up, now, wall, may_join
-        )
-        if not (losses and self.is_stopping and map_.is_stopped):  # else the exit would drop them
-            proposals += own_proposals
-        self._actions += actions
-        is_starting = map_.is_stopped or self._resumption.is_in_doubt
-        self._choose_tick_rate(bool(proposals) or self.is_stopping or is_starting, now)
+        proposals = self._collect_proposals(now, wall)
+        is_busy = bool(proposals) or self.is_stopping or self._may_cluster_be_stopped
+        self._choose_tick_rate(is_busy, now)
         self._propose(proposals, now, wall)
-        self._end_attempts(now)
-        self._tick_admin(now)
-        self._ask_barrier(now)
-        self._actions += self._lifecycle.become_ready(is_caught_up, self._serving.serving, now)
+
+        self._log_finished_failovers(now)
+        self._advance_admin_requests(now)
+        self._request_barrier_if_due(now)
+        self._actions += self._lifecycle.become_ready(
+            is_caught_up=self._quorum.is_caught_up, is_serving=self._serving.serving, now=now
+        )
         self._actions += self._lifecycle.finish(now)
         return self._take_actions()
 
-    def _discount_pause(self, now: float) -> None:
+    @property
+    def _may_cluster_be_stopped(self) -> bool:
+        """Whether the map shows the cluster as stopped, or may have failed to record a stop."""
+        return self._state.map.is_stopped or self._resumption.is_in_doubt
+
+    def _collect_proposals(self, now: float, wall: float) -> list[Proposal]:
+        """Ask each component which changes to the tier map it currently wants."""
+        tier_map = self._state.map
+        is_caught_up = self._quorum.is_caught_up
+
+        # A stopping node reports its losses at once, without the usual pause between reports.
+        loss_reports = self._losses.proposals(self._shard_report, inf if self.is_stopping else now)
+        proposals = self._check_own_tiers(loss_reports, now)
+
+        # An outdated map would lead to wrong proposals about the rest of the cluster.
+        if is_caught_up:
+            proposals += self._resumption_proposals(now)
+            self._actions += self._room.begin(tier_map)
+            if self._lifecycle.is_active_member and not self._may_cluster_be_stopped:
+                proposals += self._running_cluster_proposals(now)
+
+        for conflict in (self._quorum.split_brain, self._identity.rollback):
+            proposals += split_brain_proposals(self._settings.id, conflict, tier_map)
+
+        membership_proposals, actions = self._lifecycle.proposals(
+            self._state, is_caught_up, now, wall, may_join=self._may_join(now)
+        )
+        self._actions += actions
+
+        # When the whole cluster stops, losses must be recorded first, or the exit would drop them.
+        must_report_losses_first = bool(loss_reports) and self.is_stopping and tier_map.is_stopped
+        if not must_report_losses_first:
+            proposals += membership_proposals
+        return proposals
+
+    def _check_own_tiers(self, loss_reports: list[Proposal], now: float) -> list[Proposal]:
+        """Start the tier probes that are due, and return all proposals about this node's storage.
+
+        The result includes ``loss_reports``, the proposals that record lost values.
+        """
+        tier_map = self._state.map
+        is_active_member = self._lifecycle.is_active_member
+        me = tier_map.member(self._settings.id) if is_active_member else None
+
+        jitter = self._jitter()
+        self._tiers.use_member(me, now, jitter)
+        tiers_to_probe, proposals = self._tiers.tick(now, jitter)
+
+        proposals += loss_reports
+        if is_active_member:
+            proposals += self._tiers.ledger_proposals(self._shard_report, tier_map)
+            proposals += self._tiers.slow_disk_proposals(self._slow_disk)
+
+        tiers_to_probe += self._admin.pop_probes_to_retry(now)
+        for tier in dict.fromkeys(tiers_to_probe):  # without duplicates, in order
+            self._actions.append(TellShard(RunProbe(tier)))
+        return proposals
+
+    def _running_cluster_proposals(self, now: float) -> list[Proposal]:
+        """Return the proposals about other members, replicas, moving keys and Raft voters.
+
+        Call this only on a member of a running cluster, whose map is known to be current.
+        """
+        tier_map = self._state.map
+        proposals = list(self._detector.proposals)
+        proposals += self._replication_proposals(now)
+
+        proposals += self._rebalance.proposals(tier_map)
+        may_leave = self._lifecycle.may_leave(now)
+        proposals += self._rebalance.hand_over_proposals(tier_map, is_stopping=may_leave)
+
+        proposals += self._next_voters.proposals(tier_map, self._quorum.is_voting)
+        voting_obstacle = self._next_voters.obstacle(tier_map)
+        proposals += self._autopilot.proposals(tier_map, voting_obstacle, now)
+        return proposals
+
+    def _replication_proposals(self, now: float) -> list[Proposal]:
+        """Return the proposals about this node's replicas, and about the copies on its own disk."""
+        tier_map = self._state.map
+        if not self._quorum.has_quorum:
+            self._replicas.without_quorum(now)
+
+        others_are_synced = self._rebalance.are_serving_members_synced(tier_map)
+        timeout_multiplier = self._detector.timeout_multiplier
+        proposals = self._replicas.proposals(
+            tier_map, self._lifecycle.incarnation, now, timeout_multiplier, others_are_synced
+        )
+
+        me = tier_map.member(self._settings.id)
+        if me is not None:
+            has_all_copies = self._replicas.has_all_copies(me, tier_map)
+            proposals += self._placement.proposals(
+                tier_map, me, self._shard_report, has_all_copies, now
+            )
+            proposals += self._forced_drains.proposals(me, tier_map.version, now)
+        return proposals
+
+    def _may_join(self, now: float) -> bool:
+        """Return whether all checks that precede a join have passed."""
+        return (
+            self._identity.allows_join(self._state.map, now)
+            and not self._resumption.must_delay_join
+            and self._room.stage is RoomStage.PASSED
+        )
+
+    def _extend_timeouts_after_pause(self, now: float) -> None:
         """Extend the timeouts by the time in which the control worker did not run.
 
         The machine may have been suspended. Then the shard, the disk and other members on the
         machine could not work either, and giving up on them would lose entries needlessly.
         """
-        paused_s = now - self._ran_at - LONG_TURN_S
-        self._ran_at = now
-        if paused_s > 0:
-            self._lifecycle.held_up(paused_s)
-            self._resumption.held_up(paused_s)
-            self._quorum.held_up(paused_s)
-            for deadline in self._handover_deadlines():
-                deadline.at += paused_s
+        paused_s = now - self._last_ran_at - LONG_TURN_S
+        self._last_ran_at = now
+        if paused_s <= 0:
+            return
+
+        self._lifecycle.extend_timeouts(paused_s)
+        self._resumption.extend_timeouts(paused_s)
+        self._quorum.extend_timeouts(paused_s)
+        for deadline in self._handover_deadlines():
+            deadline.expires_at += paused_s
 
     def _resumption_proposals(self, now: float) -> list[Proposal]:
-        """Return the proposals that record a crash of the cluster, or resume a stopped cluster.
-
-        Silent members are reported during a stop, too: a dead member that stayed UP would keep the
-        cluster from resuming.
-        """
+        """Return the proposals that record a crash of the cluster, or resume a stopped cluster."""
         lifecycle = self._lifecycle
-        map_ = self._state.map
+        tier_map = self._state.map
         timeout_multiplier = self._detector.timeout_multiplier
-        disk_of = None if lifecycle.cold is None else lifecycle.disk_of
-        proposals = self._resumption.listen(
-            map_, lifecycle.incarnation, disk_of, timeout_multiplier, now
+
+        has_disk_reported = lifecycle.cold is not None
+        saved_incarnation = lifecycle.saved_incarnation if has_disk_reported else None
+        proposals = self._resumption.detect_unrecorded_stop(
+            tier_map, lifecycle.incarnation, saved_incarnation, timeout_multiplier, now
         )
         if lifecycle.stage is not JoinStage.JOINED:
             return proposals
+
         if not self.is_stopping:
-            resume, actions = self._resumption.resume(map_, timeout_multiplier, now)
-            proposals += resume
+            resume_proposals, actions = self._resumption.resume(tier_map, timeout_multiplier, now)
+            proposals += resume_proposals
             self._actions += actions
-        return proposals + (self._detector.proposals if map_.is_stopped else [])
+
+        # Silent members are reported during a stop too, because a dead member that stayed UP would
+        # keep the cluster from resuming.
+        if tier_map.is_stopped:
+            proposals += self._detector.proposals
+        return proposals
 
     def _choose_tick_rate(self, is_busy: bool, now: float) -> None:
-        """Slow down the ticks of an idle node, to save CPU.
+        """Save CPU by running the periodic checks less often while nothing is pending.
 
-        With nothing pending, ticks come less often (CALM_S). If the tiers are also healthy and no
-        keys are moving, ticks skip most checks (REST_S).
+        If the tiers are healthy as well, and no keys are moving, most checks are skipped for a
+        while.
         """
-        self._is_calm = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
-        me = self._state.map.member(self._settings.id)
-        is_placed = not self._state.map.old_ring and not (me is not None and me.is_going)
-        is_resting = is_placed and self._is_calm and self._tiers.is_well and self._admin.is_idle
-        self._rests_until = now + REST_S if is_resting else 0.0
+        self._is_idle = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
+
+        tier_map = self._state.map
+        me = tier_map.member(self._settings.id)
+        is_being_drained = me is not None and me.is_going
+        are_keys_moving = bool(tier_map.old_ring) or is_being_drained
+
+        if self._is_idle and not are_keys_moving and self._tiers.is_well and self._admin.is_idle:
+            self._skip_checks_until = now + REST_S
+        else:
+            self._skip_checks_until = None
 
     @property
     def is_behind(self) -> bool:
@@ -629,22 +815,25 @@ class Coordinator:
         return self._quorum.is_behind(self._state.map.version)
 
     def pause_s(self, now: float) -> float:
-        """Seconds until the next tick is due if no event arrives."""
-        if not self._is_calm:
+        """Return the seconds until the next tick is due, if no event arrives."""
+        if not self._is_idle:
             return TICK_S
-        return min(max(0.0, self._detector.next_silence() - now), CALM_S)
+
+        until_member_times_out_s = max(0.0, self._detector.next_silence() - now)
+        return min(until_member_times_out_s, CALM_S)
 
     def _take_actions(self) -> list[Action]:
         """Return the collected actions, and start a new list."""
-        actions, self._actions = self._actions, []
+        actions = self._actions
+        self._actions = []
         return actions
 
-    def _watch_peers(self, now: float) -> None:
+    def _run_failure_detector(self, now: float) -> None:
         """Run the failure detector, which also notices if this worker has stalled."""
         stalled_s = self._detector.tick(now, self._state.map, self._proposer.reports_in_flight)
-        self._stalled(stalled_s, "control")
+        self._log_stall(stalled_s, worker="control")
 
-    def _stalled(self, stalled_s: float, worker: str) -> None:
+    def _log_stall(self, stalled_s: float, worker: str) -> None:
         """Count and log the stall of a worker; 0 seconds means that there was none."""
         if stalled_s:
             self.counters["stalls"] += 1
@@ -653,16 +842,22 @@ class Coordinator:
     def _check_identity(self, now: float) -> None:
         """Stop the node if its data directory has proved to be foreign or outdated."""
         self._actions += self._identity.tick(self._state.map, self._quorum.is_caught_up, now)
-        if self._identity.refusal:
-            self._actions += self._lifecycle.end(self._identity.refusal, now)
+        if self._identity.refusal is not None:
+            self._actions += self._lifecycle.exit_with_error(self._identity.refusal, now)
 
-    def _hand_over(self, now: float) -> None:
+    def _advance_clean_stop(self, now: float) -> None:
         """Advance a clean stop: tell the shard when to stop serving, and when to end."""
-        if self.is_stopping:
-            others_lack = self._rebalance.has_to_hand_over(self._state.map)
-            lost_s = self._quorum.quorum_lost_s(now)
-            self._actions += self._lifecycle.hand_over(self._state.map, others_lack, lost_s, now)
-            self._actions += self._lifecycle.dismiss(self._detector.withheld, lost_s, now)
+        if not self.is_stopping:
+            return
+
+        tier_map = self._state.map
+        has_keys_to_hand_over = self._rebalance.has_to_hand_over(tier_map)
+        quorum_lost_s = self._quorum.quorum_lost_s(now)
+        silent_members = self._detector.withheld
+        self._actions += self._lifecycle.hand_over(
+            tier_map, has_keys_to_hand_over, quorum_lost_s, now
+        )
+        self._actions += self._lifecycle.dismiss_shard(silent_members, quorum_lost_s, now)
 
     def _update_shard(self) -> None:
         """Send the shard thread any change in this node's readiness or view of the cluster.
@@ -670,16 +865,19 @@ class Coordinator:
         That includes the consensus status, and the members that must get no more leases. Call this
         before proposing commands: a member must get no lease once it is reported as unreachable.
         """
-        is_ready = self._quorum.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
-        is_ready &= not (self._quorum.lost_split_brain_in or self._lifecycle.is_superseded)
+        is_member = self._quorum.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
+        has_lost_split_brain = self._quorum.missed_recovery_version is not None
+        is_ready = is_member and not has_lost_split_brain and not self._lifecycle.is_rejected
+
         withhold = Withhold(self._detector.withheld, is_ready, self._detector.timeout_multiplier)
         if withhold != self._sent_withhold:
             self._sent_withhold = withhold
             self._actions.append(TellShard(withhold))
-        leader_status = self._consensus_report()
-        if leader_status != self._sent_report:
-            self._sent_report = leader_status
-            self._actions.append(TellShard(leader_status))
+
+        consensus_report = self._consensus_report()
+        if consensus_report != self._sent_report:
+            self._sent_report = consensus_report
+            self._actions.append(TellShard(consensus_report))
 
     def _propose(self, proposals: list[Proposal], now: float, wall: float) -> None:
         """Send the wanted commands that are due, and log each one the first time."""
@@ -689,36 +887,44 @@ class Coordinator:
                 name = type(command).__name__
                 self._log("info", "proposed", command=name, **facts_of(command))
 
-    def _end_attempts(self, now: float) -> None:
+    def _log_finished_failovers(self, now: float) -> None:
         """Count and log the tier failovers that have succeeded or failed since the last tick."""
-        for ended in self._tiers.ended(self._state.map, now):
-            ok = ended.verdict.ok
-            self.counters["failovers_done" if ok else "failovers_not_done"] += 1
+        for failover in self._tiers.ended(self._state.map, now):
+            has_succeeded = failover.verdict.ok
+            if has_succeeded:
+                self.counters["failovers_done"] += 1
+                level = "info"
+            else:
+                self.counters["failovers_not_done"] += 1
+                level = "error"
+
             self._log(
-                "info" if ok else "error",
+                level,
                 "recovery_attempted",
-                ref=str(ended.ref),
-                ok=ok,
-                reason=ended.verdict.reason,
-                took_s=round(ended.took_s, 3),
+                ref=str(failover.ref),
+                ok=has_succeeded,
+                reason=failover.verdict.reason,
+                took_s=round(failover.took_s, 3),
             )
 
-    def _tick_admin(self, now: float) -> None:
+    def _advance_admin_requests(self, now: float) -> None:
         """Propose the commands of pending admin requests, and answer those that have timed out."""
-        frames, answers = self._admin.tick(self._quorum.quorum_lost_s(now), now, self._quorum.fault)
+        quorum_lost_s = self._quorum.quorum_lost_s(now)
+        frames, answers = self._admin.tick(quorum_lost_s, now, self._quorum.raft_problem)
         self._actions += [ProposeFrame(frame) for frame in frames]
-        self._answer(answers)
+        self._send_answers(answers)
 
-    def _ask_barrier(self, now: float) -> None:
+    def _request_barrier_if_due(self, now: float) -> None:
         """Request a no-op commit if one is due, until one proves that the tier map is current."""
-        if barrier_id := self._quorum.barrier_wanted(now):
+        barrier_id = self._quorum.barrier_wanted(now)
+        if barrier_id is not None:
             self._actions.append(AskBarrier(barrier_id))
 
     def _log(self, level: str, event: str, **facts: object) -> None:
         self._actions.append(log(level, event, **facts))
 
 
-def _log_line(report: TierTripped | RecoveryAttempted | DrainDone | ServingChanged) -> Log:
+def _make_log_line(report: TierTripped | RecoveryAttempted | DrainDone | ServingChanged) -> Log:
     """Turn a report from the shard into a log line."""
     match report:
         case TierTripped(tier, generation, kind, evidence):
@@ -740,9 +946,10 @@ def _log_line(report: TierTripped | RecoveryAttempted | DrainDone | ServingChang
                 ok=ok,
                 evidence=dict(evidence),
             )
-        case DrainDone(tiers, moved, left):
-            level = "warning" if left else "info"
-            return log(level, "drain_done", tiers=", ".join(tiers), moved=moved, left_behind=left)
+        case DrainDone(tiers, moved, left_behind):
+            level = "warning" if left_behind else "info"
+            tier_names = ", ".join(tiers)
+            return log(level, "drain_done", tiers=tier_names, moved=moved, left_behind=left_behind)
         case ServingChanged(serving, reason, version):
             return log(
                 "info", "serving_changed", serving=serving, reason=reason, map_version=version

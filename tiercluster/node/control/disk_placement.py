@@ -1,4 +1,4 @@
-"""Decides when this node's failed disk stops counting as a copy, and when it counts again.
+"""Decides whether this node's disk counts as a copy of its data ("placed") or not ("unplaced").
 
     placed --it takes no writes, UNPLACE_AFTER_S after it first took none--> DiskUnplaced
     unplaced --it works, and this node has all its copies--> DiskPlaced
@@ -28,7 +28,7 @@ from tiercluster.tiermap import (
 )
 
 UNPLACE_AFTER_S = 15.0  # a shorter outage is not worth copying a whole disk
-CALM_S = 60.0  # failures that are closer together count as one outage, so that flapping ends it
+CALM_S = 60.0  # failures that are closer together count as one outage, to catch a flapping disk
 SUBJECT = "placement"  # of this module's proposals
 
 
@@ -36,52 +36,79 @@ class DiskPlacement:
     """Proposes that other nodes replace this node's disk in a long outage, until it recovers."""
 
     def __init__(self) -> None:
-        self._outage_began = -inf
-        self._last_out = -inf  # when the disk was last seen to take no writes
+        self._outage_began_at = -inf
+        self._last_unwritable_at = -inf
 
     def proposals(
-        self, tier_map: TierMap, me: Member, turn: ShardTurn, has_all: bool, now: float
+        self,
+        tier_map: TierMap,
+        me: Member,
+        shard_report: ShardTurn,
+        has_all_copies: bool,
+        now: float,
     ) -> list[Proposal]:
         """Return the commands that record whether this disk is writable and counts as a copy.
 
         Args:
             tier_map: The current map.
-            me: This node's member in it.
-            turn: The shard's last report.
-            has_all: Whether this node has all copies that the map assigns to it.
+            me: This node's record in the map.
+            shard_report: The latest report from the thread that serves requests.
+            has_all_copies: Whether this node has all copies that the map assigns to it.
             now: Monotonic seconds.
         """
-        if turn.version < tier_map.version or not me.has_tier:
+        is_report_outdated = shard_report.version < tier_map.version
+        if is_report_outdated or not me.has_tier:
             return []
-        return self._of_read_only(me, turn) + self._of_placement(tier_map, me, turn, has_all, now)
 
-    def _of_read_only(self, me: Member, turn: ShardTurn) -> list[Proposal]:
-        if turn.is_read_only == me.tier(Tier.COLD).is_read_only:
+        proposals = self._propose_read_only_change(me, shard_report.is_read_only)
+        if not shard_report.writes_to_disk:
+            proposals += self._unplace_after_long_outage(tier_map, me, now)
+        elif has_all_copies:
+            proposals += self._place_recovered_disk(tier_map, me)
+        return proposals
+
+    def _propose_read_only_change(self, me: Member, is_read_only: bool) -> list[Proposal]:
+        """Propose recording whether the disk is read-only, unless the map already agrees."""
+        if is_read_only == me.tier(Tier.COLD).is_read_only:
             return []
+
         command = DiskReadOnly(
-            id="", by=me.id, node=me.id, incarnation=me.incarnation, is_read_only=turn.is_read_only
+            id="", by=me.id, node=me.id, incarnation=me.incarnation, is_read_only=is_read_only
         )
-        return [Proposal("read-only", (me.incarnation, turn.is_read_only), command)]
+        return [Proposal("read-only", key=(me.incarnation, is_read_only), command=command)]
 
-    def _of_placement(
-        self, tier_map: TierMap, me: Member, turn: ShardTurn, has_all: bool, now: float
+    def _place_recovered_disk(self, tier_map: TierMap, me: Member) -> list[Proposal]:
+        """Propose that the refilled disk counts as a copy again, once it is back in service."""
+        is_back_in_service = me.serves and has_working_disk(me)
+        if me.is_placed or not is_back_in_service:
+            return []
+
+        command = DiskPlaced(id="", by=me.id, node=me.id, known=tier_map.version)
+        return [Proposal(SUBJECT, key=tier_map.version, command=command)]
+
+    def _unplace_after_long_outage(
+        self, tier_map: TierMap, me: Member, now: float
     ) -> list[Proposal]:
-        if not turn.writes_to_disk:
-            return self._while_out(tier_map, me, now)
-        if me.is_placed or not (has_all and me.serves and has_working_disk(me)):
-            return []
-        placed = DiskPlaced(id="", by=me.id, node=me.id, known=tier_map.version)
-        return [Proposal(SUBJECT, tier_map.version, placed)]
+        """Time the disk's outage, and propose that it stops counting as a copy if that is long.
 
-    def _while_out(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
-        if now > self._last_out + CALM_S:
-            self._outage_began = now
-        self._last_out = now
-        out_s = now - self._outage_began
-        if not me.is_placed or out_s < UNPLACE_AFTER_S or refusal_of_unplacing(tier_map, me.id):
+        Called at every tick at which the disk accepts no writes.
+        """
+        is_new_outage = now > self._last_unwritable_at + CALM_S
+        if is_new_outage:
+            self._outage_began_at = now
+        self._last_unwritable_at = now
+
+        outage_s = now - self._outage_began_at
+        if not me.is_placed or outage_s < UNPLACE_AFTER_S:
             return []
-        facts = evidence(out_s=round(out_s, 1))
+        if refusal_of_unplacing(tier_map, me.id):  # The command would only be refused.
+            return []
+
         command = DiskUnplaced(
-            id="", by=me.id, node=me.id, incarnation=me.incarnation, evidence=facts
+            id="",
+            by=me.id,
+            node=me.id,
+            incarnation=me.incarnation,
+            evidence=evidence(out_s=round(outage_s, 1)),
         )
-        return [Proposal(SUBJECT, me.incarnation, command)]
+        return [Proposal(SUBJECT, key=me.incarnation, command=command)]

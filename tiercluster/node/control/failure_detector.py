@@ -1,4 +1,4 @@
-"""Finds the members whose pings have stopped, and reports them as unreachable. Pure.
+"""Finds the cluster members whose pings have stopped, and reports them as unreachable.
 
 Only grantors, the nodes that grant the leases which members need to serve, watch other members.
 
@@ -46,10 +46,11 @@ from tiercluster.tiermap import (
 LOST = 4.0  # after this many timeouts a member is reported as lost, which bypasses the guard
 LEAD_S = 0.05  # how long grants are withheld before the report
 STUCK_S = 5.0  # enough for a subscriber to give up on two members and get the map from a third
-TOGETHER = 0.5  # silences that began within this fraction of the timeout are reported together
-MAX_TOGETHER = 256  # members in one command; with the longest ids that is 50 of its 64 KiB
+BATCH_WINDOW = 0.5  # silences that began within this fraction of the timeout are reported together
+MAX_BATCH_SIZE = 256  # members in one command; with the longest ids that is 50 of its 64 KiB
 
-_Command = ReportUnreachable | ReportReachable | NodeStopped
+_Report = ReportUnreachable | ReportReachable
+_Command = _Report | NodeStopped
 
 
 @dataclass(slots=True)
@@ -61,8 +62,8 @@ class _Peer:
     leased_until: float = 0.0  # when this node's last grant to the member ends
     is_leaving: bool = False
     is_silent: bool = False  # found silent, and not heard from since
-    version: int = 0  # of the member's map
-    behind_since: float = math.inf  # since when the member has been stuck at that version
+    map_version: int = 0
+    behind_since: float | None = None  # since when the member has been stuck at an outdated map
 
 
 class FailureDetector:
@@ -79,9 +80,9 @@ class FailureDetector:
     def __init__(self, settings: DetectorSettings, node: str) -> None:
         self._settings = settings
         self._node = node
-        self._incarnation = ""  # of this node, while it is UP
+        self._incarnation = ""  # of this node; empty, as in the commands, unless it is UP
         self._map: TierMap | None = None
-        self._others: list[Member] = []  # the other UP members, if this node is a grantor
+        self._monitored: list[Member] = []  # the other UP members, if this node is a grantor
         self._peers: dict[str, _Peer] = {}
         self._timeout_multiplier = TimeoutMultiplier(settings)
         self._ticked_at: float | None = None
@@ -111,52 +112,59 @@ class FailureDetector:
     # --- the shard's reports --------------------------------------------------------------------
 
     def ping_received(self, ping: PingReceived, is_behind: bool = False) -> None:
-        """Restart a member's timer, and record the lease that the shard granted in its answer.
+        """Restart a member's silence timer, and record the lease that was granted in reply.
 
-        ``is_behind`` says that the member's map is older than this node's; the timer of a member
-        that is stuck there keeps running. Pings from incarnations not in the map are ignored.
+        ``is_behind`` says that the member's map is older than this node's. A member that is stuck
+        at such a map cannot serve, so its pings stop counting after STUCK_S seconds.
         """
         peer = self._peers.get(ping.node)
-        at = ping.at
         if peer is None or peer.incarnation != ping.incarnation:
-            return
-        peer.is_leaving |= ping.leaving
-        if not is_behind or ping.map_version != peer.version:
-            peer.version = ping.map_version
-            peer.behind_since = math.inf
-        if is_behind:
-            peer.behind_since = min(peer.behind_since, at)
-        if at - peer.behind_since > STUCK_S * self._timeout_multiplier.factor(at):
-            if ping.leased_until > at:  # a pong without a grant must not put off the report
+            return  # The map does not list the sender's process.
+
+        if ping.leaving:
+            peer.is_leaving = True
+        _track_map_lag(peer, ping, is_behind)
+
+        stuck_limit_s = STUCK_S * self._timeout_multiplier.factor(ping.at)
+        is_stuck = peer.behind_since is not None and ping.at - peer.behind_since > stuck_limit_s
+        if is_stuck:
+            # A reply that granted no lease must not delay reporting the member.
+            was_granted_lease = ping.leased_until > ping.at
+            if was_granted_lease:
                 peer.leased_until = max(peer.leased_until, ping.leased_until)
             return
-        self._timeout_multiplier.silence_ended(at - peer.heard_at, at)
-        peer.heard_at = max(peer.heard_at, at)
+
+        self._timeout_multiplier.silence_ended(ping.at - peer.heard_at, ping.at)
+        peer.heard_at = max(peer.heard_at, ping.at)
         peer.leased_until = max(peer.leased_until, ping.leased_until)
         peer.is_silent = False
 
     def shard_turned(self, turn: ShardTurn) -> float:
-        """Record an iteration of the shard's loop; return the seconds that it was stalled, or 0.
+        """Record an iteration of the shard's loop, and return for how many seconds it was stalled.
 
         Pings arrive through that loop, so a stalled shard makes all members look silent.
         """
-        before, self._shard_turned_at = self._shard_turned_at, turn.at
+        previous_turn_at = self._shard_turned_at
+        self._shard_turned_at = turn.at
         self._withheld_by_shard = turn.withheld
-        return self._notice_stall(before, turn.at)
+        return self._detect_local_stall(previous_turn_at, turn.at)
 
-    def _notice_stall(self, before: float | None, now: float) -> float:
-        """Return how long a loop that last ran at ``before`` was stalled, or 0.
+    def _detect_local_stall(self, last_ran_at: float | None, now: float) -> float:
+        """Return for how many seconds one of this node's loops was stalled; 0 if it ran on time.
 
         After a local stall the silence of other members proves nothing, so their timers restart.
         """
-        late_s = now - before if before is not None else 0.0
-        if late_s <= self._settings.longest_gap_s:
+        if last_ran_at is None:
             return 0.0
-        self._timeout_multiplier.stalled(late_s, now)
+        gap_s = now - last_ran_at
+        if gap_s <= self._settings.longest_gap_s:
+            return 0.0
+
+        self._timeout_multiplier.stalled(gap_s, now)
         for peer in self._peers.values():
             peer.heard_at = max(peer.heard_at, now)
-            peer.behind_since = math.inf
-        return late_s
+            peer.behind_since = None
+        return gap_s
 
     # --- decisions ------------------------------------------------------------------------------
 
@@ -173,19 +181,36 @@ class FailureDetector:
         """
         if tier_map is not self._map:
             self._use_map(tier_map, now)
-        stalled_s = self._notice_stall(self._ticked_at, now)
+
+        stalled_s = self._detect_local_stall(self._ticked_at, now)
         self._ticked_at = now
         self.timeout_multiplier = self._timeout_multiplier.factor(now)
-        withheld = [m for m in self._others if self._is_withheld(m, now, in_flight)]
-        self.withheld = frozenset(m.id for m in withheld)
-        found = (self._command(m, now) for m in withheld if m.id not in in_flight)
-        commands = [command for command in found if command is not None]
-        if commands and self._awaits_disks(tier_map, now):
-            commands = [c for c in commands if not isinstance(c, ReportUnreachable)]
-        if commands and self._awaits_more_reports(commands, now):
-            commands = [c for c in commands if not isinstance(c, ReportUnreachable) or c.lost]
-        self.proposals = [self._proposal(command) for command in _merged(commands)]
+
+        suspects = [
+            member for member in self._monitored if self._must_deny_lease(member, now, in_flight)
+        ]
+        self.withheld = frozenset(member.id for member in suspects)
+
+        reportable = [member for member in suspects if member.id not in in_flight]
+        commands = self._choose_commands(reportable, tier_map, now)
+        self.proposals = [self._make_proposal(command) for command in _batch_commands(commands)]
         return stalled_s
+
+    def _choose_commands(
+        self, suspects: list[Member], tier_map: TierMap, now: float
+    ) -> list[_Command]:
+        """Return the commands to propose now about the members that are denied leases."""
+        commands = []
+        for member in suspects:
+            command = self._choose_command_about(member, now)
+            if command is not None:
+                commands.append(command)
+
+        if commands and self._would_invalidate_disks_needlessly(tier_map, now):
+            return [command for command in commands if not isinstance(command, ReportUnreachable)]
+        if commands and self._should_wait_for_more_timeouts(commands, now):
+            return [command for command in commands if not _is_first_report(command)]
+        return commands
 
     def _use_map(self, tier_map: TierMap, now: float) -> None:
         """Start monitoring the live members of a new tier map, if this node grants leases.
@@ -193,45 +218,69 @@ class FailureDetector:
         A member that has rejoined gets a fresh silence timer. All members get one if this node has
         just joined or begun to grant leases, because they had no reason to ping it before.
         """
+        self._map = tier_map
         me = tier_map.member(self._node)
+
         incarnation = me.incarnation if me is not None and me.state is NodeState.UP else ""
         if incarnation != self._incarnation:
             self._incarnation = incarnation
             self._peers = {}
-        members = tier_map.members if self._node in tier_map.grantors else ()
-        self._map = tier_map
-        known = self._peers
-        self._others = [m for m in members if m.state is NodeState.UP and m is not me]
-        self._peers = {m.id: _Peer(m.incarnation, now) for m in self._others}
-        for node, peer in known.items():
-            if node in self._peers and self._peers[node].incarnation == peer.incarnation:
-                self._peers[node] = peer
 
-    def _awaits_disks(self, tier_map: TierMap, now: float) -> bool:
-        """Return whether to leave silent members unreported, so that their disks stay valid.
+        self._monitored = []
+        if self._node in tier_map.grantors:
+            self._monitored = [
+                member
+                for member in tier_map.members
+                if member.state is NodeState.UP and member is not me
+            ]
 
-        That is so if the running cluster has persistent values, and this node hears no majority of
-        the lease-granting nodes. Two of four could vote the others out, which invalidates their
-        persistent values, but still could not serve without them.
+        old_peers = self._peers
+        self._peers = {}
+        for member in self._monitored:
+            peer = old_peers.get(member.id)
+            if peer is None or peer.incarnation != member.incarnation:
+                peer = _Peer(member.incarnation, heard_at=now)
+            self._peers[member.id] = peer
+
+    def _would_invalidate_disks_needlessly(self, tier_map: TierMap, now: float) -> bool:
+        """Return whether reporting the silent members would lose data without restoring service.
+
+        A member that is voted out loses its persistent values. If this node does not hear a
+        majority of the nodes that grant leases, the rest could not serve afterwards anyway. For
+        example, two of four could vote the others out, but would still get no leases.
         """
-        grantors = tier_map.grantors
-        heard = [m for m in self._others if m.id in grantors and not self._is_overdue(m, now)]
-        is_majority = 2 * (len(heard) + 1) > len(grantors)
-        return tier_map.has_ledgers and not (is_majority or tier_map.is_stopped)
-
-    def _awaits_more_reports(self, commands: list[_Command], now: float) -> bool:
-        """Whether to delay new reports briefly, because another member is about to time out.
-
-        The members of a dead host were last heard at slightly different times. One command for all
-        of them saves map versions, each of which costs every node work.
-        """
-        first = [c.node for c in commands if isinstance(c, ReportUnreachable) and not c.lost]
-        if not first:
+        if not tier_map.has_ledgers or tier_map.is_stopped:
             return False
-        since = min(self._peers[n].heard_at for n in first)
-        span_s = TOGETHER * self._timeout_s
-        return now < since + self._timeout_s + span_s and any(
-            since <= peer.heard_at < since + span_s and not peer.is_silent
+
+        grantors = tier_map.grantors
+        other_live_grantors = [
+            member
+            for member in self._monitored
+            if member.id in grantors and not self._is_overdue(member, now)
+        ]
+        live_count = len(other_live_grantors) + 1  # including this node
+        return live_count <= len(grantors) / 2
+
+    def _should_wait_for_more_timeouts(self, commands: list[_Command], now: float) -> bool:
+        """Return whether to delay new reports briefly, because another member is about to time out.
+
+        The members of a dead host were last heard at slightly different times. Reporting them in
+        one command saves map versions, each of which costs every node work.
+        """
+        newly_silent = [command.node for command in commands if _is_first_report(command)]
+        if not newly_silent:
+            return False
+
+        # Members that were last heard within this window have probably failed together.
+        window_s = BATCH_WINDOW * self._timeout_s
+        window_start = min(self._peers[node].heard_at for node in newly_silent)
+        window_end = window_start + window_s
+
+        wait_until = window_start + self._timeout_s + window_s
+        if now >= wait_until:
+            return False
+        return any(
+            window_start <= peer.heard_at < window_end and not peer.is_silent
             for peer in self._peers.values()
         )
 
@@ -241,82 +290,135 @@ class FailureDetector:
         It must have timed out with its last lease ended, or announced its exit without a handover.
         """
         peer = self._peers[member.id]
-        # Silence alone is not enough: the timeout multiplier may have fallen since this node
-        # granted a long lease.
-        is_silent = now - peer.heard_at > self._timeout_s and now > peer.leased_until + LEAD_S
-        return is_silent or (peer.is_leaving and not member.handed_over)
+        if peer.is_leaving and not member.handed_over:
+            return True
 
-    def _is_withheld(self, member: Member, now: float, in_flight: frozenset[str]) -> bool:
-        """Return whether to deny a member leases, as it is or soon will be reported unreachable."""
-        # A ping does not end the withholding while a report of ours is in flight or in the map:
-        # 1. We report A. The proposal is delayed, or it is committed and is no majority yet.
+        # Silence alone is not enough: the timeout may have become shorter since this node granted
+        # a long lease.
+        has_timed_out = now - peer.heard_at > self._timeout_s
+        has_lease_ended = now > peer.leased_until + LEAD_S
+        return has_timed_out and has_lease_ended
+
+    def _must_deny_lease(self, member: Member, now: float, in_flight: frozenset[str]) -> bool:
+        """Return whether to deny a member leases, because it is or soon will be reported as silent.
+
+        ``in_flight`` has the members about which this node has proposed a report that is undecided.
+        """
+        silent_s = now - self._peers[member.id].heard_at
+        is_about_to_time_out = silent_s > self._timeout_s - LEAD_S
+
+        # While our report is in flight or in the map, even a ping must not earn a lease:
+        # 1. We report A. The proposal is delayed, or it is committed but has no majority yet.
         # 2. A's pings reach us again, and we grant it a lease.
         # 3. Our report and those of others make a majority. A is DOWN, and its successor serves.
-        # 4. A has not got that map, and serves the same slots on our grant.
-        return (
-            self._is_overdue(member, now)
-            or now - self._peers[member.id].heard_at > self._timeout_s - LEAD_S
-            or member.id in in_flight
-            or self._node in member.unreachable_by
-        )
+        # 4. A has not received that map, and serves the same keys on our lease.
+        is_reported = member.id in in_flight or self._node in member.unreachable_by
 
-    def _command(self, member: Member, now: float) -> _Command | None:
-        """Return the command to propose about a member that gets no leases, if any.
+        return self._is_overdue(member, now) or is_about_to_time_out or is_reported
+
+    def _choose_command_about(self, member: Member, now: float) -> _Command | None:
+        """Return the command to propose about a member that is denied leases, if one is needed.
 
         The command records the member's stop, reports it as unreachable, or withdraws that report.
         """
         peer = self._peers[member.id]
-        node = member.id
-        incarnation = member.incarnation
-        is_overdue = self._is_overdue(member, now)
+
+        if self._is_overdue(member, now):
+            if peer.is_leaving:
+                # Every node that received the member's last ping proposes this on its behalf.
+                return NodeStopped(
+                    id="", by=member.id, node=member.id, incarnation=member.incarnation
+                )
+            return self._report_unreachable(member, now)
+
+        # Only a ping, which clears `is_silent`, shows that the member is alive. It may also have
+        # stopped being overdue merely because this node stalled, or because the timeout grew.
         is_reported = self._node in member.unreachable_by
-        if is_overdue and peer.is_leaving:  # proposed by every grantor that got the last ping
-            return NodeStopped(id="", by=node, node=node, incarnation=incarnation)
-        silent_s = now - peer.heard_at
-        is_lost = silent_s > LOST * self._timeout_s
-        is_new = not is_reported or (is_lost and self._node not in member.lost_by)
-        # The shard, another thread, gives the grants. Without waiting for its confirmation:
-        # 1. We send it Withhold for A, and propose the report.
-        # 2. The shard is behind with its inbox. It reads a ping of A first, and grants a lease.
-        # 3. The report is committed, and A is DOWN with most of that lease still to run.
-        # The shard reports each grant before the turn that confirms Withhold, so by now
-        # `leased_until` covers them all.
-        if is_overdue and is_new and node in self._withheld_by_shard:
-            peer.is_silent = True
-            return ReportUnreachable(
-                id="",
-                by=self._node,
-                node=node,
-                incarnation=incarnation,
-                by_incarnation=self._incarnation,
-                lost=is_lost,
-                evidence=evidence(silent_s=round(silent_s, 3)),
+        if is_reported and not peer.is_silent:
+            return ReportReachable(
+                id="", by=self._node, node=member.id, incarnation=member.incarnation
             )
-        # Neither our own stall nor a longer timeout shows that the member is alive: only a ping.
-        if is_reported and not is_overdue and not peer.is_silent:
-            return ReportReachable(id="", by=self._node, node=node, incarnation=incarnation)
         return None
 
-    def _proposal(self, command: _Command) -> Proposal:
+    def _report_unreachable(self, member: Member, now: float) -> ReportUnreachable | None:
+        """Return the report that a member has timed out; None if it is redundant or not yet safe.
+
+        A member is reported a second time, as "lost", after several timeouts without a ping.
+        """
+        peer = self._peers[member.id]
+        silent_s = now - peer.heard_at
+        is_lost = silent_s > LOST * self._timeout_s
+
+        is_reported = self._node in member.unreachable_by
+        is_newly_lost = is_lost and self._node not in member.lost_by
+        if is_reported and not is_newly_lost:
+            return None
+
+        # Leases are granted by another thread, the shard, which must first confirm that it has
+        # stopped granting them to this member. Otherwise:
+        # 1. We tell the shard to deny A leases, and propose the report.
+        # 2. The shard is behind with its inbox. It reads a ping from A first, and grants a lease.
+        # 3. The report is committed, and A is DOWN with most of that lease still to run.
+        # The shard reports each grant before it confirms, so `leased_until` then covers them all.
+        if member.id not in self._withheld_by_shard:
+            return None
+
+        peer.is_silent = True
+        return ReportUnreachable(
+            id="",
+            by=self._node,
+            node=member.id,
+            incarnation=member.incarnation,
+            by_incarnation=self._incarnation,
+            lost=is_lost,
+            evidence=evidence(silent_s=round(silent_s, 3)),
+        )
+
+    def _make_proposal(self, command: _Command) -> Proposal:
         """Wrap a command for the `Proposer`, with the member as its subject."""
         is_lost = isinstance(command, ReportUnreachable) and command.lost
         key = type(command).__name__, command.incarnation, self._incarnation, is_lost
         return Proposal(f"peer:{command.node}", key, command)
 
 
-def _merged(commands: list[_Command]) -> list[_Command]:
-    """Batch the commands that report members as unreachable, as lost, or as reachable again.
+def _track_map_lag(peer: _Peer, ping: PingReceived, is_behind: bool) -> None:
+    """Record since when a member has had the same outdated map, if it ``is_behind``."""
+    has_new_map = ping.map_version != peer.map_version
+    peer.map_version = ping.map_version
+
+    if not is_behind:
+        peer.behind_since = None
+    elif has_new_map or peer.behind_since is None:
+        peer.behind_since = ping.at
+    else:
+        peer.behind_since = min(peer.behind_since, ping.at)
+
+
+def _is_first_report(command: _Command) -> bool:
+    """Return whether the command reports a member as unreachable, but not yet as lost."""
+    return isinstance(command, ReportUnreachable) and not command.lost
+
+
+def _batch_commands(commands: list[_Command]) -> list[_Command]:
+    """Combine the reports of the same kind (unreachable, lost or reachable) into single commands.
 
     One command for many members creates fewer tier map versions.
     """
-    merged: list[_Command] = [c for c in commands if isinstance(c, NodeStopped)]
-    kinds: dict[bool | None, list[ReportUnreachable | ReportReachable]] = {}
+    batched: list[_Command] = []
+    reports_by_kind: dict[str, list[_Report]] = {}
     for command in commands:
-        if not isinstance(command, NodeStopped):
-            lost = command.lost if isinstance(command, ReportUnreachable) else None
-            kinds.setdefault(lost, []).append(command)
-    for kind in kinds.values():
-        for start in range(0, len(kind), MAX_TOGETHER):
-            first, *rest = kind[start : start + MAX_TOGETHER]
-            merged.append(replace(first, also=tuple((c.node, c.incarnation) for c in rest)))
-    return merged
+        match command:
+            case NodeStopped():
+                batched.append(command)  # A stop cannot name several members.
+            case ReportReachable():
+                reports_by_kind.setdefault("reachable", []).append(command)
+            case ReportUnreachable():
+                kind = "lost" if command.lost else "unreachable"
+                reports_by_kind.setdefault(kind, []).append(command)
+
+    for reports in reports_by_kind.values():
+        for start in range(0, len(reports), MAX_BATCH_SIZE):
+            first, *others = reports[start : start + MAX_BATCH_SIZE]
+            other_members = tuple((report.node, report.incarnation) for report in others)
+            batched.append(replace(first, also=other_members))
+    return batched

@@ -1,4 +1,4 @@
-"""How long a stop or a forced drain waits for other members to take this node's values. Pure.
+"""Limits how long a node that is stopped or drained waits for others to copy its values.
 
     waits --progress--> waits for another HAND_OVER_S --none--> gives up
 
@@ -16,22 +16,22 @@ HAND_OVER_S = 60.0  # a handover times out if it makes no progress for this long
 class HandoverDeadline:
     """When a stopping or draining node stops waiting for other members to copy its data.
 
-    The progress (`store/progress.py`) of any member counts, since this node may be waiting for it:
-    owners send the copies, shards of a machine leave together, and drains take turns.
-
-    Each sign of progress postpones the deadline.
+    Progress (`store/progress.py`) by any member postpones the deadline, since this node may be
+    waiting for that member: owners send the copies, shards of a machine leave together, and drains
+    run one after another.
 
     Attributes:
-        at: The deadline, in monotonic seconds.
-        lacking: By member, the number of slots that it has last said it lacks.
+        expires_at: The deadline, in monotonic seconds.
+        missing_slots: By member, the number of slots that it last reported as missing.
     """
 
     def __init__(self, now: float) -> None:
-        self.at = now + HAND_OVER_S
-        self.lacking: dict[str, int] = {}
+        self.expires_at = now + HAND_OVER_S
+        self.missing_slots: dict[str, int] = {}
 
     def postpone(self, now: float) -> None:
-        self.at = max(self.at, now + HAND_OVER_S)
+        """Allow at least another HAND_OVER_S seconds from now."""
+        self.expires_at = max(self.expires_at, now + HAND_OVER_S)
 
 
 class ForcedDrains:
@@ -44,23 +44,27 @@ class ForcedDrains:
 
     def __init__(self) -> None:
         self.deadline: HandoverDeadline | None = None
-        self._draining: set[Tier] = set()
+        self._draining_tiers: set[Tier] = set()
 
-    def proposals(self, me: Member, version: int, now: float) -> list[Proposal]:
-        """Track this node's drains, and return `DrainStalled` if a forced one has timed out."""
-        draining = _draining_tiers(me)
-        if draining - self._draining:
+    def proposals(self, me: Member, map_version: int, now: float) -> list[Proposal]:
+        """Track this node's drains, and propose `DrainStalled` if a forced drain has timed out."""
+        draining_tiers = _draining_tiers(me)
+        has_new_drain = bool(draining_tiers - self._draining_tiers)
+        self._draining_tiers = draining_tiers
+        if has_new_drain:
             self.deadline = HandoverDeadline(now)
-        elif not draining:
+        elif not draining_tiers:
             self.deadline = None
-        self._draining = draining
-        is_stalled = self.deadline is not None and now >= self.deadline.at
-        if not is_stalled or not any(record.is_forced for record in me.tiers):
+
+        has_timed_out = self.deadline is not None and now >= self.deadline.expires_at
+        is_forced = any(record.is_forced for record in me.tiers)
+        if not (has_timed_out and is_forced):
             return []
+
         command = DrainStalled(
-            id="", by=me.id, node=me.id, incarnation=me.incarnation, known=version
+            id="", by=me.id, node=me.id, incarnation=me.incarnation, known=map_version
         )
-        return [Proposal("forced drain", version, command)]
+        return [Proposal("forced drain", key=map_version, command=command)]
 
 
 def _draining_tiers(member: Member) -> set[Tier]:

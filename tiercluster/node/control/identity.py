@@ -1,4 +1,4 @@
-"""Which cluster a node belongs to: how it starts, and when it must not serve. Pure.
+"""Works out which cluster a starting node belongs to, and stops a node whose data does not fit.
 
 Every member saves its last tier map beside its Raft files. That map identifies the cluster and has
 the addresses of the members, so `plan_start` can start a node from it alone.
@@ -28,6 +28,7 @@ from tiercluster.tiermap import (
     MAX_VOTERS,
     NO_STATE,
     MapState,
+    Member,
     NodeState,
     TierMap,
     Voters,
@@ -131,23 +132,35 @@ def plan_start(settings: NodeSettings, found: DataFound) -> Start:
     Raises:
         ValueError: The node must not start like this. The message says what to do.
     """
-    if settings.map:  # the map is kept in etcd, so a saved copy does not count
+    if settings.map:  # The map is kept in etcd, so a saved copy does not count.
         return Start(settings)
-    saved = _own_map(settings, found)
-    if found.peers is not None:
+
+    saved = _usable_saved_map(settings, found)
+    has_raft_directory = found.peers is not None
+    if has_raft_directory:
         return Start(_with_stored_voters(settings, found, saved.map), saved)
-    if others := [member for member in saved.map.present if member.id != settings.id]:
-        # Without a Raft log even a former voter starts as a non-voter. Started with its flags, it
-        # might found a second cluster.
-        others.sort(key=lambda member: not member.votes)
-        join = settings.join or ",".join(member.address for member in others[:MAX_VOTERS])
-        return Start(replace(settings, peers=(), join=join), saved)
-    if found.damage and not (settings.join or settings.peers):
+
+    other_members = [member for member in saved.map.present if member.id != settings.id]
+    if other_members:
+        return Start(_as_non_voter(settings, other_members), saved)
+
+    if found.damage and not settings.join and not settings.peers:
         raise ValueError(UNKNOWN_CLUSTER.format(damage=found.damage, data=settings.data))
     return Start(settings)
 
 
-def _own_map(settings: NodeSettings, found: DataFound) -> MapState:
+def _as_non_voter(settings: NodeSettings, other_members: list[Member]) -> NodeSettings:
+    """Return settings with which a node rejoins through other members, without a vote.
+
+    Without a Raft log even a former voter starts this way. Started with its own flags, it might
+    found a second cluster.
+    """
+    voters_first = sorted(other_members, key=lambda member: not member.votes)
+    known_addresses = ",".join(member.address for member in voters_first[:MAX_VOTERS])
+    return replace(settings, peers=(), join=settings.join or known_addresses)
+
+
+def _usable_saved_map(settings: NodeSettings, found: DataFound) -> MapState:
     """Return the saved map if this node can start from it, else NO_STATE.
 
     The map is ignored if the node joins under a new id, or moves from etcd to Raft.
@@ -155,18 +168,19 @@ def _own_map(settings: NodeSettings, found: DataFound) -> MapState:
     Raises:
         ValueError: The directory belongs to another node, or to a cluster of another name.
     """
-    saved = found.saved.map
-    data = settings.data
-    if (
-        not saved.members
-        or saved.is_on_etcd
-        or (found.owner != settings.id and settings.joins_through)
-    ):
+    saved_map = found.saved.map
+    if not saved_map.members or saved_map.is_on_etcd:
         return NO_STATE
+
     if found.owner != settings.id:
-        raise ValueError(OTHER_NODE.format(data=data, owner=found.owner, node=settings.id))
-    if saved.cluster != settings.cluster:
-        raise ValueError(OTHER_NAME.format(data=data, saved=saved.cluster, given=settings.cluster))
+        if settings.joins_through:
+            return NO_STATE
+        raise ValueError(OTHER_NODE.format(data=settings.data, owner=found.owner, node=settings.id))
+
+    if saved_map.cluster != settings.cluster:
+        raise ValueError(
+            OTHER_NAME.format(data=settings.data, saved=saved_map.cluster, given=settings.cluster)
+        )
     return found.saved
 
 
@@ -178,20 +192,29 @@ def _with_stored_voters(settings: NodeSettings, found: DataFound, saved: TierMap
     Raises:
         ValueError: --peer is given to the only voter of an existing cluster.
     """
-    assert found.peers is not None
-    if found.group:
-        return replace(settings, peers=found.peers, join=settings.join if found.peers else "")
-    if settings.peers and not saved.voters_since and settings.is_sole_voter(saved.raft_voters):
+    stored_peers = found.peers
+    assert stored_peers is not None
+
+    were_voters_changed = found.group > 0
+    if were_voters_changed:
+        join = settings.join if stored_peers else ""  # The only voter has nobody to join.
+        return replace(settings, peers=stored_peers, join=join)
+
+    if not settings.peers:
+        return replace(settings, peers=stored_peers)
+
+    is_founding_sole_voter = not saved.voters_since and settings.is_sole_voter(saved.raft_voters)
+    if is_founding_sole_voter:
         # The nodes that --peer names would form a second cluster, while this one ran on alone.
         peers = listed(dict(settings.peers))
         raise ValueError(OTHER_VOTERS.format(data=settings.data, node=settings.id, peers=peers))
-    return replace(settings, peers=settings.peers or found.peers)
+    return settings
 
 
 # --- what the other members say -------------------------------------------------------------------
 
 
-class _Committed(NamedTuple):
+class _CommittedVersion(NamedTuple):
     """Evidence that a map version was committed: the member at ``address`` has applied it.
 
     ``has_quorum`` says that this member still reaches a quorum. The other fields are its map's.
@@ -204,7 +227,7 @@ class _Committed(NamedTuple):
     has_quorum: bool = False
 
 
-class _Check(NamedTuple):
+class _LogCheck(NamedTuple):
     """A pending test of whether this node's Raft log contains a version known to be committed.
 
     The test commits a no-op (a barrier), and then looks at the version that the log has reached.
@@ -212,21 +235,21 @@ class _Check(NamedTuple):
     Attributes:
         committed: The version that the log must have reached.
         voters_since: The tier map version of the last change of voters, when the test began.
-        barrier_id: The barrier's id; empty if any barrier will do.
-        asked_at: When the barrier was requested; 0 until then.
+        barrier_id: The barrier's id; None if any barrier will do.
+        asked_at: When the barrier was requested; None until then.
     """
 
-    committed: _Committed
+    committed: _CommittedVersion
     voters_since: int
-    barrier_id: str = ""
-    asked_at: float = 0.0
+    barrier_id: str | None = None
+    asked_at: float | None = None
 
 
 class Identity:
     """Keeps a node with an empty, foreign or outdated directory from serving as a second cluster.
 
     Attributes:
-        refusal: Why this node must exit, and what to do; empty while it may run.
+        refusal: Why this node must exit, and what to do; None while it may run.
         rollback: Set once the cluster's log has proved to lack committed versions.
         strangers: The members at whose address another cluster has answered, since they last
             joined.
@@ -236,18 +259,26 @@ class Identity:
         self._settings = settings
         self._process_id = process_id
         self._started_at = now
-        # A cluster that expects a member at this address; not judged yet.
-        self._sender: ClusterInfo | None = None
-        self._check: _Check | None = None
-        if saved.members:
-            own = _Committed(saved.version, saved.voters_since, saved.recovery, settings.address)
-            self._check = _Check(own, saved.voters_since)
-        self._barriers = 0
-        self._log_at = now + WAITING_S
+        self._next_log_at = now + WAITING_S
+        self.refusal: str | None = None
+        self.rollback: SplitBrainDetected | None = None
+
+        # The message of another cluster that expects a member at this address; not judged yet.
+        self._pending_claim: ClusterInfo | None = None
         # For each of `strangers`, the member's incarnation when the other cluster answered.
         self._foreign_incarnations: dict[str, str] = {}
-        self.refusal = ""
-        self.rollback: SplitBrainDetected | None = None
+
+        # The Raft log must reach at least the version of the map that this node has saved.
+        self._barriers_sent = 0
+        self._log_check: _LogCheck | None = None
+        if saved.members:
+            saved_version = _CommittedVersion(
+                version=saved.version,
+                voters_since=saved.voters_since,
+                recovery=saved.recovery,
+                address=settings.address,
+            )
+            self._log_check = _LogCheck(saved_version, saved.voters_since)
 
     @property
     def strangers(self) -> tuple[str, ...]:
@@ -260,42 +291,67 @@ class Identity:
         existing cluster to contact it. A non-voter waits for a map with members, because the first
         join founds the cluster.
         """
-        if self._check or (self.rollback and self.rollback.since == tier_map.recovered_in):
+        has_unresolved_rollback = (
+            self.rollback is not None and self.rollback.since == tier_map.recovered_in
+        )
+        if self._log_check is not None or has_unresolved_rollback:
             return False
+
         if self._settings.is_sole_voter(tier_map.raft_voters):
             return now >= self._started_at + self._settings.discovery_wait_s
-        return bool(tier_map.members) or not self._settings.joins_through
+        if self._settings.joins_through:
+            return bool(tier_map.members)
+        return True
 
     def use_map(self, tier_map: TierMap) -> None:
         """Stop reporting a foreign cluster at a member's address once it rejoins or is removed."""
-        self._foreign_incarnations = {
-            node: incarnation
-            for node, incarnation in self._foreign_incarnations.items()
-            if (member := tier_map.member(node))
-            and member.incarnation == incarnation
-            and member.state is not NodeState.LEFT
-        }
+        for node, incarnation in list(self._foreign_incarnations.items()):
+            member = tier_map.member(node)
+            if (
+                member is None
+                or member.state is NodeState.LEFT
+                or member.incarnation != incarnation
+            ):
+                del self._foreign_incarnations[node]
 
-    def heard(self, event: ClusterHeard, tier_map: TierMap, is_voting: bool) -> list[Action]:
-        """Check another node's `ClusterInfo` for signs that our directory is outdated or foreign.
+    def on_cluster_info(
+        self, event: ClusterHeard, tier_map: TierMap, is_voting: bool
+    ) -> list[Action]:
+        """Check what another node says about its cluster for signs that our data does not fit.
 
-        If the sender has a newer map of this cluster, test whether our Raft log has lost versions,
-        provided that our Raft worker has a quorum (``is_voting``). If it is of another cluster that
-        expects a member at this address, `tick` decides whether to exit. Another cluster that
-        merely answered at a member's address is recorded in ``strangers``.
+        ``is_voting`` says that this node's Raft worker has a quorum, so that its log can be tested.
         """
         info = event.info
-        if tier_map.founded == info.founded:
-            if is_voting and self._check is None and self._is_ahead(info, tier_map):
-                seen = _Committed(
-                    info.version, info.voters_since, info.recovery, info.address, info.has_quorum
-                )
-                self._check = _Check(seen, tier_map.voters_since, self._next_barrier_id())
-        elif info.expects:
-            self._sender = max(self._sender or info, info, key=_rank)
-        elif are_different_clusters(tier_map.founded, info.founded):
+
+        # The sender is in our cluster. If it has a newer map, our Raft log may have lost versions.
+        if info.founded == tier_map.founded:
+            if is_voting and self._log_check is None and self._is_ahead(info, tier_map):
+                self._start_log_check(info, tier_map)
+            return []
+
+        # Another cluster expects a member at this address. `tick` decides whether to exit, based
+        # on the most credible such message.
+        if info.expects:
+            previous = self._pending_claim
+            if previous is None or _credibility(info) > _credibility(previous):
+                self._pending_claim = info
+            return []
+
+        # Another cluster has merely answered at the address of one of our members.
+        if are_different_clusters(tier_map.founded, info.founded):
             return self._note_foreign_node(event.member, tier_map)
         return []
+
+    def _start_log_check(self, info: ClusterInfo, tier_map: TierMap) -> None:
+        """Begin to test whether our Raft log contains the map version that another member has."""
+        committed = _CommittedVersion(
+            version=info.version,
+            voters_since=info.voters_since,
+            recovery=info.recovery,
+            address=info.address,
+            has_quorum=info.has_quorum,
+        )
+        self._log_check = _LogCheck(committed, tier_map.voters_since, self._next_barrier_id())
 
     @staticmethod
     def _is_ahead(info: ClusterInfo, tier_map: TierMap) -> bool:
@@ -308,8 +364,8 @@ class Identity:
         return is_newer and info.recovery == tier_map.recovery
 
     def _next_barrier_id(self) -> str:
-        self._barriers += 1
-        return f"{self._process_id}/check/{self._barriers}"
+        self._barriers_sent += 1
+        return f"{self._process_id}/check/{self._barriers_sent}"
 
     def _note_foreign_node(self, node: str, tier_map: TierMap) -> list[Action]:
         """Record and log, once, that another cluster answers at this member's address."""
@@ -319,32 +375,51 @@ class Identity:
         self._foreign_incarnations[node] = member.incarnation
         return [log("critical", "stranger_met", member=node, address=member.address)]
 
-    def barrier_done(self, done: BarrierDone, tier_map: TierMap) -> list[Action]:
-        """Decide from a barrier's result whether the Raft log has lost committed versions.
+    def barrier_done(self, result: BarrierDone, tier_map: TierMap) -> list[Action]:
+        """Use the result of a barrier (a no-op commit) to finish a pending test of the Raft log.
 
-        A barrier sees every version committed before it was requested. If a known version is
-        missing, the voters' files were restored from an older copy. This node then exits if the
-        real cluster still runs. Otherwise it sets `rollback`, so that no version is used twice.
+        A barrier sees every map version that was committed before it was requested.
         """
-        check = self._check
-        if check is None or not done.ok or check.barrier_id not in ("", done.barrier_id):
+        check = self._log_check
+        if check is None or not result.ok:
             return []
-        self._check = None
-        committed = check.committed
+        if check.barrier_id is not None and check.barrier_id != result.barrier_id:
+            return []
+        self._log_check = None
+
         # If the voters changed during the test, the old log has ended, and is rightly behind.
         is_same_log = check.voters_since == tier_map.voters_since
-        if done.version is None or not is_same_log or committed.recovery != tier_map.recovery:
+        is_same_history = check.committed.recovery == tier_map.recovery
+        if result.version is None or not is_same_log or not is_same_history:
             return []
-        lacks_versions = committed.version > done.version
-        if committed.voters_since > tier_map.voters_since or (
-            lacks_versions and committed.has_quorum
-        ):
+        return self._handle_missing_versions(check.committed, result.version, tier_map)
+
+    def _handle_missing_versions(
+        self, committed: _CommittedVersion, log_version: int, tier_map: TierMap
+    ) -> list[Action]:
+        """React if the Raft log, which ends at ``log_version``, is missing a committed version.
+
+        That means that the voters' files were restored from an older copy. This node exits if the
+        real cluster still runs. Otherwise it sets `rollback`, so that no version is used twice.
+        """
+        is_missing_versions = committed.version > log_version
+        has_newer_voters = committed.voters_since > tier_map.voters_since
+        has_cluster_moved_on = has_newer_voters or (is_missing_versions and committed.has_quorum)
+        if has_cluster_moved_on:
             self._refuse(OLDER_COPY, committed.address)
-        elif lacks_versions:
-            self.rollback = SplitBrainDetected(tier_map.recovered_in, committed.version)
-            facts = {"log_version": done.version, "seen_version": committed.version}
-            return [log("critical", "rollback_found", effect="the cache is emptied", **facts)]
-        return []
+            return []
+        if not is_missing_versions:
+            return []
+
+        self.rollback = SplitBrainDetected(tier_map.recovered_in, committed.version)
+        line = log(
+            "critical",
+            "rollback_found",
+            effect="the cache is emptied",
+            log_version=log_version,
+            seen_version=committed.version,
+        )
+        return [line]
 
     def tick(self, tier_map: TierMap, is_caught_up: bool, now: float) -> list[Action]:
         """Decide whether to exit because another cluster expects one of its members here.
@@ -352,36 +427,41 @@ class Identity:
         Return the actions that are due: a no-op commit that tests the Raft log for lost versions,
         or a warning that this node still waits for a quorum.
         """
-        # A node without a map may be a member that lags. Only the sole voter can be sure that its
-        # log is empty, once it has caught up with that.
-        is_known = bool(tier_map.founded) or (
+        # A node without a map may just be a member that lags. Only a sole voter that has caught up
+        # with its own log can be sure that it has no cluster yet.
+        is_sure_of_cluster = bool(tier_map.founded) or (
             is_caught_up and self._settings.is_sole_voter(tier_map.raft_voters)
         )
-        if self._sender is not None and is_known:
-            self._judge(self._sender, tier_map)
-            self._sender = None
-        return self._ask_barrier(now) + ([] if is_caught_up else self._log_wait(tier_map, now))
+        if self._pending_claim is not None and is_sure_of_cluster:
+            self._judge_claim(self._pending_claim, tier_map)
+            self._pending_claim = None
 
-    def _judge(self, sender: ClusterInfo, tier_map: TierMap) -> None:
-        """Decide whether this node must exit because the sender's cluster expects a member here.
+        actions = self._advance_log_check(now)
+        if not is_caught_up:
+            actions += self._log_wait(tier_map, now)
+        return actions
 
-        If this node has not founded its cluster yet, it exits if the sender has joined a cluster or
-        has the same cluster name. If this node's cluster exists, both must be true, because a
-        sender that has not joined may have an old map.
-
-        If this node's cluster has several members, the sender must also expect this node's id and
-        have a quorum. Without a quorum it may be the remnant of an abandoned cluster.
-        """
-        is_alone = len(tier_map.present) == 1
-        is_namesake = sender.expects == self._settings.id
-        is_outranked = sender.is_member and sender.cluster == tier_map.cluster
-        is_outranked &= is_alone or (sender.has_quorum and is_namesake)
-        # This process founded the sender's cluster, and the sender applied that map first.
+    def _judge_claim(self, sender: ClusterInfo, tier_map: TierMap) -> None:
+        """Decide whether this node must exit, because another cluster expects a member here."""
         if process_of(sender.founded) == self._process_id:
-            return
+            return  # This process founded the sender's cluster, and the sender applied that first.
+
+        # This node was about to found a cluster of its own.
         if not tier_map.founded and (sender.is_member or sender.cluster == self._settings.cluster):
             self._refuse(NOT_FOUNDED, sender.address)
-        elif is_outranked and are_different_clusters(tier_map.founded, sender.founded):
+            return
+
+        # This node has a cluster. A sender that has not joined its own may have an old map.
+        if not sender.is_member or sender.cluster != tier_map.cluster:
+            return
+        if not are_different_clusters(tier_map.founded, sender.founded):
+            return
+
+        # Leaving a cluster of several members needs more evidence. A sender without a quorum may
+        # be the remnant of an abandoned cluster.
+        is_only_member = len(tier_map.present) == 1
+        expects_this_node = sender.expects == self._settings.id
+        if is_only_member or (sender.has_quorum and expects_this_node):
             self._refuse(STRANGER, sender.address)
 
     def _refuse(self, text: str, sender: str) -> None:
@@ -391,33 +471,37 @@ class Identity:
             address=settings.address, data=settings.data, node=settings.id, sender=sender
         )
 
-    def _ask_barrier(self, now: float) -> list[Action]:
+    def _advance_log_check(self, now: float) -> list[Action]:
         """Request, once, the no-op commit that tests the Raft log for lost tier map versions.
 
         A test that times out is dropped, because a pending test keeps this node from joining.
         """
-        check = self._check
-        if check is None or not check.barrier_id:
+        check = self._log_check
+        if check is None or check.barrier_id is None:
             return []
-        if not check.asked_at:
-            self._check = check._replace(asked_at=now)
+
+        if check.asked_at is None:
+            self._log_check = check._replace(asked_at=now)
             return [AskBarrier(check.barrier_id)]
-        if now > check.asked_at + BARRIER_AGAIN_S:  # the next ClusterInfo starts a new test
-            self._check = None
+
+        has_timed_out = now > check.asked_at + BARRIER_AGAIN_S
+        if has_timed_out:
+            self._log_check = None  # The next `ClusterInfo` starts a new test.
         return []
 
     def _log_wait(self, tier_map: TierMap, now: float) -> list[Action]:
         """Tell the operator, now and then, which voters this node is waiting for."""
         voters = tier_map.raft_voters or self._settings.peers
-        if now < self._log_at or not voters:
+        if now < self._next_log_at or not voters:
             return []
-        self._log_at = now + LOG_EACH_S
-        text = WAITING if tier_map.raft_voters else WAITING_AS_NEW
-        remedy = text.format(voters=listed(dict(voters), MAX_VOTERS))
+        self._next_log_at = now + LOG_EACH_S
+
+        template = WAITING if tier_map.raft_voters else WAITING_AS_NEW
+        remedy = template.format(voters=listed(dict(voters), MAX_VOTERS))
         return [log("warning", "waits_for_quorum", remedy=remedy)]
 
 
-def _rank(info: ClusterInfo) -> tuple[bool, bool]:
+def _credibility(info: ClusterInfo) -> tuple[bool, bool]:
     """Return a sort key for how credible a node is that expects a member at this address.
 
     A sender that has joined its cluster ranks higher, and then one that has a quorum.

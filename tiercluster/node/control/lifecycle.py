@@ -1,4 +1,4 @@
-"""The life of a node's process: joining, rejoining, readiness, stopping and exit. Pure.
+"""Decides when a node's process joins the cluster, becomes ready, stops serving and exits.
 
 The process has a unique id, and each join makes it a new incarnation ``process_id#n``:
 
@@ -56,12 +56,11 @@ from .actions import Action, BecomeReady, Finish, TellShard, log
 from .handovers import HandoverDeadline
 
 REJOIN_PAUSE_S = 1.0  # between two joins of one process
-FREE_LOSSES = 2  # a node may be lost this often within LATELY_S, and still rejoin at once
+FREE_FAILURES = 2  # a node may fail this often within LATELY_S, and still rejoin at once
 LATELY_S = 300.0
 READY_TIMEOUT_S = 2.0  # after joining, announce readiness by then even if the shard does not serve
-MISSED_CHANGES_WAIT_S = (
-    5.0  # the longest wait for a disk that loses nothing by opening after the join
-)
+# The longest wait for a disk that loses nothing by opening after the join.
+MISSED_CHANGES_WAIT_S = 5.0
 LOG_EACH_S = 10.0  # between two log lines about a wait
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
 SILENT_SHARD_S = 30.0  # a stopping shard that reports no turn for this long counts as hung
@@ -121,76 +120,86 @@ class Lifecycle:
         self._settings = settings
         self._hash_secret = hash_secret
         self._process_id = process_id
-        # The n of the incarnation ``process_id#n``. It only rises.
-        self._joins = 1
+        self._counters = counters
+        self._map = TierMap()
+        self._started_at = now
+        self._next_log_at = 0.0
+
+        # Joining. `_join_number` is the n of the incarnation ``process_id#n``, and only rises.
         self.stage = JoinStage.OUTSIDE
         self.weight = settings.weight
-        # A join waits for both: the pause after the last join, and the delay of a flapping node.
-        self._rejoin_at = self._held_down_until = 0.0
-        # The last failure of this node for which a delay before rejoining was set.
-        self._last_loss: Event | None = None
-        self._counters = counters
+        self.is_ready = False
+        self._join_number = 1
+        self._joined_at: float | None = None
+        self._is_offering_disk = False  # whether a join that offers a saved disk is in flight
+
+        # A join waits for the pause after the previous join, and for a flapping node's backoff.
+        self._rejoin_at = 0.0
+        self._backoff_until = 0.0
+        self._last_failure: Event | None = None  # for which the backoff was set
+
+        # Waiting for the disk. The timeouts count from when this node caught up with the map.
         self.cold: ColdReady | None = None
         self.missed_changes: MissedChangesFound | None = None
         self.awaits_cold_until = now
-        self._has_given_up_cold = False
-        # `_behind_at` is when this node was last not caught up. Waits for the disk count from it.
-        self._started_at = self._behind_at = now
-        self._turned_at: float | None = None  # the shard's last turn
+        self._caught_up_at = now
+        self._has_logged_missing_disk = False
+
         # The shard's last periodic report.
-        self._turn = ShardTurn(now, frozenset())
-        self._joined_at: float | None = None
-        self.is_ready = False
-        # Whether the voters were replaced by force, without this node, since its last join.
-        self._is_abandoned = False
+        self._shard_report = ShardTurn(now, frozenset())
+        self._shard_reported_at: float | None = None
+
+        # Stopping.
         self.deadline: HandoverDeadline | None = None  # set once the node is asked to stop
-        self._log_at = 0.0
         self.stop_orders: list[StopServing | Dismiss] = []
-        self._map = TierMap()
-        # When the stop was requested; until when the handover waits for other members to announce
-        # their stops; and when a stopping cluster last needed this node.
-        self._asked_at = self._gathers_until = self._needed_at = 0.0
-        self._is_joining = False  # a join that offers a saved disk is in flight
         self.is_signalled = False
-        self._closed: StoreClosed | None = None
+        self._stop_requested_at = 0.0
+        self._wait_for_other_stops_until = 0.0
+        self._last_needed_at = 0.0  # by a cluster that is stopping
+        self._store_closed: StoreClosed | None = None
         # When a silent shard counts as hung. None until the shard is told to stop, or has ended.
-        self._stop_by: float | None = None
+        self._shard_stop_deadline: float | None = None
         # When to exit even without a committed `NodeStopped`. None until the shard has ended.
-        self._leave_by: float | None = None
+        self._exit_deadline: float | None = None
         self._is_finished = False
-        self._refusal = ""  # the advice that was logged for the current removal
-        self._exit_error = ""  # the error to exit with, if the cluster rejects this node
-        self._stays = settings.has_vote  # whether the process keeps running after a removal
+
+        # Being rejected by the cluster. A node is *abandoned* if the voters were replaced by force,
+        # without this node, since its last join.
+        self._is_abandoned = False
+        self._has_handled_removal = False
+        self._keeps_running_if_removed = settings.has_vote
+        self._exit_error: str | None = None
 
     @property
     def incarnation(self) -> str:
         """The id of this process's current or next membership. Each join has a new id."""
-        return f"{self._process_id}#{self._joins}"
+        return f"{self._process_id}#{self._join_number}"
 
     @property
     def is_stopping(self) -> bool:
         """Whether a stop has begun. The node may still be serving, during its handover."""
-        return self.deadline is not None or self._stop_by is not None
+        return self.deadline is not None or self._shard_stop_deadline is not None
 
     @property
-    def takes_part(self) -> bool:
+    def is_active_member(self) -> bool:
         """Whether this process is a member whose shard has not been told to stop serving."""
-        return self.stage is JoinStage.JOINED and self._stop_by is None
+        return self.stage is JoinStage.JOINED and self._shard_stop_deadline is None
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         """Extend the timeouts by a time in which the control worker did not run.
 
         Otherwise a suspended machine would give up entries as soon as it woke.
         """
         self.awaits_cold_until += seconds
-        self._behind_at += seconds
-        self._asked_at += seconds
-        self._gathers_until += seconds
-        self._needed_at += seconds
-        if self._stop_by is not None:
-            self._stop_by += seconds
-        if self._leave_by is not None:
-            self._leave_by += seconds
+        self._caught_up_at += seconds
+        self._stop_requested_at += seconds
+        self._wait_for_other_stops_until += seconds
+        self._last_needed_at += seconds
+
+        if self._shard_stop_deadline is not None:
+            self._shard_stop_deadline += seconds
+        if self._exit_deadline is not None:
+            self._exit_deadline += seconds
 
     # --- joining --------------------------------------------------------------------------------
 
@@ -201,95 +210,117 @@ class Lifecycle:
         is_caught_up: bool = True,
         has_lost_split_brain: bool = False,
     ) -> list[Action]:
-        """Update the join stage from a new map, and begin to stop if the map orders it.
+        """Update this process's membership from a new map, and begin to stop if the map says so.
 
-        Whenever another member starts stopping too, the handover is delayed again, in case the
-        entire cluster is being stopped. ``has_lost_split_brain`` says that a member has told this
-        node of a forced reconfiguration that it missed.
+        Args:
+            tier_map: The new map.
+            now: Monotonic seconds.
+            is_caught_up: Whether this node has confirmed, since its start, that its map is current.
+            has_lost_split_brain: Whether another member has told this node that the voters were
+                replaced by force without it.
         """
-        old, self._map = self._map, tier_map
-        actions = self._use_stage(tier_map, now)
-        me = self._me
-        # Two abandoned voters have a quorum, and catch up with their old log. One may then learn of
-        # the forced reconfiguration from a map alone, without a `SplitBrainLost`.
-        shows_recovery = is_caught_up and tier_map.recovered_in > old.version > 0
-        self._is_abandoned |= me is None and (has_lost_split_brain or shows_recovery)
-        if (me and me.stopping) or (is_caught_up and tier_map.stop.ordered > old.version):
+        old_map = self._map
+        self._map = tier_map
+        actions = self._update_stage(tier_map, now)
+        me = self._own_member
+
+        # Two abandoned voters still have a quorum, and catch up with their old log. One of them may
+        # then learn of the forced replacement from a map alone, without being told.
+        shows_forced_recovery = is_caught_up and 0 < old_map.version < tier_map.recovered_in
+        if me is None and (has_lost_split_brain or shows_forced_recovery):
+            self._is_abandoned = True
+
+        is_marked_stopping = me is not None and me.stopping
+        is_cluster_stop_ordered = is_caught_up and tier_map.stop.ordered > old_map.version
+        if is_marked_stopping or is_cluster_stop_ordered:
             actions += self.stop(now)
-        if me and me.stopping and _stopping(tier_map) - _stopping(old):
-            self._gathers_until = now + self._gather_s(me, tier_map)
+
+        # Whenever another member begins to stop too, wait again: the whole cluster may be stopping.
+        if me is not None and me.stopping:
+            newly_stopping = _stopping_incarnations(tier_map) - _stopping_incarnations(old_map)
+            if newly_stopping:
+                self._wait_for_other_stops_until = now + self._other_stops_wait_s(me, tier_map)
         return actions
 
-    def _gather_s(self, me: Member, tier_map: TierMap) -> float:
+    def _other_stops_wait_s(self, me: Member, tier_map: TierMap) -> float:
         """Return the seconds that a stopping node waits to see whether others are stopping too.
 
         If the whole cluster stops, each node saves its entries instead of handing them over.
         """
-        # Without replicas the others would have to hold all our values, and may lack the room.
+        # Without replicas, the others would have to take all our values, and may not have the room.
         if tier_map.copies == 1 or not _keeps_quorum(tier_map):
             return self._settings.stop_together_s
-        # The members of a machine get the same signal, so a missing announcement was probably lost.
-        if any(m.machine == me.machine and not m.stopping for m in tier_map.serving):
+
+        # All members on a machine get the same signal. If one of them has not announced its stop,
+        # the announcement was probably lost, so allow time for it to be repeated.
+        same_machine = [member for member in tier_map.serving if member.machine == me.machine]
+        if not all(member.stopping for member in same_machine):
             return AGAIN_S + GATHER_S
         return GATHER_S
 
     @property
-    def _me(self) -> Member | None:
+    def _own_member(self) -> Member | None:
         """This process's member record in the tier map; None unless it is a live member."""
-        return self._map.member(self._settings.id) if self.stage is JoinStage.JOINED else None
+        if self.stage is not JoinStage.JOINED:
+            return None
+        return self._map.member(self._settings.id)
 
-    def _use_stage(self, tier_map: TierMap, now: float) -> list[Action]:
+    def _update_stage(self, tier_map: TierMap, now: float) -> list[Action]:
         """Work out from the tier map whether this process has joined, is outside, or was removed.
 
         If its membership has ended, choose a new incarnation id for the next join.
         """
-        before = self.stage
+        old_stage = self.stage
         me = tier_map.member(self._settings.id)
-        is_ours = me is not None and me.incarnation == self.incarnation
-        if me is not None and me.state is NodeState.LEFT:
+        is_removed = me is not None and me.state is NodeState.LEFT
+        lists_our_incarnation = me is not None and me.incarnation == self.incarnation
+        is_up = me is not None and me.state is NodeState.UP and not self._was_declared_stopped(me)
+
+        if is_removed:
             self.stage = JoinStage.REMOVED
-        elif (
-            me is not None
-            and is_ours
-            and me.state is NodeState.UP
-            and not self._was_declared_stopped(me)
-        ):
+        elif lists_our_incarnation and is_up:
             self.stage = JoinStage.JOINED
-        elif is_ours or before is not JoinStage.OUTSIDE:
+        elif lists_our_incarnation or old_stage is not JoinStage.OUTSIDE:
             self.stage = JoinStage.OUTSIDE
-            self._joins += 1
-        return [] if self.stage is before else self._stage_changed(tier_map, now)
+            self._join_number += 1
+
+        if self.stage is old_stage:
+            return []
+        return self._on_stage_changed(tier_map, now)
 
     def _was_declared_stopped(self, me: Member) -> bool:
         """Return whether the map declared the cluster stopped while this process kept running.
 
         That is the effect of `AwaitDisks`. The process then has to join again.
         """
-        return me.since_version < self._map.stop.since and not (me.stopping or self.is_stopping)
+        joined_before_stop = me.since_version < self._map.stop.since
+        return joined_before_stop and not me.stopping and not self.is_stopping
 
-    def _stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
+    def _on_stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
         """Reset the state that belongs to the previous join stage, and log the new stage."""
-        stage = self.stage
-        self._is_joining = False
-        self._joined_at = now if stage is JoinStage.JOINED else None
-        self._needed_at = now
-        if stage is JoinStage.JOINED:
-            self._is_abandoned = False
-            self._rejoin_at = now + REJOIN_PAUSE_S
-        level = "info" if stage is JoinStage.JOINED else "warning"
         me = tier_map.member(self._settings.id)
-        why = me.reason if me else ""
-        self._stays = me is not None and me.votes
-        self._refusal = ""
-        return [
-            log(
-                level,
-                f"membership_{stage}",
-                incarnation=self.incarnation,
-                map_version=tier_map.version,
-                reason=why,
-            )
-        ]
+        self._is_offering_disk = False
+        self._last_needed_at = now
+        self._keeps_running_if_removed = me is not None and me.votes
+        self._has_handled_removal = False
+
+        if self.stage is JoinStage.JOINED:
+            self._joined_at = now
+            self._rejoin_at = now + REJOIN_PAUSE_S
+            self._is_abandoned = False
+            level = "info"
+        else:
+            self._joined_at = None
+            level = "warning"
+
+        line = log(
+            level,
+            f"membership_{self.stage}",
+            incarnation=self.incarnation,
+            map_version=tier_map.version,
+            reason=me.reason if me is not None else "",
+        )
+        return [line]
 
     def proposals(
         self, state: MapState, is_caught_up: bool, now: float, wall: float, may_join: bool = True
@@ -297,232 +328,313 @@ class Lifecycle:
         """Return the join or stop command that is due, if any, and the accompanying actions.
 
         A node that was removed or replaced also begins its exit here. ``may_join`` is False while
-        `Identity` or `Resumption` holds the join back.
+        a check in another component delays the join.
         """
-        proposal = None
-        actions = list[Action]()
-        if not is_caught_up:
-            self._behind_at = now
-        elif self.stage is JoinStage.REMOVED and not self._refusal:
-            actions += self._removed(state.map, now)
-        elif self._is_abandoned and self.stage is JoinStage.OUTSIDE:
-            actions += self._end_if_replaced(state.map, now)
-        if self._leave_by is not None:
-            proposal = self._leave_proposal()
-        elif self.is_stopping and self._me is not None:
-            proposal = self._stop_proposal(self._me)
-        elif is_caught_up and may_join and self._may_join(now):
-            actions += self._hold_down(state.events, now, wall)
-            if self._waits_for_missing_disk(now):
-                actions += self._log_wait_for_disk(now)
-            elif now >= max(self._rejoin_at, self._held_down_until):
-                proposal = self._join_proposal(state.map)
-                actions += self._log_missing_disk(now)
-        return [proposal] if proposal is not None else [], actions
+        actions: list[Action] = []
+        if is_caught_up:
+            actions += self._exit_if_rejected(state.map, now)
+        else:
+            self._caught_up_at = now  # The waits for the disk do not begin yet.
 
-    def _waits_for_missing_disk(self, now: float) -> bool:
+        me = self._own_member
+        has_shard_ended = self._exit_deadline is not None
+        proposal = None
+        if has_shard_ended:
+            proposal = self._leave_proposal()
+        elif self.is_stopping and me is not None:
+            proposal = self._stop_proposal(me)
+        elif is_caught_up and may_join and self._is_ready_to_join(now):
+            proposal, log_lines = self._try_to_join(state, now, wall)
+            actions += log_lines
+
+        if proposal is None:
+            return [], actions
+        return [proposal], actions
+
+    def _exit_if_rejected(self, tier_map: TierMap, now: float) -> list[Action]:
+        """Begin to exit if the map shows that this node was removed, or replaced by another."""
+        if self.stage is JoinStage.REMOVED and not self._has_handled_removal:
+            return self._handle_removal(tier_map, now)
+        if self.stage is JoinStage.OUTSIDE and self._is_abandoned:
+            return self._exit_if_replaced(tier_map, now)
+        return []
+
+    def _try_to_join(
+        self, state: MapState, now: float, wall: float
+    ) -> tuple[Proposal | None, list[Action]]:
+        """Return the proposal to join (None if this node has to wait longer), and any log lines."""
+        log_lines = self._back_off_if_flapping(state.events, now, wall)
+
+        if self._should_wait_for_missing_disk(now):
+            return None, log_lines + self._log_wait_for_disk(now)
+        if now < max(self._rejoin_at, self._backoff_until):
+            return None, log_lines
+
+        proposal = self._join_proposal(state.map)
+        return proposal, log_lines + self._log_missing_disk(now)
+
+    def _should_wait_for_missing_disk(self, now: float) -> bool:
         """Return whether to delay joining, because the cluster needs a disk that failed to open.
 
-        The disk may not be mounted yet.
+        The disk may simply not be mounted yet. Without this wait:
+
+        1. All machines boot, and their nodes start a second before the disks are mounted.
+        2. The nodes join without their disks, and the cluster resumes.
+        3. The disks open. Any key may have changed by now, so all their entries are discarded.
         """
-        # 1. All machines boot, and their nodes start a second before the disks are mounted.
-        # 2. They join without their disks, and the cluster resumes.
-        # 3. The disks open. Any key may have changed by now, so all their entries are given up.
-        has_failed = self.cold is not None and self.cold.failure is not None
-        is_in_time = now < self._behind_at + self._disk_wait_s
-        is_missing = has_failed and not self._runs_through_stop
-        return is_missing and is_in_time and _needs_disk_of(self._settings.id, self._map)
+        has_disk_failed = self.cold is not None and self.cold.failure is not None
+        if not has_disk_failed or self._has_run_through_stop:
+            return False
+
+        has_timed_out = now >= self._caught_up_at + self._disk_wait_s
+        return not has_timed_out and _needs_disk_of(self._settings.id, self._map)
 
     @property
     def _disk_wait_s(self) -> float:
-        """How long a missing disk is awaited: without missed changes, as long as a late member.
+        """How many seconds this node waits for its missing disk before it joins without it.
 
-        Missed changes keep its ledger valid if this node joins before the others stop waiting for
-        it.
+        Normally that is as long as the cluster waits for a late member. It is shorter if this node
+        records the changes that the disk misses. Those keep the disk's persistent values valid,
+        provided that this node joins before the other members stop waiting for it.
         """
-        if not (self.missed_changes and self._ledger_of):
+        if self.missed_changes is None or not self._crashed_incarnation:
             return self._settings.start_wait_s
-        return self._settings.start_wait_s / 2 if self.missed_changes.has_marker else 0.0
+        if self.missed_changes.has_marker:
+            return self._settings.start_wait_s / 2
+        return 0.0
 
     def _log_wait_for_disk(self, now: float) -> list[Action]:
-        if now < self._log_at:
+        """Tell the operator, every LOG_EACH_S seconds, that this node is waiting for its disk."""
+        if now < self._next_log_at:
             return []
-        self._log_at = now + LOG_EACH_S
-        left_s = self._behind_at + self._disk_wait_s - now
-        return [log("warning", "waits_for_disk", left_s=round(left_s))]
+        self._next_log_at = now + LOG_EACH_S
+
+        remaining_s = self._caught_up_at + self._disk_wait_s - now
+        return [log("warning", "waits_for_disk", left_s=round(remaining_s))]
 
     def _log_missing_disk(self, now: float) -> list[Action]:
         """Log once that this node joins without its disk, which did not open in time."""
-        if self.cold is not None or not self._disk_wait_s or self._has_given_up_cold:
+        has_waited_without_success = self.cold is None and self._disk_wait_s > 0
+        if not has_waited_without_success or self._has_logged_missing_disk:
             return []
-        self._has_given_up_cold = True
+        self._has_logged_missing_disk = True
+
         after_s = round(now - self._started_at, 1)
-        because = "the disk did not open in time, so what it holds may be discarded"
-        return [log("error", "joins_without_disk", after_s=after_s, because=because)]
+        reason = "the disk did not open in time, so what it holds may be discarded"
+        return [log("error", "joins_without_disk", after_s=after_s, because=reason)]
 
-    def _hold_down(self, events: Iterable[Event], now: float, wall: float) -> list[Action]:
-        """Delay the next join of a node that keeps failing (`hold_down_s`).
+    def _back_off_if_flapping(
+        self, events: Iterable[Event], now: float, wall: float
+    ) -> list[Action]:
+        """Delay the next join if the cluster's event log shows that this node keeps failing.
 
-        The delay is set once for each loss, on the monotonic clock, so that a wrong wall clock
+        The delay is set once for each failure, on the monotonic clock, so that a wrong wall clock
         cannot prolong it.
         """
-        losses = losses_of(self._settings.id, events)
-        if not losses or losses[-1] == self._last_loss:
+        failures = failures_of(self._settings.id, events)
+        if not failures or failures[-1] == self._last_failure:
             return []
-        wait_s = hold_down_s(losses, wall, self._settings.detector.rejoin_max_s)
-        self._last_loss = losses[-1]
-        self._held_down_until = now + wait_s
-        if not wait_s:
-            return []
-        because = "it failed several times recently"
-        return [log("warning", "waits_to_join", seconds=round(wait_s, 1), because=because)]
+        self._last_failure = failures[-1]
 
-    def _may_join(self, now: float) -> bool:
-        """Return whether this node should join, and has waited long enough for its disk to open.
+        delay_s = rejoin_delay_s(failures, wall, self._settings.detector.rejoin_max_s)
+        self._backoff_until = now + delay_s
+        if delay_s == 0:
+            return []
+
+        reason = "it failed several times recently"
+        return [log("warning", "waits_to_join", seconds=round(delay_s, 1), because=reason)]
+
+    def _is_ready_to_join(self, now: float) -> bool:
+        """Return whether this node should join, and knows what its disk contains.
 
         The join says whether the disk has valid entries, so joining earlier could discard them.
         """
-        # A join in flight is completed even during a stop. If it took effect after the store was
-        # closed, the cluster would resume without this disk.
-        is_wanted = not self.is_stopping or (self._is_joining and self._stop_by is None)
-        is_outside = self.stage is JoinStage.OUTSIDE and is_wanted
+        if self.stage is not JoinStage.OUTSIDE:
+            return False
+
+        # A join in flight is completed even during a stop. If it took effect only after the store
+        # was closed, the cluster would resume without this disk.
+        must_complete_join = self._is_offering_disk and self._shard_stop_deadline is None
+        if self.is_stopping and not must_complete_join:
+            return False
+
+        # If this process kept running through a cluster stop, its shard must first see that stop,
+        # and report which entries it has kept.
+        has_shard_seen_stop = self._shard_report.version >= self._map.stop.since
+        if self._has_run_through_stop and not has_shard_seen_stop:
+            return False
+
+        has_disk_reported = self.cold is not None
+        return has_disk_reported or self._has_disk_timed_out(now)
+
+    def _has_disk_timed_out(self, now: float) -> bool:
+        """Return whether this node has waited long enough for its disk to open."""
         timeout_s = self._settings.cold_open_s
-        if self._settings.id in self._map.awaited:
+        if self._settings.id in self._map.awaited:  # A stopped cluster is waiting for this node.
             timeout_s = max(timeout_s, self._settings.start_wait_s)
-        # The timeout is measured by the shard's turns: a silent shard may be unpacking the index.
-        until = max(self._behind_at + timeout_s, self.awaits_cold_until)
-        if self._ledger_of:
-            until = min(until, self._behind_at + max(MISSED_CHANGES_WAIT_S, self._disk_wait_s))
-        knows_cold = self.cold is not None or (self._turned_at or now) > until
-        # The shard of a process that runs on must first say what it has sealed.
-        is_sealing = self._runs_through_stop and self._turn.version < self._map.stop.since
-        return is_outside and knows_cold and not is_sealing
+        deadline = max(self._caught_up_at + timeout_s, self.awaits_cold_until)
+
+        # A disk whose missed changes are recorded loses nothing by opening after the join.
+        if self._crashed_incarnation:
+            short_timeout_s = max(MISSED_CHANGES_WAIT_S, self._disk_wait_s)
+            deadline = min(deadline, self._caught_up_at + short_timeout_s)
+
+        # Time is measured by the shard's reports: a silent shard may be loading the disk's index.
+        waited_until = self._shard_reported_at or now
+        return waited_until > deadline
 
     @property
-    def _runs_through_stop(self) -> bool:
+    def _has_run_through_stop(self) -> bool:
         """Whether this process kept running, with its entries, while the cluster is stopped."""
         me = self._map.member(self._settings.id)
-        is_mine = me is not None and process_of(me.disk_of) == self._process_id
-        return is_mine and self._map.is_stopped
+        has_our_data = me is not None and process_of(me.disk_of) == self._process_id
+        return has_our_data and self._map.is_stopped
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
-        """Build the `NodeJoined` proposal.
-
-        It names the incarnation that it replaces, so that a delayed join cannot displace a later
-        one.
-        """
-        me = tier_map.member(self._settings.id)
+        """Build the proposal that makes this process a member of the cluster."""
         settings = self._settings
-        expected = me.incarnation if me is not None else ""
-        self._is_joining = bool(self.disk_of or self._ledger_of)
+
+        # Naming the membership to be replaced keeps a delayed join from displacing a later one.
+        me = tier_map.member(settings.id)
+        replaced_incarnation = me.incarnation if me is not None else ""
+
+        # Offer the data on the disk, whether it was saved cleanly or has survived a crash.
+        offered_incarnation = self.saved_incarnation or self._crashed_incarnation
+        self._is_offering_disk = bool(offered_incarnation)
+        has_crashed = self._is_offering_disk and not self.saved_incarnation
+
+        # Some fields matter only while the cluster is being founded.
+        has_voters = bool(tier_map.raft_voters)
+        raft_address = settings.raft_address if has_voters or not settings.joins_through else ""
+        initial_voters = () if has_voters else settings.voters
+        hash_secret = b"" if tier_map.founded else self._hash_secret
+
         command = NodeJoined(
             id="",
             by=settings.id,
             node=settings.id,
             cluster=settings.cluster,
             address=settings.address,
-            raft=""
-            if settings.joins_through and not tier_map.raft_voters
-            else settings.raft_address,
+            raft=raft_address,
             weight=self.weight,
-            expected=expected,
+            expected=replaced_incarnation,
             incarnation=self.incarnation,
-            disk_of=self.disk_of or self._ledger_of,
-            has_crashed=not self.disk_of and bool(self._ledger_of),
-            complete_in=self._turn.complete_in,
+            disk_of=offered_incarnation,
+            has_crashed=has_crashed,
+            complete_in=self._shard_report.complete_in,
             max_unavailable=settings.max_unavailable,
             replicas=settings.replicas,
-            voters=() if tier_map.raft_voters else settings.voters,
+            voters=initial_voters,
             host=settings.host,
             zone=settings.zone,
-            hash_secret=b"" if tier_map.founded else self._hash_secret,
+            hash_secret=hash_secret,
             declines_vote=not settings.vote,
         )
-        return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
+        return Proposal(SUBJECT, ("join", self.incarnation, replaced_incarnation), command)
 
     @property
-    def disk_of(self) -> str:
-        """The id of the earlier membership whose data this node still has at its join, or "".
+    def saved_incarnation(self) -> str:
+        """The id of the earlier membership whose data this node still has in full.
 
-        Normally that incarnation closed the disk cleanly, and the disk must not have been reset in
-        the tier map since. It may also be an incarnation of this process, which kept its entries
-        while the cluster was declared stopped.
+        It is empty, as in `NodeJoined`, if there is none.
         """
-        cold = self.cold
         me = self._map.member(self._settings.id)
-        if me is not None and self._runs_through_stop:
-            return me.disk_of
-        if me is None or cold is None or not cold.keepable:
+        if me is None:
             return ""
-        return cold.incarnation if cold.generation == me.tier(Tier.COLD).generation else ""
+        if self._has_run_through_stop:
+            return me.disk_of  # This process has kept its entries while the cluster was stopped.
+
+        # The disk must have been closed cleanly, and not have been reset in the tier map since.
+        disk = self.cold
+        if disk is None or not disk.keepable:
+            return ""
+        was_reset = disk.generation != me.tier(Tier.COLD).generation
+        return "" if was_reset else disk.incarnation
 
     @property
-    def _ledger_of(self) -> str:
-        """The crashed incarnation whose persistent values are on this node's disk, or "".
+    def _crashed_incarnation(self) -> str:
+        """The id of the crashed membership whose persistent values are on this node's disk.
 
-        It is empty unless the cluster is stopped and still regards those values as valid.
+        It is empty, as in `NodeJoined`, unless the cluster is stopped and still trusts the values.
         """
-        cold = self.cold if self.cold and not self.cold.failure else self.missed_changes
         me = self._map.member(self._settings.id)
-        if me is None or cold is None or cold.ledger_map is None or not self._map.is_stopped:
+        if me is None or not self._map.is_stopped:
             return ""
-        is_void = self._map.voids_ledger(me.id, cold.ledger_map)
-        return me.disk_of if process_of(me.disk_of) in cold.processes and not is_void else ""
 
-    def _removed(self, tier_map: TierMap, now: float) -> list[Action]:
+        # If the disk has not opened, the record of the changes that it missed describes it instead.
+        has_disk_opened = self.cold is not None and not self.cold.failure
+        disk = self.cold if has_disk_opened else self.missed_changes
+        if disk is None or disk.ledger_map is None:
+            return ""
+
+        is_trusted = not self._map.voids_ledger(me.id, disk.ledger_map)
+        is_expected_disk = process_of(me.disk_of) in disk.processes
+        return me.disk_of if is_trusted and is_expected_disk else ""
+
+    def _handle_removal(self, tier_map: TierMap, now: float) -> list[Action]:
         """Log that an operator has removed this node, and stop it unless the cluster needs it.
 
         A voter keeps running, because Raft counts it. So does the last node on etcd, as no other
         could accept a `node restore`. Call this only after catching up: a later map may have
         restored the node.
         """
-        self._stays |= tier_map.is_on_etcd and not tier_map.present
-        me = tier_map.member(self._settings.id)
-        why = me.reason if me else ""
-        self._refusal = REMOVED.format(node=self._settings.id, why=why or "removed")
-        removed = log("error", "removed", remedy=self._refusal)
-        if self._stays:
-            return [removed]
-        # The stop continues even if the node is restored meanwhile, and must end with an error.
-        self._exit_error = self._refusal
-        return [removed, *self.stop(now)]
+        self._has_handled_removal = True
+        is_last_node_on_etcd = tier_map.is_on_etcd and not tier_map.present
+        if is_last_node_on_etcd:
+            self._keeps_running_if_removed = True
 
-    def superseded(self, voters: str, now: float) -> list[Action]:
+        me = tier_map.member(self._settings.id)
+        reason = me.reason if me is not None and me.reason else "removed"
+        message = REMOVED.format(node=self._settings.id, why=reason)
+        line = log("error", "removed", remedy=message)
+        if self._keeps_running_if_removed:
+            return [line]
+
+        # The stop continues even if the node is restored meanwhile, and must end with an error.
+        self._exit_error = message
+        return [line, *self.stop(now)]
+
+    def exit_as_superseded(self, voters: str, now: float) -> list[Action]:
         """Exit because ``voters`` have founded a new cluster in place of this node's.
 
         The node does not join that cluster by itself: only an operator knows whether the old one is
         still wanted.
         """
-        return self.end(SUPERSEDED.format(voters=voters, data=self._settings.data), now)
+        message = SUPERSEDED.format(voters=voters, data=self._settings.data)
+        return self.exit_with_error(message, now)
 
-    def _end_if_replaced(self, tier_map: TierMap, now: float) -> list[Action]:
+    def _exit_if_replaced(self, tier_map: TierMap, now: float) -> list[Action]:
         """Exit if a process at another address is UP under this node's id.
 
-        Otherwise the two would keep taking each other's place in the map.
+        Otherwise the two processes would keep displacing each other in the map.
         """
-        settings = self._settings
-        me = tier_map.member(self._settings.id)
-        if me is None or me.state is not NodeState.UP or me.address == settings.address:
+        member = tier_map.member(self._settings.id)
+        if member is None or member.state is not NodeState.UP:
             return []
-        return self.end(REPLACED.format(node=me.id, address=me.address, data=settings.data), now)
+        if member.address == self._settings.address:
+            return []
+
+        message = REPLACED.format(node=member.id, address=member.address, data=self._settings.data)
+        return self.exit_with_error(message, now)
 
     @property
-    def is_superseded(self) -> bool:
+    def is_rejected(self) -> bool:
         """Whether the node is exiting because the cluster rejects it, and so must not serve."""
-        return bool(self._exit_error)
+        return self._exit_error is not None
 
-    def end(self, remedy: str, now: float, event: str = "superseded") -> list[Action]:
+    def exit_with_error(self, message: str, now: float, event: str = "superseded") -> list[Action]:
         """Stop serving at once, and exit with an error. Only the first call has any effect.
 
         Args:
-            remedy: The error message, which tells the operator what is wrong and what to do.
+            message: Tells the operator what is wrong and what to do.
             now: Monotonic seconds.
             event: The event name under which the message is logged.
         """
-        if self._exit_error:
+        if self._exit_error is not None:
             return []
-        self._exit_error = remedy
-        return [log("critical", event, remedy=self._exit_error), *self.stop(now)]
+
+        self._exit_error = message
+        return [log("critical", event, remedy=message), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
         """Announce, once, that the start has succeeded.
@@ -535,8 +647,10 @@ class Lifecycle:
         """
         if self.is_ready or self._joined_at is None or not is_caught_up:
             return []
-        if not is_serving and now - self._joined_at <= READY_TIMEOUT_S:
+        has_timed_out = now - self._joined_at > READY_TIMEOUT_S
+        if not is_serving and not has_timed_out:
             return []
+
         self.is_ready = True
         after_s = round(now - self._started_at, 3)
         return [BecomeReady(), log("info", "ready", serving=is_serving, after_s=after_s)]
@@ -548,155 +662,207 @@ class Lifecycle:
         if self.is_stopping:
             return []
         self.deadline = HandoverDeadline(now)
-        self._log_at = now + LOG_EACH_S
-        self._asked_at = now
+        self._next_log_at = now + LOG_EACH_S
+        self._stop_requested_at = now
         return [TellShard(HandOver()), log("info", "asked_to_stop")]
 
     def hand_over(
-        self, tier_map: TierMap, others_lack: bool, quorum_lost_s: float, now: float
+        self, tier_map: TierMap, has_keys_to_hand_over: bool, quorum_lost_s: float, now: float
     ) -> list[Action]:
-        """Tell the shard to stop serving once the handover is complete, unnecessary or hopeless.
+        """Tell the shard to stop serving, once other members have copied this node's entries.
 
-        ``others_lack`` says that this node still has keys to hand over. The wait ends after
-        HAND_OVER_S without progress, or ELECTION_S without a quorum.
+        The wait also ends if it makes no progress for too long, or if the quorum is gone.
         """
-        if self.deadline is None or self._stop_by is not None:
+        deadline = self.deadline
+        is_shard_stopping = self._shard_stop_deadline is not None
+        if deadline is None or is_shard_stopping:
             return []
-        actions: list[Action] = []
+
         can_commit = quorum_lost_s <= ELECTION_S
         if can_commit and not self.may_leave(now):
             return []
-        if others_lack and self.stage is JoinStage.JOINED and not tier_map.is_stopped:
-            slots = {node: count for node, count in self.deadline.lacking.items() if count}
-            if disks := self._drained_disks(tier_map, slots):
-                self.deadline.postpone(now)
-            if can_commit and now < self.deadline.at:
-                if now < self._log_at:
-                    return []
-                self._log_at = now + LOG_EACH_S
-                if disks:
-                    remedy = NO_DISK.format(disk=disks[0])
-                    return [log("warning", "waits_for_copies", slots=slots, remedy=remedy)]
-                return [log("info", "waits_for_copies", slots=slots)]
-            actions.append(log("warning", "others_lack_copies", slots=slots, quorum=can_commit))
-            if parts := self._turn.sole_parts:
-                actions.append(log("warning", "others_may_lack_parts", parts=parts))
+
+        is_in_running_cluster = self.stage is JoinStage.JOINED and not tier_map.is_stopped
+        if not (has_keys_to_hand_over and is_in_running_cluster):
+            return self._stop_serving(now)
+
+        # A member whose disk is drained makes no progress until an operator restores the disk. That
+        # is planned work, so the handover does not time out meanwhile.
+        missing_slots = {node: count for node, count in deadline.missing_slots.items() if count > 0}
+        drained_disks = self._find_drained_disks(tier_map, missing_slots)
+        if drained_disks:
+            deadline.postpone(now)
+
+        if can_commit and now < deadline.expires_at:
+            return self._log_wait_for_copies(missing_slots, drained_disks, now)
+        return self._log_failed_handover(missing_slots, can_commit) + self._stop_serving(now)
+
+    def _log_wait_for_copies(
+        self, missing_slots: dict[str, int], drained_disks: list[TierRef], now: float
+    ) -> list[Action]:
+        """Tell the operator, every LOG_EACH_S seconds, which members are still copying entries."""
+        if now < self._next_log_at:
+            return []
+        self._next_log_at = now + LOG_EACH_S
+
+        if drained_disks:
+            remedy = NO_DISK.format(disk=drained_disks[0])
+            return [log("warning", "waits_for_copies", slots=missing_slots, remedy=remedy)]
+        return [log("info", "waits_for_copies", slots=missing_slots)]
+
+    def _log_failed_handover(self, missing_slots: dict[str, int], can_commit: bool) -> list[Action]:
+        """Warn that this node stops although other members have not copied all its entries."""
+        lines: list[Action] = [
+            log("warning", "others_lack_copies", slots=missing_slots, quorum=can_commit)
+        ]
+        uncopied_parts = self._shard_report.sole_parts
+        if uncopied_parts:
+            lines.append(log("warning", "others_may_lack_parts", parts=uncopied_parts))
+        return lines
+
+    def _stop_serving(self, now: float) -> list[Action]:
+        """Order the shard to stop serving, and start the timeout for its end."""
         grace_s = self._settings.stop_grace_s
-        self._stop_by = now + SILENT_SHARD_S
-        self.stop_orders.append(order := StopServing(grace_s))
-        return [*actions, TellShard(order), log("info", "stopping", grace_s=grace_s)]
+        order = StopServing(grace_s)
+        self.stop_orders.append(order)
+        self._shard_stop_deadline = now + SILENT_SHARD_S
+        return [TellShard(order), log("info", "stopping", grace_s=grace_s)]
 
     def may_leave(self, now: float) -> bool:
-        """Whether a stopping node may give up its slots.
-
-        The map must show the stop, and other members must have had time to announce theirs: if all
-        stop, each saves its entries instead. An uncommitted announcement is awaited for ELECTION_S.
-        """
-        me = self._me
+        """Return whether this node is stopping, and may now give up its keys."""
         if not self.is_stopping:
             return False
-        if self._is_joining or (me is not None and not me.stopping):
-            return now > self._asked_at + ELECTION_S
-        return me is None or self._map.is_stopped or now >= self._gathers_until
+
+        # The map must show the stop first, unless committing that takes longer than an election.
+        me = self._own_member
+        is_stop_unannounced = me is not None and not me.stopping
+        if self._is_offering_disk or is_stop_unannounced:
+            return now > self._stop_requested_at + ELECTION_S
+
+        if me is None or self._map.is_stopped:
+            return True
+
+        # Other members get time to announce their stops. If all of them stop, each saves its own
+        # entries instead of handing them over.
+        return now >= self._wait_for_other_stops_until
 
     def _stop_proposal(self, me: Member) -> Proposal | None:
         """Return the next command of a clean stop, if one is due.
 
         `NodeStopping` comes first. In a cluster stop, `NodeSaved` follows once the store is closed.
         """
-        node = me.id
-        mine = me.incarnation
-        closed = self._closed
-        if not me.stopping and self._stop_by is None:
-            stopping = NodeStopping(id="", by=node, node=node, incarnation=mine)
-            return Proposal(SUBJECT, ("stop", mine), stopping)
-        if closed is None or not self._map.is_stopped or self._map.stop.report_of(me):
+        is_shard_stopping = self._shard_stop_deadline is not None
+        if not me.stopping and not is_shard_stopping:
+            announcement = NodeStopping(id="", by=me.id, node=me.id, incarnation=me.incarnation)
+            return Proposal(SUBJECT, key=("stop", me.incarnation), command=announcement)
+
+        store = self._store_closed
+        if store is None or not self._map.is_stopped:
             return None
-        saved = NodeSaved(
+        if self._map.stop.report_of(me):
+            return None  # The map already records what this node has saved.
+
+        report = NodeSaved(
             id="",
-            by=node,
-            node=node,
-            incarnation=mine,
-            entries=closed.entries,
-            lost=closed.lost,
-            complete_in=closed.complete_in,
-            is_replicated=closed.is_replicated,
+            by=me.id,
+            node=me.id,
+            incarnation=me.incarnation,
+            entries=store.entries,
+            lost=store.lost,
+            complete_in=store.complete_in,
+            is_replicated=store.is_replicated,
         )
-        return Proposal(SUBJECT, ("saved", mine), saved)
+        return Proposal(SUBJECT, key=("saved", me.incarnation), command=report)
 
     def store_closed(self, closed: StoreClosed, has_quorum: bool, now: float) -> list[Action]:
-        """Record that the shard has closed its store, and log how many entries were saved and lost.
+        """Record that the shard has closed its store; log how many entries were saved and lost."""
+        self._store_closed = closed
+        self._last_needed_at = now
 
-        After a handover nothing counts as lost. If the cluster goes on without a handover, the
-        saved entries count as lost too, because other nodes take over their keys.
-        """
-        self._closed = closed
-        self._needed_at = now
-        me = self._map.member(self._settings.id)
-        tier_map = self._map
-        lost = closed.lost
-        is_ours = me is not None and me.process == self._process_id
-        if me is None or me.handed_over or not is_ours:
-            lost = 0
-        elif not me.disk_of if tier_map.is_stopped else (has_quorum or not me.serves):
-            lost += closed.entries
-        actions: list[Action] = [
-            log(
-                "info", "saved", entries=closed.entries, lost=lost, with_cluster=tier_map.is_stopped
-            )
+        lost_count = self._count_lost_entries(closed, has_quorum)
+        with_cluster = self._map.is_stopped
+        lines: list[Action] = [
+            log("info", "saved", entries=closed.entries, lost=lost_count, with_cluster=with_cluster)
         ]
-        if lost:
+        if lost_count > 0:
             effect = "those that no other node has may be lost; some may be mere statistics"
-            actions.append(log("warning", "entries_not_saved", entries=lost, effect=effect))
-        return actions
+            lines.append(log("warning", "entries_not_saved", entries=lost_count, effect=effect))
+        return lines
 
-    def dismiss(self, silent: Container[str], quorum_lost_s: float, now: float) -> list[Action]:
-        """In a cluster stop, let the shard end once all members have saved their entries.
+    def _count_lost_entries(self, closed: StoreClosed, has_quorum: bool) -> int:
+        """Return how many of this node's entries are lost by its stop.
 
-        Until then the other members may need this node's vote, or its copy of the map. Members that
-        are ``silent`` or reported get only ELECTION_S, since it may be impossible to mark them
-        DOWN.
+        Entries that were saved to disk count too, if the cluster will not use that disk again.
+        """
+        me = self._map.member(self._settings.id)
+        if me is None or me.process != self._process_id or me.handed_over:
+            return 0
+
+        if self._map.is_stopped:
+            is_disk_discarded = not me.disk_of
+        else:
+            # The cluster goes on, and other nodes take over this node's keys.
+            is_disk_discarded = has_quorum or not me.serves
+
+        if is_disk_discarded:
+            return closed.lost + closed.entries
+        return closed.lost
+
+    def dismiss_shard(
+        self, silent_members: Container[str], quorum_lost_s: float, now: float
+    ) -> list[Action]:
+        """When the whole cluster stops, let the shard end once all members have saved their data.
+
+        Until then the other members may need this node's vote, or its copy of the map.
         """
         tier_map = self._map
-        me = self._me
-        if self._closed is None or not tier_map.is_stopped or Dismiss() in self.stop_orders:
+        is_already_dismissed = Dismiss() in self.stop_orders
+        if self._store_closed is None or not tier_map.is_stopped or is_already_dismissed:
             return []
         if self._settings.stay_after_stop and tier_map.stop.ordered and not self.is_signalled:
-            return []  # a supervisor would restart the process, whatever its exit code
-        linger_s = LINGER_S if len(tier_map.members) > 1 else 0.0
-        wait_s = ORDERED_LINGER_S if tier_map.stop.ordered else linger_s
+            return []  # A supervisor would restart the process, whatever its exit code.
+
+        me = self._own_member
         if me is not None and me.stopping:
-            busy = (m for m in tier_map.up if m.stopping and not tier_map.stop.report_of(m))
-            wait_s = ELECTION_S
-            if any(m.id not in silent and not m.unreachable_by for m in busy):
-                self._needed_at = now
-        if now < self._needed_at + wait_s and quorum_lost_s <= ELECTION_S:
+            # Silent members get only this long, since it may be impossible to mark them DOWN.
+            linger_s = ELECTION_S
+            if _is_live_member_saving(tier_map, silent_members):
+                self._last_needed_at = now
+        else:
+            linger_s = _linger_after_stop_s(tier_map)
+
+        can_commit = quorum_lost_s <= ELECTION_S
+        if can_commit and now < self._last_needed_at + linger_s:
             return []
+
         self.stop_orders.append(Dismiss())
         return [TellShard(Dismiss())]
 
-    def _drained_disks(self, tier_map: TierMap, lacking: Container[str]) -> list[TierRef]:
+    def _find_drained_disks(
+        self, tier_map: TierMap, members_missing_copies: Container[str]
+    ) -> list[TierRef]:
         """Return the drained disks that keep other members from taking this stopping node's data.
 
         The list is empty if this node has no readable disk itself.
-
-        ``lacking`` has the ids of the members that still miss copies.
         """
         me = tier_map.member(self._settings.id)
         if me is None or not me.tier(Tier.COLD).is_readable:
             return []
-        return [
-            TierRef(member.id, Tier.COLD)
-            for member in relied_on([m for m in tier_map.serving if m is not me])
-            if member.id in lacking and member.tier(Tier.COLD).admin is AdminState.OUT
-        ]
+
+        other_members = [member for member in tier_map.serving if member is not me]
+        drained_disks = []
+        for member in relied_on(other_members):
+            is_drained = member.tier(Tier.COLD).admin is AdminState.OUT
+            if is_drained and member.id in members_missing_copies:
+                drained_disks.append(TierRef(member.id, Tier.COLD))
+        return drained_disks
 
     def shard_turned(self, turn: ShardTurn, now: float) -> None:
         """Record that the shard is alive, so that a long save is not mistaken for a hang."""
-        self._turned_at = now
-        self._turn = turn
-        if self._stop_by is not None:
-            self._stop_by = now + SILENT_SHARD_S
+        self._shard_reported_at = now
+        self._shard_report = turn
+        if self._shard_stop_deadline is not None:
+            self._shard_stop_deadline = now + SILENT_SHARD_S
 
     def shard_stopped(self, error: str | None, now: float) -> list[Action]:
         """Start the exit after the shard has ended.
@@ -704,13 +870,15 @@ class Lifecycle:
         An end that was not ordered, or not clean, counts as a failure.
         """
         actions: list[Action] = []
-        if self._stop_by is None or error is not None:
+        was_ordered_to_stop = self._shard_stop_deadline is not None
+        if error is not None or not was_ordered_to_stop:
             reason = "stopped" if error is None else error
             actions.append(log("critical", "shard_ended", reason=reason))
-            self._stop_by = now
+            self._shard_stop_deadline = now
             self._counters["shard_failures"] += 1
-        if self._leave_by is None:
-            self._leave_by = now + STOPPED_S
+
+        if self._exit_deadline is None:
+            self._exit_deadline = now + STOPPED_S
         return actions
 
     def _leave_proposal(self) -> Proposal | None:
@@ -720,29 +888,53 @@ class Lifecycle:
         """
         if self.stage is not JoinStage.JOINED:
             return None
+
         node = self._settings.id
-        mine = self.incarnation
-        command = NodeStopped(id="", by=node, node=node, incarnation=mine)
-        return Proposal(SUBJECT, ("leave", mine), command)
+        command = NodeStopped(id="", by=node, node=node, incarnation=self.incarnation)
+        return Proposal(SUBJECT, key=("leave", self.incarnation), command=command)
 
     def finish(self, now: float) -> list[Action]:
-        """End the process once the map shows that it has left, or STOPPED_S after the shard ended.
+        """End a stopping process, once its shard has ended and the map shows that it has left.
 
-        A stopping shard that hangs is treated as ended.
+        Both waits have a timeout.
         """
-        if self._stop_by is None or self._is_finished:
+        if self._shard_stop_deadline is None or self._is_finished:
             return []
-        if self._leave_by is None:
-            is_late = now >= self._stop_by
-            return (
-                self.shard_stopped("it is hung, and may have saved nothing", now) if is_late else []
-            )
+
+        if self._exit_deadline is None:  # The shard is still running.
+            if now >= self._shard_stop_deadline:
+                return self.shard_stopped("it is hung, and may have saved nothing", now)
+            return []
+
         has_left = self.stage is not JoinStage.JOINED
-        if not has_left and now < self._leave_by:
+        if not has_left and now < self._exit_deadline:
             return []
+
         self._is_finished = True
-        ok = not self._counters["shard_failures"]
-        return [log("info", "stopped", told_the_cluster=has_left), Finish(ok, self._exit_error)]
+        has_shard_failed = self._counters["shard_failures"] > 0
+        return [
+            log("info", "stopped", told_the_cluster=has_left),
+            Finish(ok=not has_shard_failed, refusal=self._exit_error or ""),
+        ]
+
+
+def _is_live_member_saving(tier_map: TierMap, silent_members: Container[str]) -> bool:
+    """Return whether a responsive member of a stopping cluster has yet to save its entries."""
+    for member in tier_map.up:
+        is_saving = member.stopping and not tier_map.stop.report_of(member)
+        is_responsive = member.id not in silent_members and not member.unreachable_by
+        if is_saving and is_responsive:
+            return True
+    return False
+
+
+def _linger_after_stop_s(tier_map: TierMap) -> float:
+    """Return how long to keep running after a cluster stop, so that others can get the last map."""
+    if tier_map.stop.ordered:
+        return ORDERED_LINGER_S
+    if len(tier_map.members) > 1:
+        return LINGER_S
+    return 0.0
 
 
 def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
@@ -754,49 +946,63 @@ def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
     me = tier_map.member(node)
     if me is None or node not in tier_map.awaited or not tier_map.has_ledgers:
         return False
-    others = [m for m in tier_map.members if m.id in tier_map.stop.served and m is not me]
-    are_back = all(tier_map.is_back(m) and m.disk_of and not m.has_crashed for m in others)
-    has_replicas = tier_map.copies > 1 and bool(others) and are_back
-    cold = me.tier(Tier.COLD)
-    return me.is_placed and cold.is_usable and not cold.suspect and not has_replicas
+
+    disk = me.tier(Tier.COLD)
+    was_disk_working = me.is_placed and disk.is_usable and not disk.suspect
+
+    other_members = [
+        member
+        for member in tier_map.members
+        if member.id in tier_map.stop.served and member is not me
+    ]
+    are_others_back_with_data = all(
+        tier_map.is_back(member) and member.disk_of and not member.has_crashed
+        for member in other_members
+    )
+    has_replicas = tier_map.copies > 1 and bool(other_members) and are_others_back_with_data
+    return was_disk_working and not has_replicas
 
 
-def _stopping(tier_map: TierMap) -> set[str]:
+def _stopping_incarnations(tier_map: TierMap) -> set[str]:
     """Return the incarnations that have announced a stop."""
-    return {m.incarnation for m in tier_map.members if m.stopping}
+    return {member.incarnation for member in tier_map.members if member.stopping}
 
 
 def _keeps_quorum(tier_map: TierMap) -> bool:
-    """Whether the map can still change after all stopping members have exited."""
-    staying = sum(m.votes and not m.stopping for m in tier_map.up)
-    return tier_map.is_on_etcd or 2 * staying > len(tier_map.raft_voters or tier_map.voters)
+    """Return whether the map can still change after all stopping members have exited."""
+    if tier_map.is_on_etcd:
+        return True
+
+    staying_voters = [member for member in tier_map.up if member.votes and not member.stopping]
+    all_voters = tier_map.raft_voters or tier_map.voters
+    return len(staying_voters) > len(all_voters) / 2
 
 
-def hold_down_s(losses: Sequence[Event], wall: float, longest_s: float) -> float:
-    """How much longer a node has to wait before it rejoins, from 0 to ``longest_s``.
+def rejoin_delay_s(failures: Sequence[Event], wall: float, longest_s: float) -> float:
+    """Return how much longer a node has to wait before it rejoins, from 0 to ``longest_s`` seconds.
 
-    The wait doubles with each recent loss beyond FREE_LOSSES, because each return costs all members
-    work. The losses carry the wall times of other machines, so the result is an estimate.
+    The wait doubles with each recent failure beyond FREE_FAILURES, because each return costs all
+    members work. The events have the wall times of other machines, so the result is an estimate.
     """
-    last = losses[-1].time
-    present = max(wall, last)  # our clock may be behind
-    recent = sum(abs(present - loss.time) < LATELY_S for loss in losses)
-    if recent <= FREE_LOSSES:
+    last_failed_at = failures[-1].time
+    current_time = max(wall, last_failed_at)  # Our clock may be behind.
+
+    recent = [failure for failure in failures if abs(current_time - failure.time) < LATELY_S]
+    excess_failures = len(recent) - FREE_FAILURES
+    if excess_failures <= 0:
         return 0.0
-    total_s = min(2.0 ** (recent - FREE_LOSSES - 1), longest_s)
-    return max(0.0, total_s - (present - last))
+
+    full_delay_s = min(2.0 ** (excess_failures - 1), longest_s)
+    elapsed_s = current_time - last_failed_at
+    return max(0.0, full_delay_s - elapsed_s)
 
 
-def losses_of(node: str, events: Iterable[Event]) -> list[Event]:
-    """Return the events in which the node crashed or was voted out, oldest first.
-
-    `hold_down_s` counts these *losses* to delay the joins of a flapping node. A clean stop is no
-    loss.
-    """
-    return [event for event in events if event.ref == node and _is_loss(event)]
+def failures_of(node: str, events: Iterable[Event]) -> list[Event]:
+    """Return the events in which the node crashed or was voted out, oldest first."""
+    return [event for event in events if event.ref == node and _is_failure(event)]
 
 
-def _is_loss(event: Event) -> bool:
+def _is_failure(event: Event) -> bool:
     """Whether a member was marked DOWN, or restarted before its crash was noticed."""
     was_up = event.from_state == NodeState.UP
     is_planned = event.reason_code is ReasonCode.STOPPED or event.to_state == NodeState.LEFT

@@ -1,4 +1,4 @@
-"""A turn of the control thread: events into the coordinator, and its actions out.
+"""Runs the control thread's event loop: passes events to the coordinator, and does what it says.
 
 Pure; `node/workers/control.py` has the thread, and the simulated worlds run the same turns.
 """
@@ -27,6 +27,7 @@ from .actions import (
     Suspect,
     TellShard,
     UseVoters,
+    log,
 )
 from .coordinator import Coordinator
 from .map_source import Consensus
@@ -70,8 +71,10 @@ class ControlLoop:
         self.finish: Finish | None = None
 
     def pause_s(self, now: float) -> float:
-        """Seconds until the next turn, if no message arrives."""
-        return RECHECK_S if self._late_checks else self._coordinator.pause_s(now)
+        """Return the seconds until the next turn, if no message arrives."""
+        if self._late_checks > 0:
+            return RECHECK_S
+        return self._coordinator.pause_s(now)
 
     def turn(self, messages: Iterable[ControlMessage], now: float, wall: float) -> None:
         """Handle a batch of messages, and then run the coordinator's periodic checks.
@@ -84,12 +87,14 @@ class ControlLoop:
         for message in messages:
             self.handle(message, now, wall)
         self._check_raft_worker(now, wall)
-        # The tick gets the same time as the messages. With a fresh one:
-        # 1. The inbox is read, and the turn takes a second: the host is busy.
-        # 2. Meanwhile the shard's reports of pings from all members wait in the inbox.
-        # 3. The tick finds that nobody was heard for a second, and suspects them all.
-        # This way the next turn sees the gap, and counts it as our own stall.
-        self._carry_out(self._coordinator.tick(now, wall))
+
+        # The tick must use the same time as the messages. If it read the clock again:
+        # 1. The inbox is read, and handling the messages takes a second because the host is busy.
+        # 2. Meanwhile, reports of pings from all members wait in the inbox.
+        # 3. The tick finds that no member was heard for a second, and suspects them all.
+        # With the same time, the next turn sees the gap and counts it as this node's own stall.
+        actions = self._coordinator.tick(now, wall)
+        self._carry_out(actions)
 
     def handle(self, message: ControlMessage, now: float, wall: float) -> None:
         """Pass a message to the coordinator, or to the consensus if it is about connections."""
@@ -106,10 +111,17 @@ class ControlLoop:
         must find it late, because the entire process may just have been paused.
         """
         was_stalled = self._late_checks >= LATE_CHECKS
-        is_urgent = self._late_checks or self._coordinator.is_behind
+
+        # The limit is shorter once the worker has been late, or if another member has a newer map.
+        is_urgent = self._late_checks > 0 or self._coordinator.is_behind
         limit_s = STALLED_BEHIND_S if is_urgent else STALLED_S
-        self._late_checks = self._late_checks + 1 if self._consensus.stalled_s > limit_s else 0
-        if (is_stalled := self._late_checks >= LATE_CHECKS) != was_stalled:
+        if self._consensus.stalled_s > limit_s:
+            self._late_checks += 1
+        else:
+            self._late_checks = 0
+
+        is_stalled = self._late_checks >= LATE_CHECKS
+        if is_stalled != was_stalled:
             self.handle(Stalled(is_stalled), now, wall)
 
     def _carry_out(self, actions: list[Action]) -> None:
@@ -145,7 +157,10 @@ class ControlLoop:
     def _tell_shard(self, order: ShardOrder) -> None:
         """Send an order to the shard. If its inbox is full, have the essential orders resent."""
         if isinstance(order, UseMap):
-            prepare(order.state.map)  # compute the routes here, where no request has to wait
-        if not self._shell.tell_shard(order):
-            self._coordinator.order_lost()
-            self._shell.log(Log("error", "shard_inbox_full", (("order", type(order).__name__),)))
+            # Compute the map's routing tables in this thread, where no request has to wait for it.
+            prepare(order.state.map)
+
+        was_delivered = self._shell.tell_shard(order)
+        if not was_delivered:
+            self._coordinator.resend_essential_orders()
+            self._shell.log(log("error", "shard_inbox_full", order=type(order).__name__))

@@ -1,4 +1,4 @@
-"""Records in the cluster's event log how many costly values were lost. Pure, level-triggered."""
+"""Records in the cluster's event log how many expensive cached values this node has lost."""
 
 from __future__ import annotations
 
@@ -15,30 +15,40 @@ PAUSE_S = 30.0
 
 
 class LossReports:
-    """Proposes `ValuesLost` and `LastCopies`, so that what the shard has found outlasts it."""
+    """Proposes `ValuesLost` and `LastCopies`, so that the record of a loss outlasts the process."""
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._reported = Counter[Loss]()
-        self._due = dict.fromkeys(Loss, -inf)
-        self._known = Counter[tuple[str, Whereabouts]]()  # the version of each decided report
+        self._reported_counts = Counter[Loss]()
+        self._next_report_at = dict.fromkeys(Loss, -inf)
+        # The map version of the last decided `LastCopies`, by its member and whereabouts.
+        self._decided_versions = Counter[tuple[str, Whereabouts]]()
 
-    def proposals(self, turn: ShardTurn, now: float) -> list[Proposal]:
-        proposals = [
-            Proposal(f"{report.whereabouts}:{report.node}", report.known, report)
-            for report in turn.last_copies
-            if report.known > self._known[report.node, report.whereabouts]
-        ]
-        for cause, total in turn.lost:
-            reported = self._reported[cause]
-            if total > reported and now >= self._due[cause]:
-                command = ValuesLost(id="", by=self._node, cause=cause, count=total - reported)
-                proposals.append(Proposal(f"lost:{cause}", reported, command))
+    def proposals(self, shard_report: ShardTurn, now: float) -> list[Proposal]:
+        """Return a proposal for each loss in the shard's report that is not in the map yet."""
+        proposals = []
+
+        # Members that may have the only copies of some values.
+        for last_copies in shard_report.last_copies:
+            decided_version = self._decided_versions[last_copies.node, last_copies.whereabouts]
+            if last_copies.known > decided_version:
+                subject = f"{last_copies.whereabouts}:{last_copies.node}"
+                proposals.append(Proposal(subject, key=last_copies.known, command=last_copies))
+
+        # Values that were lost since the previous report for the same cause.
+        for cause, total_count in shard_report.lost:
+            reported_count = self._reported_counts[cause]
+            new_count = total_count - reported_count
+            if new_count > 0 and now >= self._next_report_at[cause]:
+                command = ValuesLost(id="", by=self._node, cause=cause, count=new_count)
+                proposals.append(Proposal(f"lost:{cause}", key=reported_count, command=command))
+
         return proposals
 
     def decided(self, command: Command, now: float) -> None:
+        """Record that a command of this node was committed, so that no loss is reported twice."""
         if isinstance(command, ValuesLost):
-            self._reported[command.cause] += command.count
-            self._due[command.cause] = now + PAUSE_S
+            self._reported_counts[command.cause] += command.count
+            self._next_report_at[command.cause] = now + PAUSE_S
         elif isinstance(command, LastCopies):
-            self._known[command.node, command.whereabouts] = command.known
+            self._decided_versions[command.node, command.whereabouts] = command.known

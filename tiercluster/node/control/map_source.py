@@ -1,9 +1,9 @@
-"""Where a node's maps come from: its own Raft worker, or the feed of another member.
+"""Gets tier maps from this node's Raft worker, or from a subscription to another member (a feed).
 
-The *feed* is a subscription to that member's map (`map_subscription`). A non-voter always uses a
-feed. A voter uses one while its Raft worker is sick (a full disk, a damaged log) or left behind
-(stalled by its disk, or cut off from a leader that another member still reaches). The node then
-still gets every decision, and sends its proposals through that member.
+A non-voter always uses a feed (`map_subscription`). A voter uses one while its Raft worker cannot
+use its log (a full disk, a damaged file) or is left behind (stalled by its disk, or cut off from a
+leader that another member still reaches). The node then still gets every decision, and sends its
+proposals through that member.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class Consensus:
     ) -> None:
         self._node = node
         self._worker = worker
-        self._workers = workers
+        self._worker_maker = workers
         self._make_feed = make_feed
         self._feed = make_feed(saved, "") if worker is None else None
 
@@ -125,16 +125,26 @@ class Consensus:
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Pass reloaded security keys to the Raft workers and the feed."""
-        self._workers.use_keys(keys)
+        self._worker_maker.use_keys(keys)
         if self._feed is not None:
             self._feed.use_keys(keys)
 
     def subscribe_to_feed(self, state: MapState, first: str = "", anew: bool = False) -> None:
-        """Start to get maps from another member, if one is known. See `SubscribeToFeed`."""
-        if anew and self._feed is not None and first:
+        """Start to get maps from another member, if one is known.
+
+        Args:
+            state: The state to start from.
+            first: The address to try first; may be empty.
+            anew: Whether to replace a running subscription with one that begins at ``first``.
+        """
+        if anew and first and self._feed is not None:
             self._feed.stop(0.0)
             self._feed = None
-        if self._feed is None and (first or any(m.id != self._node for m in state.map.members)):
+        if self._feed is not None:
+            return
+
+        knows_other_member = any(member.id != self._node for member in state.map.members)
+        if first or knows_other_member:
             self._feed = self._make_feed(state, first)
             self._feed.start()
 
@@ -155,26 +165,29 @@ class Consensus:
         ``is_ours`` says that this process replaced the voters by force, so the new worker may vote
         at once (see `UseVoters`).
         """
-        if not self._workers.fits(state.map):
-            self._change_worker(state, is_ours)
-        self._workers.use_map(state.map)
+        if not self._worker_maker.fits(state.map):
+            self._replace_worker(state, is_ours)
+        self._worker_maker.use_map(state.map)
 
-    def _change_worker(self, state: MapState, is_ours: bool) -> None:
+    def _replace_worker(self, state: MapState, is_forced_by_us: bool) -> None:
         """Replace the Raft worker after a change of voters.
 
-        A node that no longer needs a worker subscribes to another member's tier map instead.
+        A node that is no longer a voter subscribes to another member's tier map instead.
+        ``is_forced_by_us`` says that this process has replaced the voters by force.
         """
-        last = self._worker
-        had_vote = self._worker is not None and self._worker.has_vote
-        if last is not None:
-            last.stop(0.0)
-        self._worker = worker = self._workers.next(state, had_vote or is_ours)
-        if worker is None:
+        had_vote = False
+        if self._worker is not None:
+            had_vote = self._worker.has_vote
+            self._worker.stop(0.0)
+
+        self._worker = self._worker_maker.next(state, had_vote or is_forced_by_us)
+        if self._worker is None:
             self.subscribe_to_feed(state)
             return
-        if worker.has_vote:
+
+        if self._worker.has_vote:
             self.leave_feed()
-        worker.start()
+        self._worker.start()
 
     def stop(self) -> None:
         for source in (self._feed, self._worker):

@@ -1,4 +1,4 @@
-"""Gets the map without a Raft worker, by subscribing at another member and proposing through it.
+"""Gets tier maps by subscribing to another member (the upstream), on a node without a Raft worker.
 
 A subscriber delivers the same events as a Raft worker (Applied, LeaderStatus, BarrierDone). The
 member that it subscribes at is its *upstream*. It keeps only an upstream of its own cluster that
@@ -66,7 +66,8 @@ OWN_BARRIER = "barrier:"  # id prefix of this node's own barriers
 # Any other status means that the command is undecided, and has to be proposed again.
 _OUTCOMES = {Status.REFUSED: OutcomeCode.REFUSED, Status.UNKNOWN_REF: OutcomeCode.UNKNOWN}
 
-_decoded = lru_cache(1)(decode_map)  # each map is read twice: to check its cluster, and to apply it
+# Each map is read twice: to check its cluster, and to apply it.
+_decode_map_cached = lru_cache(1)(decode_map)
 
 
 class MemberLink(Protocol):
@@ -85,15 +86,15 @@ class MemberLink(Protocol):
         """Tell the operator that the node at this address belongs to another cluster."""
 
 
-class _Proposal(NamedTuple):
-    """A command that was forwarded to another member, whose reply is due by the time ``until``.
+class _ForwardedCommand(NamedTuple):
+    """A command that was forwarded to another member, whose reply is due by ``deadline``.
 
-    ``barrier`` is the id if the command is one of this node's own barriers, else empty.
+    ``barrier_id`` is None unless the command is one of this node's own barriers.
     """
 
-    until: float
+    deadline: float
     command_id: str
-    barrier: str
+    barrier_id: str | None
     frame: bytes
 
 
@@ -127,17 +128,19 @@ class MapSubscriber:
         deliver: Callable[[ConsensusEvent[Any]], object],
     ) -> None:
         self._seed = seed
-        self._first = (first,) if first and first != seed else ()
+        self._preferred_addresses = [first] if first and first != seed else []
         self._link = link
         self._deliver = deliver
         self._subscribed = SubscribedMap(state, deliver)
+
         self._upstream = Upstream(node)
         self._address: str | None = None  # of the upstream
-        self._is_ours = False  # whether the upstream is known to be of this node's cluster
-        self._foreign: set[str] = set()  # addresses at which another cluster answers
-        self._proposals: dict[int, _Proposal] = {}  # unanswered, by request id
-        self._last_rid = 0
+        self._is_upstream_trusted = False  # whether it is known to be in this node's cluster
+        self._foreign_addresses: set[str] = set()  # at which another cluster answers
         self._renewed_at = -math.inf
+
+        self._unanswered: dict[int, _ForwardedCommand] = {}  # by request id
+        self._last_request_id = 0
 
     def link_checked(self, is_up: bool, is_new: bool, now: float) -> None:
         """Renew the subscription if the connection is new, and otherwise every RENEW_S.
@@ -152,21 +155,29 @@ class MapSubscriber:
         """
         if not is_up:
             self._upstream.disconnected()
-        if is_new or now - self._renewed_at > RENEW_S:
-            known = self._subscribed.map
-            subscribe = Subscribe(
-                known.version, replay=True, digest=known.digest if self._is_ours else ""
-            )
-            query = StatusQuery(brief=True)
-            if self._send(Kind.SUBSCRIBE, subscribe) and self._send(Kind.STATUS, query):
-                self._renewed_at = now
+
+        is_renewal_due = is_new or now - self._renewed_at > RENEW_S
+        if not is_renewal_due:
+            return
+
+        # Without a digest, the upstream sends its map, which shows which cluster it belongs to.
+        known_map = self._subscribed.map
+        digest = known_map.digest if self._is_upstream_trusted else ""
+        subscribe = Subscribe(known_map.version, replay=True, digest=digest)
+        if self._send(Kind.SUBSCRIBE, subscribe) is None:
+            return
+        if self._send(Kind.STATUS, StatusQuery(brief=True)) is not None:
+            self._renewed_at = now
 
     def tick(self, now: float) -> None:
         """Replace the upstream member if it has timed out, and drop overdue proposals."""
         if now > self._upstream.leave_at:
             self._subscribe_to_next(now)
-        for rid in [rid for rid, proposal in self._proposals.items() if proposal.until < now]:
-            self._failed(self._proposals.pop(rid))
+
+        for request_id, command in list(self._unanswered.items()):
+            if command.deadline < now:
+                del self._unanswered[request_id]
+                self._abandon(command)
 
     def suspected(self, node: str, now: float) -> None:
         """Note that a member answers no pings, and switch away if it supplies the tier maps."""
@@ -174,87 +185,110 @@ class MapSubscriber:
 
     def _subscribe_to_next(self, now: float) -> None:
         """Connect to the next member that may supply maps, and assume no quorum meanwhile."""
-        if self._address is not None:
+        had_upstream = self._address is not None
+        if had_upstream:
             self._deliver(LeaderStatus(leader=None, is_leader=False, quorum=False, term=0))
-        self._address = self._upstream.choose(self._subscribed.map, self._seeds(), now)
+
+        known_map = self._subscribed.map
+        self._address = self._upstream.choose(known_map, self._seed_addresses(), now)
         self._link.connect(self._address)
         self._renewed_at = -math.inf
-        self._is_ours = not self._subscribed.map.members
 
-    def _seeds(self) -> tuple[str, ...]:
+        # A node that has no cluster yet accepts any.
+        self._is_upstream_trusted = not known_map.members
+
+    def _seed_addresses(self) -> tuple[str, ...]:
         """Return the configured addresses at which to look for a member to subscribe at.
 
         A DNS name with several addresses is expanded so that each can be tried: the name alone
         might lead to this node.
         """
-        seeds: tuple[str, ...] = self._first
-        for seed in filter(None, self._seed.split(",")):
-            found = self._link.resolve(seed)
-            seeds += found if len(found) > 1 else (seed,)
-        return seeds
+        addresses = list(self._preferred_addresses)
+        for seed in self._seed.split(","):
+            if not seed:
+                continue
 
-    def _send(self, kind: Kind, fields: Fields) -> int:
-        """Send a request to the upstream, and return its id; 0 if there is no connection.
+            resolved_addresses = self._link.resolve(seed)
+            if len(resolved_addresses) > 1:
+                addresses.extend(resolved_addresses)
+            else:
+                addresses.append(seed)
+        return tuple(addresses)
 
-        A proposal must not reach another cluster. Until the upstream is known to be of this one,
-        the proposal gets an id but is not sent; `_map_received` sends it later.
-        """
+    def _send(self, kind: Kind, fields: Fields) -> int | None:
+        """Send a request to the upstream, and return its id; None if there is no connection."""
         if self._address is None:
-            return 0
-        self._last_rid = rid = self._last_rid + 1
-        is_dropped = kind is Kind.PROPOSE and not self._is_ours
-        return rid if is_dropped or self._link.send(kind, rid, fields) else 0
+            return None
+        self._last_request_id += 1
+        request_id = self._last_request_id
+
+        # A proposal must not reach another cluster. Until the upstream is known to be in ours, the
+        # proposal only gets an id, and `_on_map_update` sends it later.
+        if kind is Kind.PROPOSE and not self._is_upstream_trusted:
+            return request_id
+
+        was_sent = self._link.send(kind, request_id, fields)
+        return request_id if was_sent else None
 
     # --- proposals --------------------------------------------------------------------------------
 
     def propose(self, frame: bytes, now: float) -> None:
         """Forward an encoded command to the upstream, unless it awaits an answer already."""
-        if any(proposal.frame == frame for proposal in self._proposals.values()):
-            return  # the member retries it already; our retries would multiply the load
-        command = decode_command(frame)
-        _, is_own, barrier_id = command.id.partition(OWN_BARRIER)
-        barrier = barrier_id if is_own else ""  # an operator's barrier is an ordinary command
-        self._send_proposal(_Proposal(now + PROPOSAL_S, command.id, barrier, frame))
+        if any(pending.frame == frame for pending in self._unanswered.values()):
+            return  # The upstream is already retrying it. Our retries would multiply the load.
 
-    def _send_proposal(self, proposal: _Proposal) -> None:
-        """Forward a proposal, and keep it by request id to match the upstream's answer.
+        # Only this node's own barriers are special. An operator's barrier is an ordinary command.
+        command_id = decode_command(frame).id
+        barrier_id = None
+        if OWN_BARRIER in command_id:
+            _, _, barrier_id = command_id.partition(OWN_BARRIER)
 
-        Without a connection the proposal fails at once.
+        deadline = now + PROPOSAL_S
+        self._forward(_ForwardedCommand(deadline, command_id, barrier_id, frame))
+
+    def _forward(self, command: _ForwardedCommand) -> None:
+        """Send a command to the upstream, and keep it by request id to match the answer.
+
+        Without a connection the command fails at once.
         """
-        if rid := self._send(Kind.PROPOSE, Propose(proposal.frame)):
-            self._proposals[rid] = proposal
+        request_id = self._send(Kind.PROPOSE, Propose(command.frame))
+        if request_id is None:
+            self._abandon(command)
         else:
-            self._failed(proposal)
+            self._unanswered[request_id] = command
 
-    def _failed(self, proposal: _Proposal) -> None:
-        """Abandon a forwarded command that could not be sent or was not decided.
+    def _abandon(self, command: _ForwardedCommand) -> None:
+        """Give up on a forwarded command that could not be sent or was not decided.
 
         The failure of a barrier (a no-op commit) is reported as an event. Other commands need none,
         because their proposers repeat them anyway.
         """
-        if proposal.barrier:
-            self._deliver(BarrierDone(proposal.barrier, ok=False))
+        if command.barrier_id:
+            self._deliver(BarrierDone(command.barrier_id, ok=False))
 
-    def _decided(self, proposal: _Proposal, code: OutcomeCode, reason: str, version: int) -> None:
-        """Record a committed proposal. Its result is delivered once the map has ``version``."""
-        if proposal.barrier:
-            self._subscribed.barrier_decided(proposal.barrier, version)
+    def _on_decided(
+        self, command: _ForwardedCommand, code: OutcomeCode, reason: str, version: int
+    ) -> None:
+        """Record a committed command. Its result is delivered once the map has ``version``."""
+        if command.barrier_id:
+            self._subscribed.queue_barrier(command.barrier_id, version)
         else:
-            self._subscribed.decided(Outcome(proposal.command_id, code, reason, version))
-        self._subscribed.catch_up()
+            self._subscribed.queue_outcome(Outcome(command.command_id, code, reason, version))
+        self._subscribed.deliver_ready_results()
 
-    def _refused(self, proposal: _Proposal, reply: Reply) -> None:
-        """Handle an error reply to a proposal.
+    def _on_error_reply(self, command: _ForwardedCommand, reply: Reply) -> None:
+        """Handle an error reply to a forwarded command.
 
-        A final refusal becomes the command's outcome; any other error leaves the command undecided.
+        A final refusal becomes the command's outcome. Any other error leaves the command undecided.
         """
-        if proposal.barrier or reply.status not in _OUTCOMES:
-            self._failed(proposal)
+        outcome_code = _OUTCOMES.get(reply.status)
+        if outcome_code is None or command.barrier_id:
+            self._abandon(command)
             return
-        code = _OUTCOMES[reply.status]
-        text = getattr(reply.fields, "text", "")
-        outcome = Outcome(proposal.command_id, code, text, reply.map_version)
-        self._subscribed.remember(outcomes=(outcome,))
+
+        reason = getattr(reply.fields, "text", "")
+        outcome = Outcome(command.command_id, outcome_code, reason, reply.map_version)
+        self._subscribed.deliver_outcomes((outcome,))
 
     # --- replies of the member --------------------------------------------------------------------
 
@@ -262,75 +296,98 @@ class MapSubscriber:
         """Handle the upstream's maps, statuses and answers to proposals. Ignore invalid replies."""
         for reply in replies:
             with suppress(ValueError, ProtocolError):
-                self._reply_received(reply, now)
+                self._on_reply(reply, now)
 
-    def _reply_received(self, reply: Reply, now: float) -> None:
+    def _on_reply(self, reply: Reply, now: float) -> None:
         """Dispatch one reply by its type: a map, a status, or the answer to a proposal."""
+        answers_command = reply.rid in self._unanswered
         match reply.fields:
-            case MapUpdate(data=data) if data:  # empty if this node has the same map already
-                self._map_received(reply.fields)
+            case MapUpdate(data=data) if data:  # It is empty if this node already has the map.
+                self._on_map_update(reply.fields)
             case Report():
-                self._status_received(decode_status(reply.fields), now)
-            case Decided(code, reason, version) if reply.rid in self._proposals:
-                outcome = OutcomeCode(code)  # if it is invalid, the proposal goes on waiting
-                self._decided(self._proposals.pop(reply.rid), outcome, reason, version)
-            case _ if reply.rid in self._proposals:
-                self._refused(self._proposals.pop(reply.rid), reply)
+                self._on_status(decode_status(reply.fields), now)
+            case Decided(code, reason, version) if answers_command:
+                # Parse the code first: if it is invalid, the command must go on waiting.
+                outcome_code = OutcomeCode(code)
+                command = self._unanswered.pop(reply.rid)
+                self._on_decided(command, outcome_code, reason, version)
+            case _ if answers_command:
+                command = self._unanswered.pop(reply.rid)
+                self._on_error_reply(command, reply)
 
-    def _map_received(self, update: MapUpdate) -> None:
+    def _on_map_update(self, update: MapUpdate) -> None:
         """Apply a full map or a delta, if it is newer and from this cluster's current voters."""
         assert self._address is not None
-        known = self._subscribed.map
-        was_ours = self._is_ours
-        sent = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
-        if are_different_clusters(sent.founded, known.founded):
-            self._found_foreign(self._address, has_our_name=sent.cluster == known.cluster)
-            return
-        self._foreign.discard(self._address)
-        try:
-            new = self._subscribed.updated(update)
-        except ValueError:
-            if update.base > known.version and was_ours:
-                self._renewed_at = -math.inf  # a gap: request the missing versions at once
-            return
-        self._is_ours = not known.members or _is_of_current_voters(new, known)
-        if self._is_ours and new.version > known.version:
-            self._subscribed.use_map(new, map(decode_event, update.events))
-        if self._is_ours and not was_ours:  # resend proposals left unanswered
-            for rid in list(self._proposals):
-                self._send_proposal(self._proposals.pop(rid))
-        self._subscribed.catch_up()
+        known_map = self._subscribed.map
+        was_trusted = self._is_upstream_trusted
 
-    def _found_foreign(self, address: str, has_our_name: bool) -> None:
+        is_full_map = update.base == 0
+        received = _decode_map_cached(update.data) if is_full_map else decode_delta(update.data)
+        if are_different_clusters(received.founded, known_map.founded):
+            has_our_name = received.cluster == known_map.cluster
+            self._on_foreign_cluster(self._address, has_our_name)
+            return
+        self._foreign_addresses.discard(self._address)
+
+        try:
+            new_map = self._subscribed.map_after(update)
+        except ValueError:
+            has_missed_versions = update.base > known_map.version
+            if has_missed_versions and was_trusted:
+                self._renewed_at = -math.inf  # Renew the subscription at once, to get them.
+            return
+
+        is_trusted = not known_map.members or _is_of_current_voters(new_map, known_map)
+        self._is_upstream_trusted = is_trusted
+        if is_trusted and new_map.version > known_map.version:
+            events = (decode_event(encoded) for encoded in update.events)
+            self._subscribed.use_map(new_map, events)
+        if is_trusted and not was_trusted:
+            self._resend_unanswered()
+        self._subscribed.deliver_ready_results()
+
+    def _resend_unanswered(self) -> None:
+        """Forward all commands that have no answer yet again, under new request ids."""
+        for request_id in list(self._unanswered):
+            command = self._unanswered.pop(request_id)
+            self._forward(command)
+
+    def _on_foreign_cluster(self, address: str, has_our_name: bool) -> None:
         """Record that another cluster answers at an address.
 
-        If that is so at most voters' addresses, and the name is this cluster's, the cluster was
-        founded anew. `Superseded` then makes this node exit.
+        If a cluster with our name answers at the addresses of most voters, then the cluster was
+        founded anew without this node. The `Superseded` event then makes this node exit.
         """
-        self._is_ours = False
-        if address not in self._foreign:
+        self._is_upstream_trusted = False
+        if address not in self._foreign_addresses:
             self._link.report_foreign(address)
-        self._foreign.add(address)
-        voters = self._subscribed.map.voters
-        gone = tuple(m.id for m in voters if m.address in self._foreign)
-        if has_our_name and 2 * len(gone) > len(voters):
-            self._deliver(Superseded(gone))
+            self._foreign_addresses.add(address)
 
-    def _status_received(self, status: NodeStatus, now: float) -> None:
+        voters = self._subscribed.map.voters
+        replaced_voters = tuple(
+            voter.id for voter in voters if voter.address in self._foreign_addresses
+        )
+        if has_our_name and len(replaced_voters) > len(voters) / 2:
+            self._deliver(Superseded(replaced_voters))
+
+    def _on_status(self, status: NodeStatus, now: float) -> None:
         """Pass on the Raft leader and quorum reported by the member that supplies the tier maps.
 
         If that member has a quorum, stay subscribed to it.
         """
-        if not self._is_ours:
+        if not self._is_upstream_trusted:
             return
-        # Deliver it even if unchanged: a sick Raft worker may have reported "no quorum" in between.
+
+        # Deliver the status even if it is unchanged: a failing local Raft worker may have reported
+        # "no quorum" in between.
         self._deliver(
             LeaderStatus(leader=status.leader, is_leader=False, quorum=status.quorum, term=0)
         )
-        # Only a first-hand claim counts, not `hears_quorum`:
+
+        # Only the member's own quorum counts, and not one that it has heard of. Otherwise:
         # 1. etcd dies. n1 notices first and subscribes to n2, which still sees a quorum.
         # 2. n2 notices and subscribes to n1, which has just heard of a quorum from n2.
-        # 3. If each repeated what it was told, they would assure each other of it for ever.
+        # 3. Each repeats what it was told, and they assure each other of a quorum forever.
         if status.quorum:
             self._upstream.confirmed(status.id, now)
 
@@ -354,22 +411,22 @@ class SubscribedMap:
     def __init__(self, state: MapState, deliver: Callable[[ConsensusEvent[Any]], object]) -> None:
         self._state = state
         self._deliver = deliver
-        self._barriers: dict[str, int] = {}  # id: the version that must be applied first
+        self._queued_barriers: dict[str, int] = {}  # id: the version that must be applied first
         # Outcomes whose version is not applied here yet.
-        self._early: deque[Outcome] = deque(maxlen=MAX_OUTCOMES)
+        self._queued_outcomes: deque[Outcome] = deque(maxlen=MAX_OUTCOMES)
 
     @property
     def map(self) -> TierMap:
         return self._state.map
 
-    def updated(self, update: MapUpdate) -> TierMap:
+    def map_after(self, update: MapUpdate) -> TierMap:
         """Return the map that results from a full or incremental update.
 
         Raises:
             ValueError: The update is invalid, or an earlier one is missing.
         """
         if update.base == 0:
-            return _decoded(update.data)
+            return _decode_map_cached(update.data)
         return patch(self._state.map, decode_delta(update.data))
 
     def use_map(self, new: TierMap, events: Iterable[Event]) -> None:
@@ -378,49 +435,55 @@ class SubscribedMap:
         If the map makes this node a voter, its Raft log begins with this state, and the events
         could not be added later.
         """
-        fresh = (event for event in events if event.version > self.map.version)
-        self._state = replace(
-            self._state, map=new, events=(*self._state.events, *fresh)[-MAX_EVENTS:]
-        )
+        new_events = [event for event in events if event.version > self.map.version]
+        all_events = (*self._state.events, *new_events)
+        self._state = replace(self._state, map=new, events=all_events[-MAX_EVENTS:])
         self._deliver(Applied(self._state))
 
-    def remember(self, outcomes: tuple[Outcome, ...]) -> None:
+    def deliver_outcomes(self, outcomes: tuple[Outcome, ...]) -> None:
         """Deliver these outcomes to the coordinator, which then stops repeating their commands."""
         self._state = replace(
             self._state, outcomes=(self._state.outcomes + outcomes)[-MAX_OUTCOMES:]
         )
         self._deliver(Applied(self._state))
 
-    def decided(self, outcome: Outcome) -> None:
+    def queue_outcome(self, outcome: Outcome) -> None:
         """Queue a command's result until this node has the tier map version that it produced.
 
-        `catch_up` then delivers it, so that the coordinator never sees a result before its effect.
-        If a repeated command is answered twice, its result is queued once.
+        That way the coordinator never sees a result before its effect. If a repeated command is
+        answered twice, its result is queued once.
         """
-        if all(early.command_id != outcome.command_id for early in self._early):
-            self._early.append(outcome)
+        if all(early.command_id != outcome.command_id for early in self._queued_outcomes):
+            self._queued_outcomes.append(outcome)
 
-    def barrier_decided(self, barrier_id: str, version: int) -> None:
+    def queue_barrier(self, barrier_id: str, version: int) -> None:
         """Queue the success of a no-op commit, until this node's tier map reaches ``version``."""
-        self._barriers[barrier_id] = version
+        self._queued_barriers[barrier_id] = version
 
-    def catch_up(self) -> None:
-        """Deliver the queued results of commands whose tier map version has now arrived."""
-        # An outcome must not overtake its map:
-        # 1. This node reports n3 as unreachable, and grants it no lease while that is undecided.
-        # 2. The report is the last one needed. Its outcome arrives, the map with n3 DOWN not yet.
-        # 3. The report is decided and n3 seems UP, so this node grants it a lease again, while
-        #    others already serve its keys.
-        version = self._state.map.version
-        known = tuple(o for o in self._early if o.version <= version)
-        if known:
-            early = (o for o in self._early if o.version > version)
-            self._early = deque(early, maxlen=MAX_OUTCOMES)
-            self.remember(outcomes=known)
-        for barrier_id, version in list(self._barriers.items()):
-            if self._state.map.version >= version:
-                del self._barriers[barrier_id]
-                self._deliver(BarrierDone(barrier_id, ok=True, version=version))
+    def deliver_ready_results(self) -> None:
+        """Deliver the queued results of commands whose tier map version has now arrived.
+
+        A result must not overtake its map. Otherwise:
+
+        1. This node reports n3 as unreachable, and grants it no lease while that is undecided.
+        2. The report makes a majority. Its outcome arrives before the map in which n3 is DOWN.
+        3. The report is decided and n3 seems UP, so this node grants it a lease again, while
+           other members already serve its keys.
+        """
+        map_version = self._state.map.version
+
+        ready = [outcome for outcome in self._queued_outcomes if outcome.version <= map_version]
+        if ready:
+            waiting = [
+                outcome for outcome in self._queued_outcomes if outcome.version > map_version
+            ]
+            self._queued_outcomes = deque(waiting, maxlen=MAX_OUTCOMES)
+            self.deliver_outcomes(tuple(ready))
+
+        for barrier_id, barrier_version in list(self._queued_barriers.items()):
+            if barrier_version <= map_version:
+                del self._queued_barriers[barrier_id]
+                self._deliver(BarrierDone(barrier_id, ok=True, version=barrier_version))
 
 
 class Upstream:
@@ -433,51 +496,64 @@ class Upstream:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._member = ""  # the upstream's id, if known
-        self._tried: set[str] = set()  # addresses, in this round
+        self._upstream_id: str | None = None  # None while it is unknown
+        self._tried_addresses: set[str] = set()  # in this round
         self._rounds = 0
-        self._has_subscribed = self._is_confirmed = False
-        self.leave_at = self._suspected_at = -math.inf
+        self._has_subscribed = False  # whether any upstream has ever reported a quorum
+        self._is_confirmed = False  # whether the current one has
+        self._suspected_at = -math.inf
+        self.leave_at = -math.inf
 
     def choose(self, tier_map: TierMap, seeds: Sequence[str], now: float) -> str | None:
-        """Pick the address to try next; None if none is known.
-
-        Each round tries all voters, the seeds, and one non-voter, which may know of new voters. The
-        seeds come first only until a subscription has succeeded: later, a seed may be another name
-        of the member that has just failed.
-        """
-        others = sorted((m for m in tier_map.present if m.id != self._node), key=self._rank)
-        voters = [m.address for m in others if m.votes]
-        addresses = [*voters, *seeds] if self._has_subscribed else [*seeds, *voters]
-        if rest := sorted(m.address for m in others if not m.votes):
-            addresses.append(rest[self._rounds % len(rest)])
-        if not addresses:
+        """Pick the address to subscribe to next, and start its timeout; None if none is known."""
+        other_members = [member for member in tier_map.present if member.id != self._node]
+        other_members.sort(key=self._rank)
+        candidates = self._list_candidates(other_members, seeds)
+        if not candidates:
             return None
-        if self._tried.issuperset(addresses):
-            self._tried = set()
+
+        if self._tried_addresses.issuperset(candidates):  # Begin a new round.
+            self._tried_addresses = set()
             self._rounds += 1
-        address = next(candidate for candidate in addresses if candidate not in self._tried)
-        self._tried.add(address)
-        ids = {member.address: member.id for member in others}
-        self._member = ids.get(address, "")
+        untried = [address for address in candidates if address not in self._tried_addresses]
+        address = untried[0]
+        self._tried_addresses.add(address)
+
+        id_by_address = {member.address: member.id for member in other_members}
+        self._upstream_id = id_by_address.get(address)
         self._is_confirmed = False
         self.leave_at = now + SILENCE_S
         return address
+
+    def _list_candidates(self, other_members: list[Member], seeds: Sequence[str]) -> list[str]:
+        """Return the addresses to try in this round, in order; ``seeds`` are from the settings."""
+        # The seeds come first only until a subscription has succeeded. Later, a seed may be another
+        # name for the member that has just failed.
+        voters = [member.address for member in other_members if member.votes]
+        candidates = [*voters, *seeds] if self._has_subscribed else [*seeds, *voters]
+
+        # Each round also tries a different non-voter, which may know of new voters.
+        non_voters = sorted(member.address for member in other_members if not member.votes)
+        if non_voters:
+            candidates.append(non_voters[self._rounds % len(non_voters)])
+        return candidates
 
     def _rank(self, member: Member) -> tuple[bool, bool, int]:
         """Return a sort key that puts healthy members first, except the upstream just left.
 
         A hash breaks ties, which spreads the subscribers over the voters.
         """
-        is_out = member.state is not NodeState.UP or member.id == self._member
-        spread = xxh3_64_intdigest(f"{self._node} {member.id}".encode())
-        return is_out, bool(member.unreachable_by), spread
+        is_last_resort = member.state is not NodeState.UP or member.id == self._upstream_id
+        is_suspected = bool(member.unreachable_by)
+        tie_breaker = xxh3_64_intdigest(f"{self._node} {member.id}".encode())
+        return is_last_resort, is_suspected, tie_breaker
 
     def confirmed(self, member: str, now: float) -> None:
         """Keep the upstream for another SILENCE_S, because it has reported a quorum."""
-        self._member = member
-        self._tried = set()
-        self._has_subscribed = self._is_confirmed = True
+        self._upstream_id = member
+        self._tried_addresses = set()
+        self._has_subscribed = True
+        self._is_confirmed = True
         self.leave_at = now + SILENCE_S
 
     def disconnected(self) -> None:
@@ -494,6 +570,6 @@ class Upstream:
 
         A node that suspects all members must still stay with one for long enough to get an answer.
         """
-        if member == self._member and now - self._suspected_at > SILENCE_S:
+        if member == self._upstream_id and now - self._suspected_at > SILENCE_S:
             self._suspected_at = now
             self.leave_at = -math.inf

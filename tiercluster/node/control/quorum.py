@@ -1,11 +1,11 @@
-"""This node's part in the consensus: the leader, the quorum, and where its maps come from. Pure.
+"""Tracks whether this node's Raft group has a quorum, and where the node gets its tier maps from.
 
-    its own Raft worker --sick, left behind, lost a split brain--> the feed of another member
+    its own Raft worker --no log, left behind, lost split brain--> the feed of another member
              ^---------------it takes part again------------------------+
 
-A Raft worker is *sick* if it cannot use its log. It is *left behind* if it is *stalled* (it hangs
-with its disk), or *cut off* (it has no quorum, while other members may have one). The *feed* is a
-subscription to another member's map (`map_source`).
+A Raft worker that cannot use its log reports `Sick`. It is *left behind* if it is *stalled* (it
+hangs with its disk), or *cut off* (it has no quorum, while other members may have one). The *feed*
+is a subscription to another member's map (`map_source`).
 
 A node without a vote always uses the feed. After a start, a node has *caught up* once a barrier has
 gone through the log: before that its map may be arbitrarily old.
@@ -39,6 +39,8 @@ ALONE_S = 5.0  # without a quorum for this long, the voters may have changed wit
 
 MEND_S = 10.0  # how long the Raft worker's voters may differ from the map's before `status` says so
 
+_NO_LEADER = LeaderStatus(leader=None, is_leader=False, quorum=False, term=0)
+
 
 class QuorumStatus:
     """Tracks whether this node has a Raft quorum and a current tier map.
@@ -52,7 +54,8 @@ class QuorumStatus:
         is_on_etcd: The map is on etcd, so the worker that may stall has no log on this node.
 
     Attributes:
-        sick: Why the Raft worker cannot take part; empty if it can.
+        missed_recovery_version: The map version in which the voters were replaced by force without
+            this node; None unless this node is still waiting for that map.
         split_brain: The last conflicting history that this node was asked to resolve.
     """
 
@@ -62,33 +65,40 @@ class QuorumStatus:
         self._is_on_etcd = is_on_etcd
         self._process_id = process_id
         self._started_at = now
-        self._join = join
+        self._joins_through = join or None  # None on a voter
         self._seed = seed
-        # The status in effect, which may be a feed's, and the Raft worker's last one.
-        self._leader_status = self._worker_status = LeaderStatus(
-            leader=None, is_leader=False, quorum=False, term=0
-        )
-        # Since when there has been no quorum; None while there is one.
-        self._quorum_lost_at: float | None = now
-        self._barriers = 0
-        self._barrier_due = now
-        self.sick = ""
-        self.counted: RaftCounters | None = None  # None until a Raft worker has reported
+
+        # The status in effect may come from the Raft worker or from a feed.
+        self._leader_status = _NO_LEADER
+        self._worker_status = _NO_LEADER
+        self._quorum_lost_at: float | None = now  # None while there is a quorum
+
+        # Catching up after the start.
         self.is_caught_up = False
-        # The highest map version in any ping, and the member that sent it.
-        self._newest_heard = 0
-        self._newest_from = ""
-        self._behind_since: float | None = None
-        self.is_left_behind = False
+        self._barriers_sent = 0
+        self._next_barrier_at = now
+
+        # The health of this node's Raft worker.
+        self._log_error: str | None = None  # why the worker cannot use its log
+        self._raft_counters: RaftCounters | None = None
+        self._is_stalled = False
         self._is_cut_off = False
-        self._is_alone = False
-        self._is_stalled = False  # whether the Raft worker's loop hangs
-        self.lost_split_brain_in = 0  # the version of a forced reconfiguration not yet applied
+        self._is_long_without_quorum = False
+        self.is_left_behind = False
+        self._behind_since: float | None = None
+
+        # The highest map version in any ping, and the member that sent it.
+        self._newest_peer_version = 0
+        self._newest_peer: str | None = None
+
+        # Conflicts with another history of the map.
+        self.missed_recovery_version: int | None = None
         self._resubscribed_at = -math.inf
         self.split_brain: SplitBrainDetected | None = None
-        self._differs_since: float | None = None
-        # The Raft worker's voters, as text, once they have differed from the map's for MEND_S.
-        self._other_voters = ""
+
+        # A lasting difference between the Raft worker's voters and the map's.
+        self._voters_differ_since: float | None = None
+        self._mismatched_voters: str | None = None
 
     def handle(self, event: ControlEvent, state: MapState, now: float) -> list[Action]:
         """Update the state of the quorum from an event of the consensus.
@@ -98,33 +108,48 @@ class QuorumStatus:
         """
         match event:
             case LeaderStatus():
-                self._leader_reported(event, now)
+                self._on_leader_status(event, now)
             case RaftCounters():
-                self.counted = event
+                self._raft_counters = event
             case Stalled(is_stalled):
-                self._stalled(is_stalled, now)
+                self._set_stalled(is_stalled, now)
                 return [self._stall_log_line()]
             case BarrierDone(barrier_id, ok):
-                if self.barrier_done(barrier_id, ok, now):
+                has_just_caught_up = self.barrier_done(barrier_id, ok, now)
+                if has_just_caught_up:
                     after_s = round(now - self._started_at, 3)
-                    return [
-                        log("info", "caught_up", map_version=state.map.version, after_s=after_s)
-                    ]
+                    version = state.map.version
+                    return [log("info", "caught_up", map_version=version, after_s=after_s)]
             case SplitBrainLost(address, version) if version > state.map.version:
-                return self._split_brain_lost(address, version, state, now)
-            case SplitBrainDetected(since, version):
-                is_news = self.split_brain is None or self.split_brain.since != since
-                self.split_brain = event
-                if is_news:
-                    return [log("critical", "split_brain_detected", its_version=version)]
-            case Sick(reason) if reason != self.sick:
-                self.sick = reason
-                feed = SubscribeToFeed(state, "" if state.map.members else self._seed)
-                return [log("error", "out_of_voting", reason=reason), feed]
+                return self._follow_recovered_cluster(address, version, state, now)
+            case SplitBrainDetected():
+                return self._record_split_brain(event)
+            case Sick(reason):
+                return self._on_log_unusable(reason, state)
             case Healed():
-                self._healed(now)
-                return [log("warning", "voting_again"), LeaveFeed()]
+                return self._on_log_usable_again(now)
         return []
+
+    def _record_split_brain(self, conflict: SplitBrainDetected) -> list[Action]:
+        """Remember a conflicting history of the map, and log it if it is new."""
+        is_known = self.split_brain is not None and self.split_brain.since == conflict.since
+        self.split_brain = conflict
+        if is_known:
+            return []
+        return [log("critical", "split_brain_detected", its_version=conflict.version)]
+
+    def _on_log_unusable(self, reason: str, state: MapState) -> list[Action]:
+        """Get maps from another member, because the local Raft worker cannot use its log."""
+        if reason == self._log_error:
+            return []
+        self._log_error = reason
+
+        if state.map.members:
+            subscribe = SubscribeToFeed(state)
+        else:
+            # There is no map with members' addresses yet, so begin at the configured address.
+            subscribe = SubscribeToFeed(state, first=self._seed)
+        return [log("error", "out_of_voting", reason=reason), subscribe]
 
     def _stall_log_line(self) -> Action:
         """Return the log line for a Raft worker that has stalled or resumed.
@@ -138,46 +163,53 @@ class QuorumStatus:
             return log("info", "waits_for_raft")
         return log("warning", "raft_stalled")
 
-    def _split_brain_lost(
+    def _follow_recovered_cluster(
         self, address: str, version: int, state: MapState, now: float
     ) -> list[Action]:
         """Get tier maps from ``address``, after the Raft voters were replaced without this node.
 
-        This node's own Raft log has been abandoned, so its quorum no longer counts. The
-        subscription is restarted at most once in ALONE_S.
+        ``version`` is the map version of that replacement. This node's own Raft log has been
+        abandoned, so its quorum no longer counts.
         """
-        if now - self._resubscribed_at < ALONE_S:
+        has_resubscribed_recently = now - self._resubscribed_at < ALONE_S
+        if has_resubscribed_recently:
             return []
-        self.lost_split_brain_in = version
+
+        self.missed_recovery_version = version
         self._resubscribed_at = now
-        self._barrier_due = now
-        line = log("warning", "voters_were_recovered", map_version=version, at=address)
-        return [line, SubscribeToFeed(state, address, anew=True)]
+        self._next_barrier_at = now
+        return [
+            log("warning", "voters_were_recovered", map_version=version, at=address),
+            SubscribeToFeed(state, first=address, anew=True),
+        ]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
-        """Have `status` warn if the Raft worker's voters differ from the map's for over MEND_S."""
-        counted = self.counted or RaftCounters()
-        voters = tuple(dict(tier_map.raft_voters))
-        fits = (counted.group, counted.voters) == (tier_map.voters_since, voters)
-        if fits or not (self.is_voter and voters and counted.voters):
-            self._differs_since = None
-            self._other_voters = ""
-        elif self._differs_since is None:
-            self._differs_since = now
-        elif now - self._differs_since > MEND_S:
-            self._other_voters = f"{', '.join(counted.voters)} (since version {counted.group})"
+        """Record a warning for `status` if the Raft worker and the map keep naming other voters."""
+        worker = self._raft_counters or RaftCounters()
+        map_voters = tuple(dict(tier_map.raft_voters))
+        are_comparable = self.is_voter and bool(map_voters) and bool(worker.voters)
+        # A group of voters is identified by the map version in which it was formed.
+        are_equal = worker.group == tier_map.voters_since and worker.voters == map_voters
 
-    def _leader_reported(self, leader_status: LeaderStatus, now: float) -> None:
-        """Record a leader status from the Raft worker, or from the member that supplies maps.
+        if are_equal or not are_comparable:
+            self._voters_differ_since = None
+            self._mismatched_voters = None
+        elif self._voters_differ_since is None:
+            self._voters_differ_since = now
+        elif now - self._voters_differ_since > MEND_S:
+            self._mismatched_voters = f"{', '.join(worker.voters)} (since version {worker.group})"
 
-        Only the Raft worker's status has a term. Late reports from a subscription that is no longer
-        in use are ignored.
+    def _on_leader_status(self, leader_status: LeaderStatus, now: float) -> None:
+        """Record a leader status from the local Raft worker, or from the member that supplies maps.
+
+        Late reports from a subscription that is no longer in use are ignored.
         """
-        if leader_status.term:
+        is_from_local_worker = leader_status.term > 0  # A subscription reports no term.
+        if is_from_local_worker:
             self._worker_status = leader_status
-        elif not self._uses_feed:
-            return
-        self._use_status(leader_status, now)
+
+        if is_from_local_worker or self._uses_feed:
+            self._use_status(leader_status, now)
 
     def note_commit(self, now: float) -> None:
         """Record that there is a quorum now, because a no-op or join of this process committed.
@@ -193,120 +225,155 @@ class QuorumStatus:
     @property
     def _uses_feed(self) -> bool:
         """Whether maps come from a subscription at another member, not from our Raft worker."""
-        return bool(self._join or self.sick or self.is_left_behind)
+        return not self.is_voter or self._log_error is not None or self.is_left_behind
 
     @property
     def is_voter(self) -> bool:
         """Whether this node has the role of a voter, even if it cannot vote now (`is_voting`)."""
-        return not self._join  # only a non-voter has a member to join through
+        return self._joins_through is None
 
     @property
     def is_voting(self) -> bool:
         """Whether this node's own Raft worker works, and has a quorum."""
-        is_out = bool(self.sick) or self._is_stalled or self.is_left_behind
-        return self.is_voter and not is_out and self._worker_status.quorum
+        has_problem = self._log_error is not None or self._is_stalled or self.is_left_behind
+        return self.is_voter and not has_problem and self._worker_status.quorum
 
     @property
-    def fault(self) -> str:
-        """Why this node's own Raft worker does not work, for an operator; empty if it does."""
-        if self.sick or not self._is_stalled:
-            return self.sick
-        return "etcd does not answer" if self._is_on_etcd else "the disk of its Raft log is stuck"
+    def raft_problem(self) -> str | None:
+        """Why this node's own Raft worker does not work, for an operator; None if it works."""
+        if self._log_error is not None:
+            return self._log_error
+        if not self._is_stalled:
+            return None
+        if self._is_on_etcd:
+            return "etcd does not answer"
+        return "the disk of its Raft log is stuck"
 
     def use_role(self, has_vote: bool) -> None:
         """Become a voter or a non-voter, and forget the failures of the replaced Raft worker."""
-        self._join = "" if has_vote else self._join or "the voters"
-        self.sick = ""
+        if has_vote:
+            self._joins_through = None
+        elif self._joins_through is None:
+            self._joins_through = "the voters"
+
+        self._log_error = None
+        self._clear_left_behind()
+
+    def _clear_left_behind(self) -> None:
         self.is_left_behind = False
         self._is_cut_off = False
         self._behind_since = None
 
-    def _healed(self, now: float) -> None:
-        """Use the local Raft worker's leader status again, now that the worker has recovered.
+    def _on_log_usable_again(self, now: float) -> list[Action]:
+        """Return to the local Raft worker, now that it has recovered.
 
         Its last status is reused, because the worker reports only changes.
         """
-        self.sick = ""
+        self._log_error = None
         self._use_status(self._worker_status, now)
+        return [log("warning", "voting_again"), LeaveFeed()]
 
-    def _stalled(self, is_stalled: bool, now: float) -> None:
-        """Assume no quorum while the Raft worker hangs, since its last status may be outdated."""
+    def _set_stalled(self, is_stalled: bool, now: float) -> None:
+        """Record that the Raft worker has begun to hang, or has resumed."""
         self._is_stalled = is_stalled
-        if not self.sick:
-            self._use_status(
-                LeaderStatus(leader=None, is_leader=False, quorum=False, term=0)
-                if is_stalled
-                else self._worker_status,
-                now,
-            )
+        if self._log_error is not None:
+            return  # The leader status comes from another member anyway.
+
+        if is_stalled:
+            # The worker's last status may be outdated, so assume that there is no quorum.
+            self._use_status(_NO_LEADER, now)
+        else:
+            self._use_status(self._worker_status, now)
 
     # --- left behind: the others decide, but the Raft worker does not hear of it ----------------
 
-    def peer_has(self, version: int, node: str) -> None:
+    def record_peer_version(self, version: int, node: str) -> None:
         """Remember which member's ping showed the newest map, as the first place to subscribe."""
-        if version >= self._newest_heard:
-            self._newest_heard = version
-            self._newest_from = node
+        if version >= self._newest_peer_version:
+            self._newest_peer_version = version
+            self._newest_peer = node
 
     def is_behind(self, version: int) -> bool:
         """Return whether a member's ping has shown a map that is newer than ``version``."""
-        return version < self._newest_heard
+        return version < self._newest_peer_version
 
     def subscribe_if_behind(self, state: MapState, now: float) -> list[Action]:
-        """Get maps from another member while this node's Raft worker is stalled or cut off.
+        """Start or stop getting maps from another member, as the local Raft worker's state needs.
 
-        After a lost split brain, the subscription stays until it has delivered the forced
-        reconfiguration.
+        Such a subscription is needed while the worker hangs, or is cut off from the leader.
         """
-        version = state.map.version
-        if self.lost_split_brain_in:
-            if version < self.lost_split_brain_in:
-                return []
-            self.lost_split_brain_in = 0
-            self._resubscribed_at = -math.inf
-            return [] if self.sick or self.is_left_behind else [LeaveFeed()]
-        if self._join or self.sick:  # it uses a feed anyway
-            self.is_left_behind = False
-            self._is_cut_off = False
-            self._behind_since = None
+        map_version = state.map.version
+        if self.missed_recovery_version is not None:
+            if map_version < self.missed_recovery_version:
+                return []  # Stay subscribed until the map with the new voters has arrived.
+            return self._finish_following_recovery()
+
+        is_subscribed_anyway = not self.is_voter or self._log_error is not None
+        if is_subscribed_anyway:
+            self._clear_left_behind()
             return []
 
         actions: list[Action] = []
         was_cut_off = self._is_cut_off
-        self._is_cut_off = self._judge_cut_off(version, now)
+        self._is_cut_off = self._check_if_cut_off(map_version, now)
         if self._is_cut_off != was_cut_off:
             event = "left_behind" if self._is_cut_off else "hears_the_leader_again"
-            actions.append(log("warning", event, map_version=version))
+            actions.append(log("warning", event, map_version=map_version))
 
-        # A stalled worker does not wait for a sign that the others are ahead. If it was the leader,
-        # they may have nothing to decide but this node's own proposals.
-        # If all voters stall at once, they all subscribe to each other, which does no harm. None
-        # of them reports a quorum first-hand, and each returns to its worker when that resumes.
+        return actions + self._switch_map_source(state, now)
+
+    def _finish_following_recovery(self) -> list[Action]:
+        """End the subscription that has delivered a forced change of voters, unless it's needed."""
+        self.missed_recovery_version = None
+        self._resubscribed_at = -math.inf
+        if self._log_error is not None or self.is_left_behind:
+            return []
+        return [LeaveFeed()]
+
+    def _switch_map_source(self, state: MapState, now: float) -> list[Action]:
+        """Subscribe to another member when the Raft worker falls behind, and return afterwards."""
+        # If the worker hangs, subscribe without waiting for a sign that the others are ahead. If it
+        # was the leader, they may have nothing to decide except this node's own proposals.
+        # If all voters hang at once, they all subscribe to each other, which does no harm: none of
+        # them reports a quorum of its own, and each returns to its worker when that resumes.
         was_left_behind = self.is_left_behind
         self.is_left_behind = self._is_stalled or self._is_cut_off
+
         if self.is_left_behind and not was_left_behind:
-            through = state.map.member(self._newest_from)
-            first = through.address if through is not None else self._seed
-            actions.append(SubscribeToFeed(state, first))
-        elif was_left_behind and not self.is_left_behind:
+            return [SubscribeToFeed(state, first=self._best_feed_address(state.map))]
+        if was_left_behind and not self.is_left_behind:
             self._use_status(self._worker_status, now)
-            actions.append(LeaveFeed())
-        return actions
+            return [LeaveFeed()]
+        return []
 
-    def _judge_cut_off(self, version: int, now: float) -> bool:
-        """Return whether the Raft worker has no quorum, although other members may have one.
+    def _best_feed_address(self, tier_map: TierMap) -> str:
+        """Return the address of the member with the newest map, or else the configured address."""
+        if self._newest_peer is not None:
+            member = tier_map.member(self._newest_peer)
+            if member is not None:
+                return member.address
+        return self._seed
 
-        That holds from LEFT_BEHIND_S after either sign: a member has a map newer than ``version``,
-        or the quorum has been missing for ALONE_S, so that the voters may have changed.
+    def _check_if_cut_off(self, map_version: int, now: float) -> bool:
+        """Return whether the local Raft worker has no quorum, although other members may have one.
+
+        There are two signs of that: a member has a map newer than ``map_version``, or the quorum
+        has been missing for so long that the voters may have changed without this node.
         """
         if self._worker_status.quorum:
             self._behind_since = None
             return False
-        can_ask = version > 0 or bool(self._seed)
-        self._is_alone = can_ask and self.quorum_lost_s(now) > ALONE_S
-        if self._behind_since is None and (self.is_behind(version) or self._is_alone):
-            self._behind_since = now
-        return self._behind_since is not None and now - self._behind_since > LEFT_BEHIND_S
+
+        knows_any_address = map_version > 0 or bool(self._seed)
+        self._is_long_without_quorum = knows_any_address and self.quorum_lost_s(now) > ALONE_S
+
+        if self._behind_since is None:
+            if self.is_behind(map_version) or self._is_long_without_quorum:
+                self._behind_since = now
+            return False
+
+        # Allow time for an election, which would deliver the missing maps sooner.
+        return now - self._behind_since > LEFT_BEHIND_S
 
     def _use_status(self, leader_status: LeaderStatus, now: float) -> None:
         """Make this status the current one, and note when the quorum was lost."""
@@ -320,7 +387,7 @@ class QuorumStatus:
     def has_quorum(self) -> bool:
         return self._quorum_lost_at is None
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         """Exclude a time in which the control worker did not run from the time without a quorum."""
         if self._quorum_lost_at is not None:
             self._quorum_lost_at += seconds
@@ -336,37 +403,41 @@ class QuorumStatus:
         """
         if barrier_id != self._barrier_id or self.is_caught_up:
             return False
-        self._barrier_due = now
+
+        self._next_barrier_at = now
         self.is_caught_up = ok
         if ok:
             self.note_commit(now)
         return ok
 
-    def barrier_wanted(self, now: float) -> str:
-        """Return the id of the barrier to send through the Raft log now; "" if none is due.
+    def barrier_wanted(self, now: float) -> str | None:
+        """Return the id of a barrier (a no-op commit) to send now, or None if none is due.
 
         A starting node repeats barriers until one succeeds, because only that proves that its map
         is current.
         """
-        if self.is_caught_up or now < self._barrier_due:
-            return ""
-        self._barriers += 1
-        self._barrier_due = now + BARRIER_AGAIN_S
+        if self.is_caught_up or now < self._next_barrier_at:
+            return None
+
+        self._barriers_sent += 1
+        self._next_barrier_at = now + BARRIER_AGAIN_S
         return self._barrier_id
 
     @property
     def _barrier_id(self) -> str:
-        return f"{self._process_id}/{self._barriers}"
+        return f"{self._process_id}/{self._barriers_sent}"
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         """Return the consensus counters for the metrics."""
-        if (counted := self.counted) is None:
+        counters = self._raft_counters
+        if counters is None:
             return ()
+
         return (
-            ("raft_denied", counted.denied),
-            ("raft_refused", counted.refused),
-            ("raft_digest_mismatches", counted.digest_mismatches),
-            ("raft_failed_frames", counted.failed_frames),
+            ("raft_denied", counters.denied),
+            ("raft_refused", counters.refused),
+            ("raft_digest_mismatches", counters.digest_mismatches),
+            ("raft_failed_frames", counters.failed_frames),
         )
 
     def report(self, map_mismatches: int) -> ConsensusReport:
@@ -374,24 +445,33 @@ class QuorumStatus:
 
         ``map_mismatches`` counts the versions at which another member had a different map.
         """
-        note = self.fault or (f"getting the map from {self._join}" if self._join else "")
-        if not note and self.is_left_behind and not self._is_alone:
-            note = "no contact with the leader, getting the map from another member"
-        is_voting = not note
-        mismatches = map_mismatches + (self.counted.digest_mismatches if self.counted else 0)
-        leader = self._leader_status.leader
-        quorum = self._leader_status.quorum
+        reason_not_voting = self._explain_why_not_voting()
+        is_voting = reason_not_voting is None
+        status = self._leader_status
+        is_from_local_worker = status.term > 0
+        counters = self._raft_counters or RaftCounters()
+
         return ConsensusReport(
-            leader,
-            quorum,
-            is_voting,
-            note,
-            mismatches,
-            is_first_hand=quorum and is_voting and self._leader_status.term > 0,
-            failed_frames=self.counted.failed_frames if self.counted else 0,
-            other_voters=self._other_voters,
+            leader=status.leader,
+            quorum=status.quorum,
+            voting=is_voting,
+            note=reason_not_voting or "",
+            digest_mismatches=map_mismatches + counters.digest_mismatches,
+            is_first_hand=status.quorum and is_voting and is_from_local_worker,
+            failed_frames=counters.failed_frames,
+            other_voters=self._mismatched_voters or "",
             is_log_stuck=self._is_stalled and not self._is_on_etcd,
         )
+
+    def _explain_why_not_voting(self) -> str | None:
+        """Return why this node takes no part in Raft, for an operator; None if it does."""
+        if self.raft_problem is not None:
+            return self.raft_problem
+        if not self.is_voter:
+            return f"getting the map from {self._joins_through}"
+        if self.is_left_behind and not self._is_long_without_quorum:
+            return "no contact with the leader, getting the map from another member"
+        return None
 
 
 def split_brain_proposals(
@@ -401,13 +481,15 @@ def split_brain_proposals(
 
     `ResolveSplitBrain` raises the tier map's version above all versions of the conflicting history.
     """
-    if split_brain is None or split_brain.since != tier_map.recovered_in:
+    if split_brain is None:
         return []
-    since = split_brain.since
-    known = min(split_brain.version, MAX_COUNT)
-    return [
-        Proposal("split_brain", since, ResolveSplitBrain(id="", by=node, since=since, known=known))
-    ]
+    is_resolved = split_brain.since != tier_map.recovered_in
+    if is_resolved:
+        return []
+
+    conflicting_version = min(split_brain.version, MAX_COUNT)
+    command = ResolveSplitBrain(id="", by=node, since=split_brain.since, known=conflicting_version)
+    return [Proposal("split_brain", key=split_brain.since, command=command)]
 
 
 class NextVoters:
@@ -419,26 +501,35 @@ class NextVoters:
     stored the change. Voters answer after the learner, so that their proof is fresh.
 
     Attributes:
-        reached: The last report of the voters that this node reaches as a learner.
+        learner_status: The last report of the voters that this node reaches as a learner.
     """
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self.reached = LearnerStatus(0)
+        self.learner_status = LearnerStatus(0)
 
     def proposals(self, tier_map: TierMap, is_voting: bool) -> list[Proposal]:
-        """Propose `VoterReady` if this node's readiness differs from what the map shows."""
+        """Tell the map whether this node is ready to vote, while a change of voters is pending.
+
+        ``is_voting`` says that this node's current Raft worker works and has a quorum.
+        """
         change = tier_map.voter_change
+        is_change_pending = bool(change.since)
         me = tier_map.member(self._node)
-        if not change.since or me is None or me not in tier_map.next_voters:
+        if not is_change_pending or me is None or me not in tier_map.next_voters:
             return []
+
+        # The learner is the member that is to gain a vote. Current voters answer after it.
         if change.learner == me.id:
             is_ready = not self.obstacle(tier_map)
         else:
             learner = tier_map.member(change.learner)
-            is_ready = is_voting and (learner is None or tier_map.is_ready_to_vote(learner))
+            is_learner_ready = learner is None or tier_map.is_ready_to_vote(learner)
+            is_ready = is_voting and is_learner_ready
+
         if is_ready == tier_map.is_ready_to_vote(me):
-            return []
+            return []  # The map already says so.
+
         command = VoterReady(
             id="",
             by=me.id,
@@ -447,18 +538,23 @@ class NextVoters:
             since=change.since,
             is_ready=is_ready,
         )
-        return [Proposal("vote", command, command)]
+        return [Proposal("vote", key=command, command=command)]
 
-    def obstacle(self, tier_map: TierMap) -> str:
-        """Return why this node cannot become a Raft voter yet; "" if it can or is not to be one."""
+    def obstacle(self, tier_map: TierMap) -> str | None:
+        """Return why this node cannot become a Raft voter yet; None if it can, or isn't asked."""
         change = tier_map.voter_change
         if change.learner != self._node:
-            return ""
-        reached = (
-            self.reached if self.reached.since == change.since else LearnerStatus(change.since)
-        )
-        if 2 * (1 + len(reached.voters)) > len(tier_map.next_voters):
-            return ""
-        silent = ", ".join(m.id for m in tier_map.voters if m.id not in reached.voters)
-        why = reached.problem or f"no Raft link between {change.raft} and {silent}"
-        return f"cannot vote yet: {why}"
+            return None
+
+        links = self.learner_status
+        if links.since != change.since:  # The status is about an earlier change of voters.
+            links = LearnerStatus(change.since)
+
+        reachable_count = len(links.voters) + 1  # including this node
+        if reachable_count > len(tier_map.next_voters) / 2:
+            return None
+
+        if links.problem:
+            return f"cannot vote yet: {links.problem}"
+        unreached = ", ".join(voter.id for voter in tier_map.voters if voter.id not in links.voters)
+        return f"cannot vote yet: no Raft link between {change.raft} and {unreached}"

@@ -1,4 +1,4 @@
-"""When keys may move to their next owners, which need copies first. Pure.
+"""Decides when keys may move to their new owners, which must have copied the entries first.
 
     old_ring in the map --all serving and new members are fully synced--> Rebalanced
     this node stops, or is drained --all other serving members are fully synced--> HandedOver
@@ -17,10 +17,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import holders, is_newcomer
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierMap, relied_on
+
+
+class _SyncedAt(NamedTuple):
+    """The incarnation of a member, and the map version under which it has all its entries."""
+
+    incarnation: str
+    map_version: int
 
 
 class Rebalancer:
@@ -31,10 +39,10 @@ class Rebalancer:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        # For each member: its incarnation, and the map version under which it is fully synced
-        # (0 if it is not).
-        self._fully_synced: dict[str, tuple[str, int]] = {}
-        self._leaving: dict[str, str] = {}  # the incarnation of each member that announced its exit
+        # The members that were fully synced in their latest report.
+        self._fully_synced: dict[str, _SyncedAt] = {}
+        # By member, the incarnation that has announced its exit.
+        self._leaving_incarnations: dict[str, str] = {}
         # By member, its last reported count of parts and values that it has yet to copy to others.
         self.sole_parts: dict[str, int] = {}
         # By member, whether it is stopping with costly values for which no other member had room.
@@ -52,43 +60,54 @@ class Rebalancer:
 
         A leaving member never counts as fully synced, because its copies are about to disappear.
         """
-        self._fully_synced[node] = incarnation, version if is_fully_synced and not is_leaving else 0
+        if is_fully_synced and not is_leaving:
+            self._fully_synced[node] = _SyncedAt(incarnation, version)
+        else:
+            self._fully_synced.pop(node, None)
+
         if is_leaving:
-            self._leaving[node] = incarnation
+            self._leaving_incarnations[node] = incarnation
 
     def proposals(self, tier_map: TierMap) -> list[Proposal]:
-        """Propose `Rebalanced` once all serving members and newcomers are fully synced.
+        """Propose moving the keys to their new owners, once all members have copied their entries.
 
-        That command moves the slots to their owners in the new ring. Only the first serving member
-        proposes it.
-
-        The move also waits while any of those members is reported as unreachable or is out of sync:
-        right after the move, a new owner has the only valid copy of some keys.
+        Only the first serving member makes this proposal. The move also waits while a member is
+        reported as unreachable or is out of sync, because right after the move a new owner has the
+        only valid copy of some keys.
         """
         serving = tier_map.serving
-        if not tier_map.old_ring or not serving or serving[0].id != self._node:
+        is_move_pending = bool(tier_map.old_ring)
+        is_proposer = bool(serving) and serving[0].id == self._node
+        if not (is_move_pending and is_proposer):
             return []
-        names = {m.id for m in serving}
-        version = tier_map.version
-        members = [m for m in tier_map.members if m.serves or is_newcomer(tier_map, m)]
-        are_reached = all(names.isdisjoint(m.out_of_sync) and not m.unreachable_by for m in members)
-        if not (are_reached and self._have_all(members, version)):
-            return []
-        command = Rebalanced(id="", by=self._node, known=version)
-        return [Proposal("rebalance", version, command)]
 
-    def serving_have_all(self, tier_map: TierMap) -> bool:
+        serving_ids = {member.id for member in serving}
+        participants = [
+            member for member in tier_map.members if member.serves or is_newcomer(tier_map, member)
+        ]
+        for member in participants:
+            if member.unreachable_by or serving_ids.intersection(member.out_of_sync):
+                return []
+        if not self._are_fully_synced(participants, tier_map.version):
+            return []
+
+        command = Rebalanced(id="", by=self._node, known=tier_map.version)
+        return [Proposal("rebalance", key=tier_map.version, command=command)]
+
+    def are_serving_members_synced(self, tier_map: TierMap) -> bool:
         """Return whether the serving members have all entries that this tier map gives them."""
-        return self._have_all(tier_map.serving, tier_map.version)
+        return self._are_fully_synced(tier_map.serving, tier_map.version)
 
-    def _have_all(self, members: Sequence[Member], version: int) -> bool:
+    def _are_fully_synced(self, members: Sequence[Member], map_version: int) -> bool:
         """Return whether these members have reported having all their entries under this version.
 
-        Reports from before a member last joined do not count. A member whose disk is drained or has
-        long been failed is represented by the other ``members``, which store its copies.
+        Reports from before a member last joined do not count. A member whose disk is drained or
+        failed long ago is skipped, because the other members store its copies.
         """
-        said = self._fully_synced
-        return all(said.get(m.id) == (m.incarnation, version) for m in relied_on(members))
+        return all(
+            self._fully_synced.get(member.id) == _SyncedAt(member.incarnation, map_version)
+            for member in relied_on(members)
+        )
 
     def has_to_hand_over(self, tier_map: TierMap) -> bool:
         """Return whether this node may hold entries, and another member stays to take them.
@@ -101,23 +120,35 @@ class Rebalancer:
 
     def others_stay(self, tier_map: TierMap) -> bool:
         """Whether any other member is UP and has not announced its exit."""
-        up = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
-        return any(self._leaving.get(m.id) != m.incarnation for m in up)
+        return any(
+            self._leaving_incarnations.get(member.id) != member.incarnation
+            for member in tier_map.members
+            if member.state is NodeState.UP and member.id != self._node
+        )
 
     def hand_over_proposals(self, tier_map: TierMap, is_stopping: bool) -> list[Proposal]:
-        """Propose `HandedOver` if this node is stopping or drained, and others have its entries."""
+        """Propose giving up this node's keys, if it is stopping or drained and that is safe."""
         me = tier_map.member(self._node)
-        if me is None or not (is_stopping or me.is_going) or not self.has_to_hand_over(tier_map):
+        if me is None:
             return []
-        along = _leaving_together(me, tier_map, is_stopping)
-        # If this node gave up its keys first, and let the others catch up afterwards:
-        # 1. A replica of ours is still being backfilled, so we have the only copy of some keys.
-        # 2. We hand over. The replica owns those keys now, and we keep nothing.
-        # 3. Its backfill has no source any more, and planned work has lost acknowledged values.
-        if me.serves and not self._others_have_all([me, *along], tier_map):
+        is_leaving = is_stopping or me.is_going
+        if not is_leaving or not self.has_to_hand_over(tier_map):
             return []
-        if any(self.sole_parts.get(member.id) for member in (me, *along)):
+
+        companions = _find_members_leaving_with(me, tier_map, is_stopping)
+        leaving = [me, *companions]
+
+        # The other members must have the entries first. Otherwise:
+        # 1. Our replica is still being backfilled, so we have the only copy of some keys.
+        # 2. We hand over. The replica now owns those keys, and we keep nothing.
+        # 3. Its backfill has no source any more, so acknowledged values are lost.
+        if me.serves and not self._others_have_entries_of(leaving, tier_map):
             return []
+
+        has_uncopied_parts = any(self.sole_parts.get(member.id) for member in leaving)
+        if has_uncopied_parts:
+            return []
+
         command = HandedOver(
             id="",
             by=self._node,
@@ -125,39 +156,57 @@ class Rebalancer:
             incarnation=me.incarnation,
             known=tier_map.version,
             stops=is_stopping,
-            along=tuple((m.id, m.incarnation) for m in along),
-            keeping=tuple(m.id for m in (me, *along) if self.keeps_last_copies.get(m.id)),
+            along=tuple((member.id, member.incarnation) for member in companions),
+            keeping=tuple(member.id for member in leaving if self.keeps_last_copies.get(member.id)),
         )
-        return [Proposal("hand over", tier_map.version, command)]
+        return [Proposal("hand over", key=tier_map.version, command=command)]
 
-    def _others_have_all(self, going: list[Member], tier_map: TierMap) -> bool:
-        """Return whether other serving members remain, and have all entries of those ``going``.
+    def _others_have_entries_of(self, leaving: list[Member], tier_map: TierMap) -> bool:
+        """Return whether the serving members that stay have all entries of the leaving members."""
+        leaving_ids = {member.id for member in leaving}
+        staying = [member for member in tier_map.serving if member.id not in leaving_ids]
+        if not staying:
+            return False
 
-        All of them must be fully synced, and none may be out of sync with a member that goes.
-        """
-        names = {m.id for m in going}
-        version = tier_map.version
-        others = [m for m in tier_map.serving if m.id not in names]
-        are_in_sync = all(names.isdisjoint(m.out_of_sync) for m in others)
-        return bool(others) and are_in_sync and self._have_all(others, version)
+        # `out_of_sync` lists the owners whose writes a member has missed.
+        if any(leaving_ids.intersection(member.out_of_sync) for member in staying):
+            return False
+        return self._are_fully_synced(staying, tier_map.version)
 
 
-def _leaving_together(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
-    """Return the other members of this machine that can hand over in the same command as ``me``.
+def _find_members_leaving_with(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
+    """Return the other members on this machine that can give up their keys together with ``me``.
 
-    They must be leaving for the same reason. The list is empty if together they have all copies of
-    some slot: then they go one by one, and the slot is copied in between.
+    They must be leaving for the same reason: a stop if ``is_stopping``, and otherwise a drain. The
+    list is empty if together they have all copies of some keys. They then leave one by one, and
+    those keys are copied in between.
     """
-    here = (m for m in tier_map.serving if m is not me and m.machine == me.machine)
-    along = [m for m in here if (m.stopping if is_stopping else m.is_going)]
-    return along if along and me.serves and _can_do_without([me, *along], tier_map) else []
+    same_machine = [
+        member for member in tier_map.serving if member is not me and member.machine == me.machine
+    ]
+    if is_stopping:
+        companions = [member for member in same_machine if member.stopping]
+    else:
+        companions = [member for member in same_machine if member.is_going]
+
+    if companions and me.serves and _can_do_without([me, *companions], tier_map):
+        return companions
+    return []
 
 
-def _can_do_without(going: list[Member], tier_map: TierMap) -> bool:
-    """Return whether every slot would keep a copy if these members all left at once."""
-    names = {m.id for m in going}
-    members = (replace(m, handed_over=True) if m.id in names else m for m in tier_map.members)
-    after = replace(tier_map, members=tuple(members))
-    staying = {m.id for m in relied_on(after.serving)}
-    changes = set(zip(holders(tier_map), holders(after), strict=True))
-    return all(staying.intersection(was, will_be) for was, will_be in changes)
+def _can_do_without(leaving: list[Member], tier_map: TierMap) -> bool:
+    """Return whether every slot (group of keys) would keep a copy if these members left at once."""
+    leaving_ids = {member.id for member in leaving}
+    members_after = tuple(
+        replace(member, handed_over=True) if member.id in leaving_ids else member
+        for member in tier_map.members
+    )
+    map_after = replace(tier_map, members=members_after)
+    staying_ids = {member.id for member in relied_on(map_after.serving)}
+
+    # Each slot needs a member that stays, and that holds the slot both before and afterwards.
+    holder_changes = set(zip(holders(tier_map), holders(map_after), strict=True))
+    return all(
+        staying_ids.intersection(old_holders, new_holders)
+        for old_holders, new_holders in holder_changes
+    )

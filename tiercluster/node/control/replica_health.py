@@ -1,4 +1,4 @@
-"""This node's proposals about backfills and out-of-sync replicas. Pure and level-triggered.
+"""Proposes tier map changes when this node has copied its entries, or a replica fails or recovers.
 
 A backfilling node proposes `NodeBackfilled`, and so begins to serve, once it has copies of all keys
 that it will own. An owner proposes `ReplicaOutOfSync` for a replica that does not confirm its
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from math import inf
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import is_newcomer
 from tiercluster.node.common.messages import ShardTurn
@@ -35,6 +36,13 @@ MAX_IN_SYNC_AFTER_S = 60.0
 CALM_S = 300.0  # contact after which a peer's relapses are forgotten
 
 
+class _Phase(NamedTuple):
+    """A period in which this node has one incarnation, and either is or is not being backfilled."""
+
+    incarnation: str
+    is_backfilling: bool
+
+
 class ReplicaHealth:
     """Proposes tier map changes when this node has synced, or its replicas fail or recover.
 
@@ -43,35 +51,45 @@ class ReplicaHealth:
 
     def __init__(self, node: str) -> None:
         self._node = node
+        self._damper = ReplicaDamper()
+        self._without_quorum_at = -inf
+
+        # From the shard's last report.
+        self._shard_version = 0  # of its map
+        self._is_fully_synced = False
+        self._is_full = False
+        self._timeout_multiplier = 1.0
+        self._visits: tuple[int, ...] = ()
         self._unreachable: frozenset[str] = frozenset()
+
+        # By peer: when its current silence began, and when it was last unreachable.
         self._silent_since: dict[str, float] = {}
-        self._unreachable_at: dict[str, float] = {}  # when a peer was last unreachable
-        # For each peer that has been out of sync, how long it must answer before it is a replica
-        # again.
+        self._unreachable_at: dict[str, float] = {}
+        # For each peer that has been out of sync, how long it must answer to be a replica again.
         self._in_sync_after_s: dict[str, float] = {}
         # The members that are out of sync with this node, in the last map seen.
         self._out_of_sync: frozenset[str] = frozenset()
-        self._damper = ReplicaDamper()
-        self._is_fully_synced = self._is_full = False
-        self._timeout_multiplier = 1.0
-        self._visits: tuple[int, ...] = ()
-        self._without_quorum_at = -inf
-        self._shard_version = 0  # of the map in the shard's last report
-        self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is backfilling
-        self._phase_version = 0
-        # When the backfill last made progress, or else when `_phase` last changed.
+
+        self._phase: _Phase | None = None
+        self._phase_version = 0  # of the map in which the phase began
+        # When the backfill last made progress, or else when the phase began.
         self._progress_at = 0.0
 
     def shard_turned(self, turn: ShardTurn) -> None:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
         self._shard_version = turn.version
         self._visits = turn.visits
-        self._unreachable = turn.unreachable
         self._is_fully_synced = turn.fully_synced
         self._is_full = turn.is_full
         self._timeout_multiplier = turn.timeout_multiplier
-        self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
-        self._unreachable_at.update(dict.fromkeys(turn.unreachable, turn.at))
+
+        # A peer that was already silent keeps the time at which its silence began.
+        self._unreachable = turn.unreachable
+        self._silent_since = {
+            node: self._silent_since.get(node, turn.at) for node in turn.unreachable
+        }
+        for node in turn.unreachable:
+            self._unreachable_at[node] = turn.at
 
     def note_progress(self, now: float) -> None:
         """Restart the backfill's timeout. A large disk under load takes hours to fill."""
@@ -111,43 +129,75 @@ class ReplicaHealth:
         me = tier_map.member(self._node)
         if me is None or me.incarnation != incarnation:
             return []
-        self._note_phase((incarnation, me.backfilling), tier_map.version, now)
-        # The shard's last report must be of this phase:
-        # 1. This node joins. Its shard has not got that map, keeps no slots, and so lacks nothing.
-        # 2. It reports that it is fully synced, and we propose NodeBackfilled.
+
+        # The shard's last report must be from the current phase. Otherwise:
+        # 1. This node joins. Its shard does not have that map yet, and so is missing nothing.
+        # 2. The shard reports that it is fully synced, and we propose `NodeBackfilled`.
         # 3. The node owns keys of which it has no copy.
+        self._track_phase(_Phase(incarnation, me.backfilling), tier_map.version, now)
         if self._shard_version < self._phase_version:
             return []
-        self._note_out_of_sync(tier_map, now)
-        found = []
-        changes = self._changes(tier_map, me, now)
-        # A newcomer's backfill is ended by `Rebalanced` instead.
-        ends_own_backfill = me.backfilling and not is_newcomer(tier_map, me)
+
+        urgent = []
+        if self._may_end_backfill(tier_map, me, others_have_all, now):
+            urgent.append(self._backfilled_proposal(tier_map, me))
+        urgent += self._guest_replica_proposals(tier_map, me)
+
+        # In a large cluster, the remaining changes wait until the map is stable.
+        self._update_backoffs(tier_map, now)
+        delayable = self._replica_proposals(tier_map, me, now)
+        if self._has_caught_up(tier_map, me):
+            delayable.append(self._backfilled_proposal(tier_map, me))
+
+        multiplier = max(timeout_multiplier, self._timeout_multiplier)
+        return urgent + self._damper.due(delayable, tier_map, multiplier, now)
+
+    def _may_end_backfill(
+        self, tier_map: TierMap, me: Member, others_are_synced: bool, now: float
+    ) -> bool:
+        """Return whether this node, which is copying its entries from others, may begin to serve.
+
+        It may once it has all copies, or else if it has run out of room or time.
+        """
+        # The backfill of a member that is new in the ring is ended by `Rebalanced` instead.
+        if not me.backfilling or is_newcomer(tier_map, me):
+            return False
+        if self.has_all_copies(me, tier_map):
+            return True
+
         # Never give up without replicas: the present owners would drop the only copies of the rest.
         has_replicas = tier_map.copies > 1 or not me.is_placed
-        gives_up = has_replicas and (self._is_full or now > self._progress_at + BACKFILL_TIMEOUT_S)
-        if ends_own_backfill and (self.has_all(me, tier_map) or (gives_up and others_have_all)):
-            found.append(self._backfilled(tier_map, me))
-        # Only a node that serves may say that it has caught up:
-        # 1. This node is drained, holds no slots, and so is fully synced. Its proposal is delayed.
-        # 2. It is restored, and begins its backfill.
-        # 3. The proposal is committed, and it would own its keys without their entries.
-        if me.catching_up and me.serves and self.has_all(me, tier_map):
-            changes.append(self._backfilled(tier_map, me))
-        if me.may_visit and me.visits != self._visits and self._shard_version >= tier_map.version:
-            visit = Visit(id="", by=me.id, node=me.id, incarnation=incarnation, slots=self._visits)
-            found.append(Proposal("visit", (incarnation, self._visits), visit))
-        return found + self._damper.due(
-            changes, tier_map, max(timeout_multiplier, self._timeout_multiplier), now
-        )
+        has_timed_out = now > self._progress_at + BACKFILL_TIMEOUT_S
+        cannot_finish = self._is_full or has_timed_out
+        return cannot_finish and has_replicas and others_are_synced
 
-    def _backfilled(self, tier_map: TierMap, me: Member) -> Proposal:
-        """Build the command (`NodeBackfilled`) that says that this node has finished syncing."""
-        # The command names the version of which it is true:
+    def _has_caught_up(self, tier_map: TierMap, me: Member) -> bool:
+        """Return whether this node has fetched the writes that it missed while out of sync."""
+        # Only a node that serves may say that it has caught up. Otherwise:
+        # 1. This node is drained, holds no keys, and so is fully synced. Its proposal is delayed.
+        # 2. It is restored, and begins its backfill.
+        # 3. The proposal is committed, and the node owns its keys without their entries.
+        return bool(me.catching_up) and me.serves and self.has_all_copies(me, tier_map)
+
+    def _guest_replica_proposals(self, tier_map: TierMap, me: Member) -> list[Proposal]:
+        """Propose the slots in which this node is a guest replica, if the map lists other slots.
+
+        A returning member is an extra (guest) replica until its values have been fetched.
+        """
+        is_report_current = self._shard_version >= tier_map.version
+        if not me.may_visit or not is_report_current or me.visits == self._visits:
+            return []
+
+        command = Visit(id="", by=me.id, node=me.id, incarnation=me.incarnation, slots=self._visits)
+        return [Proposal("visit", key=(me.incarnation, self._visits), command=command)]
+
+    def _backfilled_proposal(self, tier_map: TierMap, me: Member) -> Proposal:
+        """Build the proposal that says that this node has finished copying its entries."""
+        # The command names the map version for which that is true. Otherwise:
         # 1. This node is fully synced, and says so. The proposal is delayed.
         # 2. An owner marks this node out of sync, and acknowledges writes without it.
-        # 3. The proposal is committed, and this node would own those keys without the writes.
-        backfilled = NodeBackfilled(
+        # 3. The proposal is committed, and this node owns those keys without the writes.
+        command = NodeBackfilled(
             id="",
             by=self._node,
             node=self._node,
@@ -155,56 +205,42 @@ class ReplicaHealth:
             known=tier_map.version,
             evidence=evidence(fully_synced=int(self._is_fully_synced)),
         )
-        return Proposal(
-            "backfilled", (me.incarnation, me.out_of_sync_version, me.backfilling), backfilled
-        )
+        key = (me.incarnation, me.out_of_sync_version, me.backfilling)
+        return Proposal("backfilled", key, command)
 
-    def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
-        """Propose silent replicas as out of sync, and those that answer again as in sync."""
-        found = []
-        incarnation = me.incarnation
-        is_cut_off = self._is_cut_off(tier_map, me, now)
+    def _replica_proposals(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
+        """Propose silent replicas as out of sync, and replicas that answer again as in sync."""
+        is_isolated = self._is_probably_isolated(tier_map, me, now)
+
+        proposals = []
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
                 continue
-            is_out_of_sync = self._node in member.out_of_sync
-            is_out = self._is_unreachable(member)
-            wanted = is_out and not (
-                is_out_of_sync or is_cut_off or self._is_spared(member.id, now)
-            )
-            if wanted:
-                command: ReplicaOutOfSync | ReplicaInSync = ReplicaOutOfSync(
-                    id="",
-                    by=self._node,
-                    node=member.id,
-                    incarnation=member.incarnation,
-                    by_incarnation=incarnation,
-                    evidence=evidence(reason="confirms no writes"),
-                )
-            elif is_out_of_sync and self._is_reachable_again(member.id, now):
-                command = ReplicaInSync(
-                    id="",
-                    by=self._node,
-                    node=member.id,
-                    incarnation=member.incarnation,
-                    by_incarnation=incarnation,
-                )
-            else:
-                continue
-            found.append(Proposal(f"copies:{member.id}", (member.incarnation, wanted), command))
-        return found
 
-    def has_all(self, me: Member, tier_map: TierMap) -> bool:
+            is_out_of_sync = self._node in member.out_of_sync
+            if is_out_of_sync:
+                if self._is_reachable_again(member.id, now):
+                    proposals.append(_in_sync_proposal(member, owner=me))
+                continue
+
+            is_silent = self._is_unreachable(member)
+            if is_silent and not is_isolated and not self._is_in_grace_period(member.id, now):
+                proposals.append(_out_of_sync_proposal(member, owner=me))
+        return proposals
+
+    def has_all_copies(self, me: Member, tier_map: TierMap) -> bool:
         """Return whether this node has all entries that this tier map assigns to it.
 
         The result is False while a serving owner has stopped replicating to this node, because the
         shard does not count that owner's entries as missing.
         """
-        is_cut_off = any(m.serves and m.id in me.out_of_sync for m in tier_map.members)
-        is_now = self._shard_version >= tier_map.version
-        return self._is_fully_synced and is_now and not is_cut_off
+        is_missing_writes = any(
+            owner.serves and owner.id in me.out_of_sync for owner in tier_map.members
+        )
+        is_report_current = self._shard_version >= tier_map.version
+        return self._is_fully_synced and is_report_current and not is_missing_writes
 
-    def _note_phase(self, phase: tuple[str, bool], version: int, now: float) -> None:
+    def _track_phase(self, phase: _Phase, version: int, now: float) -> None:
         """Record the map version and time at which this node joined, or began or ended a backfill.
 
         Older reports of the shard are ignored, and the backfill's timeout starts here.
@@ -214,26 +250,38 @@ class ReplicaHealth:
             self._phase_version = version
             self._progress_at = now
 
-    def _is_cut_off(self, tier_map: TierMap, me: Member, now: float) -> bool:
-        """Whether this node is probably the isolated one, and so must not blame its replicas."""
-        # 1. This node is isolated, so all its replicas are silent, and they report it.
-        # 2. It reaches the leader again before it reaches them, and marks them out of sync.
-        # 3. They discard their copies, it is voted out, and its keys are lost.
-        # With Raft the map shows their reports by step 2, unless they had no quorum either. On etcd
-        # it can commit before they do.
-        # Only the grantors are counted: members on this node's own host would answer anyway.
-        grantors = set(tier_map.grantors) - {self._node}
-        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id in grantors]
-        may_lack_reports = tier_map.is_on_etcd or now < self._without_quorum_at + REPORTS_DUE_S
-        is_suspected = may_lack_reports or bool(me.unreachable_by)
-        return is_suspected and 2 * sum(map(self._is_unreachable, others)) > len(others)
+    def _is_probably_isolated(self, tier_map: TierMap, me: Member, now: float) -> bool:
+        """Return whether this node, rather than its silent replicas, is probably the one cut off.
+
+        It must then not mark those replicas as out of sync. Otherwise:
+
+        1. This node is isolated, so all its replicas are silent, and they report it as unreachable.
+        2. It reaches the Raft leader again before it reaches them, and marks them out of sync.
+        3. They discard their copies, this node is voted out, and its keys are lost.
+        """
+        # Normally the map shows their reports by step 2. It may not if they had no quorum either,
+        # or on etcd, where this node can commit before they do.
+        had_no_quorum_recently = now < self._without_quorum_at + REPORTS_DUE_S
+        may_be_reported = bool(me.unreachable_by) or had_no_quorum_recently or tier_map.is_on_etcd
+        if not may_be_reported:
+            return False
+
+        # Count only the nodes that grant leases: members on this node's host would answer anyway.
+        grantor_ids = set(tier_map.grantors) - {self._node}
+        grantors = [
+            member
+            for member in tier_map.members
+            if member.state is NodeState.UP and member.id in grantor_ids
+        ]
+        unreachable = [grantor for grantor in grantors if self._is_unreachable(grantor)]
+        return len(unreachable) > len(grantors) / 2
 
     def _is_unreachable(self, member: Member) -> bool:
         """Whether the shard reports the member's current incarnation unreachable."""
         return member.id in self._unreachable and self._shard_version >= member.since_version
 
-    def _is_spared(self, node: str, now: float) -> bool:
-        """Return whether to keep a silent replica a little longer, since this node lacks entries.
+    def _is_in_grace_period(self, node: str, now: float) -> bool:
+        """Return whether to keep a silent replica a little longer, as this node misses entries.
 
         An out-of-sync replica discards its copies, which may be the only ones.
         """
@@ -243,21 +291,54 @@ class ReplicaHealth:
         """Whether an out-of-sync peer has been reachable for long enough to be a replica again."""
         return now - self._unreachable_at.get(node, 0.0) > self._in_sync_after_s[node]
 
-    def _note_out_of_sync(self, tier_map: TierMap, now: float) -> None:
-        """Double the time before a peer is reinstated, whenever it goes out of sync again.
+    def _update_backoffs(self, tier_map: TierMap, now: float) -> None:
+        """Double the wait before a peer is a replica again, each time that it goes out of sync.
 
-        Each change costs every node work, so a flapping peer has to be slowed down. Its history is
-        forgotten after CALM_S.
+        Each change costs every node work, so a flapping peer has to be slowed down.
         """
-        out_of_sync = frozenset(m.id for m in tier_map.members if self._node in m.out_of_sync)
-        for node in out_of_sync - self._out_of_sync:
-            was = self._in_sync_after_s.get(node)
-            longer = IN_SYNC_AFTER_S if was is None else min(2 * was, MAX_IN_SYNC_AFTER_S)
-            self._in_sync_after_s[node] = longer
-        calm = [n for n in self._in_sync_after_s if now - self._unreachable_at.get(n, 0.0) > CALM_S]
-        for node in set(calm) - out_of_sync:
-            del self._in_sync_after_s[node]
+        out_of_sync = frozenset(
+            member.id for member in tier_map.members if self._node in member.out_of_sync
+        )
+        newly_out_of_sync = out_of_sync - self._out_of_sync
         self._out_of_sync = out_of_sync
+
+        for node in newly_out_of_sync:
+            previous_wait_s = self._in_sync_after_s.get(node)
+            if previous_wait_s is None:
+                self._in_sync_after_s[node] = IN_SYNC_AFTER_S
+            else:
+                self._in_sync_after_s[node] = min(2 * previous_wait_s, MAX_IN_SYNC_AFTER_S)
+
+        # Forget the history of peers that have been reachable for a long time.
+        for node in list(self._in_sync_after_s):
+            reachable_s = now - self._unreachable_at.get(node, 0.0)
+            if reachable_s > CALM_S and node not in out_of_sync:
+                del self._in_sync_after_s[node]
+
+
+def _out_of_sync_proposal(replica: Member, owner: Member) -> Proposal:
+    """Build the proposal that lets ``owner`` acknowledge writes without waiting for ``replica``."""
+    command = ReplicaOutOfSync(
+        id="",
+        by=owner.id,
+        node=replica.id,
+        incarnation=replica.incarnation,
+        by_incarnation=owner.incarnation,
+        evidence=evidence(reason="confirms no writes"),
+    )
+    return Proposal(f"copies:{replica.id}", (replica.incarnation, "out of sync"), command)
+
+
+def _in_sync_proposal(replica: Member, owner: Member) -> Proposal:
+    """Build the proposal that makes ``owner`` send its writes to ``replica`` again."""
+    command = ReplicaInSync(
+        id="",
+        by=owner.id,
+        node=replica.id,
+        incarnation=replica.incarnation,
+        by_incarnation=owner.incarnation,
+    )
+    return Proposal(f"copies:{replica.id}", (replica.incarnation, "in sync"), command)
 
 
 # --- Replica damper -------------------------------------------------------------------------------
@@ -280,8 +361,8 @@ class ReplicaDamper:
 
     def __init__(self) -> None:
         self._version = 0
-        self._version_at = 0.0
-        self._wanted_at: dict[tuple[str, Hashable], float] = {}
+        self._map_changed_at = 0.0
+        self._wanted_since: dict[tuple[str, Hashable], float] = {}
 
     def without_quorum(self) -> None:
         """Restart the delays of all wanted changes, while there is no quorum.
@@ -289,7 +370,7 @@ class ReplicaDamper:
         Without a quorum the map only looks stable: the reports about dead members are still to be
         committed.
         """
-        self._wanted_at.clear()
+        self._wanted_since.clear()
 
     def due(
         self, proposals: list[Proposal], tier_map: TierMap, timeout_multiplier: float, now: float
@@ -297,21 +378,27 @@ class ReplicaDamper:
         """Return those of the wanted replica changes that may be proposed now."""
         if tier_map.version != self._version:
             self._version = tier_map.version
-            self._version_at = now
-        wishes = [(proposal.subject, proposal.key) for proposal in proposals]
-        self._wanted_at = {wish: self._wanted_at.get(wish, now) for wish in wishes}
-        if len(tier_map.present) - 1 <= MANY:
+            self._map_changed_at = now
+
+        # Remember since when each change has been wanted, and forget those that no longer are.
+        change_ids = [(proposal.subject, proposal.key) for proposal in proposals]
+        self._wanted_since = {
+            change_id: self._wanted_since.get(change_id, now) for change_id in change_ids
+        }
+
+        peer_count = len(tier_map.present) - 1
+        is_small_cluster = peer_count <= MANY
+        if is_small_cluster:
             return proposals
-        return [
-            proposal
-            for proposal in proposals
-            if now >= self._due_at(proposal, REST_S * timeout_multiplier)
-        ]
 
-    def _due_at(self, proposal: Proposal, rest_s: float) -> float:
-        """Return when a change may be proposed: once the map has been unchanged for ``rest_s``.
+        quiet_s = REST_S * timeout_multiplier
+        return [proposal for proposal in proposals if now >= self._due_at(proposal, quiet_s)]
 
-        The total wait is limited to MAX_RESTS times ``rest_s``.
-        """
-        wanted_at = self._wanted_at[proposal.subject, proposal.key]
-        return min(max(wanted_at, self._version_at) + rest_s, wanted_at + MAX_RESTS * rest_s)
+    def _due_at(self, proposal: Proposal, quiet_s: float) -> float:
+        """Return when a change may be proposed: once the map has been unchanged for ``quiet_s``."""
+        wanted_since = self._wanted_since[proposal.subject, proposal.key]
+        map_is_stable_at = max(wanted_since, self._map_changed_at) + quiet_s
+
+        # The map may never settle, so the total wait is limited.
+        latest_at = wanted_since + MAX_RESTS * quiet_s
+        return min(map_is_stable_at, latest_at)

@@ -1,4 +1,4 @@
-"""When a stopped cluster serves again. Pure and level-triggered.
+"""Decides when a stopped cluster serves again, and detects stops that the tier map did not record.
 
     stopped --all awaited members are back, or `start_wait_s` is over--> ResumeCluster
 
@@ -89,22 +89,27 @@ class Resumption:
     """Detects a cluster stop that was never committed, and decides when a stopped cluster resumes.
 
     Attributes:
-        holds_join: Whether this node must not join yet, because that could invalidate its disk.
+        must_delay_join: Whether joining now could invalidate this node's disk.
     """
 
     def __init__(self, settings: NodeSettings) -> None:
         self._settings = settings
-        self._heard: dict[str, PingReceived] = {}  # each member's last ping
-        self._closed: dict[str, str] = {}  # incarnations that announced their exit without a quorum
+        self._last_pings: dict[str, PingReceived] = {}
+        # By member, the incarnation that announced its exit while there was no quorum.
+        self._exited_incarnations: dict[str, str] = {}
+
         self.belief = Belief.OPEN
         self._believed_since = 0.0
-        self.holds_join = False
-        # What any map has shown so far. A later one may not show it any more.
+        self.must_delay_join = False
+
+        # What any map has shown so far. A later map may not show it any more.
         self._is_settled = False
-        self._follows_stop = False  # this node is a grantor, and a voter had stopped cleanly
+        self._has_seen_stopped_voter = False  # while this node was a grantor
         self._suspects_stop = False  # the last members may have stopped without a quorum
+
+        # The wait for late members of a stopped cluster.
         self._waits_since: float | None = None
-        self._log_at = 0.0
+        self._next_log_at = 0.0
 
     @property
     def is_in_doubt(self) -> bool:
@@ -114,7 +119,7 @@ class Resumption:
         """
         return not RULES[self.belief].may_report
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         """Extend the waits for other members by a time in which the control worker did not run."""
         self._believed_since += seconds
         if self._waits_since is not None:
@@ -122,159 +127,229 @@ class Resumption:
 
     def ping_received(self, ping: PingReceived, has_quorum: bool) -> None:
         """Record that a member is alive, or that it exits while its stop cannot be committed."""
-        self._heard[ping.node] = ping
+        self._last_pings[ping.node] = ping
         if ping.leaving and not has_quorum:
-            self._closed[ping.node] = ping.incarnation
+            self._exited_incarnations[ping.node] = ping.incarnation
 
-    def listen(
+    def detect_unrecorded_stop(
         self,
         tier_map: TierMap,
         incarnation: str,
-        disk_of: str | None,
+        saved_incarnation: str | None,
         timeout_multiplier: float,
         now: float,
     ) -> list[Proposal]:
-        """Propose marking the cluster as stopped (`AwaitDisks`) if it stopped without a record.
+        """Propose marking the cluster as stopped, if it has stopped without recording that.
 
-        Such a stop is suspected in any of these cases:
+        Pings from other members end the suspicion of such a stop, and a long silence confirms it.
 
-        - The tier map shows the process that closed this node's disk as still serving.
-        - A Raft voter has stopped, and the other serving members are no quorum.
-        - The members keep persistent values on disk.
-
-        Pings end the suspicion (`_is_running`), and a long silence confirms it.
-
-        Call this only with a current map. ``disk_of`` is the incarnation (membership id) that
-        closed this node's disk: empty if there is none, and None until the disk is open.
+        Args:
+            tier_map: The map, which must be current.
+            incarnation: The id of this process's membership.
+            saved_incarnation: The id of the membership that closed this node's disk. It is empty if
+                there is none, and None until the disk is open.
+            timeout_multiplier: The factor by which waits are lengthened on a busy host.
+            now: Monotonic seconds.
         """
         node = self._settings.id
-        belief = self._believe(tier_map, incarnation, disk_of)
+        belief = self._assess_cluster(tier_map, incarnation, saved_incarnation)
         if belief is not self.belief:
             self.belief = belief
             self._believed_since = now
         rules = RULES[belief]
-        self.holds_join = not rules.may_join and _is_listed(tier_map.member(node), incarnation)
-        wait_s = rules.patience * self._settings.detector.down_after_s * timeout_multiplier
-        is_alone = belief is Belief.DOUBTING and not _others_serving(tier_map, node)
-        if now < self._believed_since + wait_s and not is_alone:
-            return []
-        command = AwaitDisks(id="", by=node, known=tier_map.version)
-        return [Proposal(SUBJECT, ("await", tier_map.ring_version), command)]
 
-    def _believe(self, tier_map: TierMap, incarnation: str, disk_of: str | None) -> Belief:
+        would_replace_old_process = _lists_earlier_process(tier_map.member(node), incarnation)
+        self.must_delay_join = would_replace_old_process and not rules.may_join
+
+        # Listen for pings first, unless there is no other member that could send any.
+        wait_s = rules.patience * self._settings.detector.down_after_s * timeout_multiplier
+        has_nobody_to_hear = belief is Belief.DOUBTING and not _others_serving(tier_map, node)
+        if now < self._believed_since + wait_s and not has_nobody_to_hear:
+            return []
+
+        command = AwaitDisks(id="", by=node, known=tier_map.version)
+        return [Proposal(SUBJECT, key=("await", tier_map.ring_version), command=command)]
+
+    def _assess_cluster(
+        self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
+    ) -> Belief:
+        """Judge whether the cluster may have stopped, although the map shows it as running."""
         belief = Belief.SETTLED
         if not self._is_settled:
-            belief = self._by_map(tier_map, incarnation, disk_of)
-            is_moot = self._is_moot(belief, tier_map, incarnation, disk_of)
-            is_running = self._is_running(tier_map, incarnation)
-            self._is_settled = tier_map.is_stopped or is_moot or is_running
-        if _is_only_minority_running(tier_map, self._closed | {self._settings.id: disk_of or ""}):
-            return Belief.CERTAIN
-        return Belief.SETTLED if self._is_settled else belief
+            suspicion = self._assess_from_map(tier_map, incarnation, saved_incarnation)
+            self._is_settled = (
+                tier_map.is_stopped
+                or self._is_stop_irrelevant(suspicion, tier_map, incarnation, saved_incarnation)
+                or self._do_pings_show_running_cluster(tier_map, incarnation)
+            )
+            if not self._is_settled:
+                belief = suspicion
 
-    def _by_map(self, tier_map: TierMap, incarnation: str, disk_of: str | None) -> Belief:
-        """Judge from the map and this node's disk, without pings, if the cluster may be stopped."""
-        node = self._settings.id
-        me = tier_map.member(node)
-        others = _others_serving(tier_map, node)
-        is_grantor = node in tier_map.grantors
-        self._follows_stop |= is_grantor and any(map(_has_stopped, tier_map.voters))
-        has_disk = me is not None and me.serves and me.incarnation == disk_of
-        lacked_quorum = self._follows_stop and bool(others) and _lack_quorum(others, tier_map)
-        self._suspects_stop |= has_disk or lacked_quorum
+        # Knowing that members have shut down overrides even a settled question.
+        closed_incarnations = dict(self._exited_incarnations)
+        closed_incarnations[self._settings.id] = saved_incarnation or ""
+        if _is_only_minority_running(tier_map, closed_incarnations):
+            return Belief.CERTAIN
+        return belief
+
+    def _assess_from_map(
+        self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
+    ) -> Belief:
+        """Judge from the map and this node's disk alone whether the cluster may have stopped."""
+        self._look_for_signs_of_stop(tier_map, saved_incarnation)
         if self._suspects_stop:
             return Belief.DOUBTING
+
+        # A crash of the cluster matters only if the members keep persistent values (ledgers).
         if not tier_map.has_ledgers:
             return Belief.OPEN
-        if _is_listed(me, incarnation):
+
+        # Only grantors, the nodes that grant leases, get enough pings to decide.
+        me = tier_map.member(self._settings.id)
+        is_grantor = self._settings.id in tier_map.grantors
+        if _lists_earlier_process(me, incarnation):
             return Belief.DOUBTING if is_grantor else Belief.DEFERRING
-        # A grantor that had no slots joins at once, but must listen before it reports anybody:
+
+        # A grantor that had no keys joins at once, but must listen before it reports anybody:
         # 1. A, the only voter, is backfilling when the power fails. B serves, and has a ledger.
         # 2. Both start. B gets no pings, and waits for A to decide. A joins, and votes B out.
         is_up = _has_joined(me, incarnation) and me in tier_map.up
         return Belief.DOUBTING if is_grantor and is_up else Belief.OPEN
 
-    def _is_moot(
-        self, belief: Belief, tier_map: TierMap, incarnation: str, disk_of: str | None
-    ) -> bool:
-        """Return whether it no longer matters if the cluster stopped without recording that.
+    def _look_for_signs_of_stop(self, tier_map: TierMap, saved_incarnation: str | None) -> None:
+        """Remember any sign that the last members stopped cleanly, but could not commit that."""
+        node = self._settings.id
 
-        It matters only while joining, or voting members out, could invalidate the entries saved on
-        a disk.
+        # The map shows the process that has closed this node's disk as still serving.
+        me = tier_map.member(node)
+        if me is not None and me.serves and me.incarnation == saved_incarnation:
+            self._suspects_stop = True
+
+        # A voter has stopped, and the other serving members are too few for a quorum.
+        if node in tier_map.grantors and any(
+            voter.has_stopped_cleanly for voter in tier_map.voters
+        ):
+            self._has_seen_stopped_voter = True
+        others = _others_serving(tier_map, node)
+        if self._has_seen_stopped_voter and others and not _include_quorum(others, tier_map):
+            self._suspects_stop = True
+
+    def _is_stop_irrelevant(
+        self, belief: Belief, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
+    ) -> bool:
+        """Return whether it no longer matters if the cluster has stopped without recording that.
+
+        It matters only while joining, or voting members out, could invalidate a disk's entries.
         """
         me = tier_map.member(self._settings.id)
-        # A voter that has crashed still serves in the map, until its next process has joined.
-        if belief is not Belief.DOUBTING and not self._follows_stop:
+
+        # Without any suspicion, keep watching until this process has joined. Until then the map may
+        # still show a crashed voter as serving.
+        if belief is not Belief.DOUBTING and not self._has_seen_stopped_voter:
             return _has_joined(me, incarnation)
+
+        # The disks of other serving members are still at stake.
         if _others_serving(tier_map, self._settings.id):
             return False
-        if me is None or not _is_listed(me, incarnation):
+        if me is None or not _lists_earlier_process(me, incarnation):
             return True
-        # The last member must not be sure before it knows its disk:
-        # 1. It has the map first. Nobody else serves, so there seems to be nothing to wait for.
-        # 2. Its disk opens, and it joins a running cluster, with no member left to backfill from.
-        # 3. Those that are back serve at once, without the entries that are on that disk.
-        return not (tier_map.has_ledgers or disk_of in (None, me.incarnation))
 
-    def _is_running(self, tier_map: TierMap, incarnation: str) -> bool:
+        # This node was the last to serve, so it must know its own disk first. Otherwise:
+        # 1. It gets the map. Nobody else serves, so there seems to be nothing to wait for.
+        # 2. Its disk opens, and it joins a running cluster, with no member left to backfill from.
+        # 3. The members that are back serve at once, without the entries on that disk.
+        is_disk_unknown = saved_incarnation is None
+        has_saved_entries = saved_incarnation == me.incarnation
+        return not (is_disk_unknown or has_saved_entries or tier_map.has_ledgers)
+
+    def _do_pings_show_running_cluster(self, tier_map: TierMap, incarnation: str) -> bool:
         """Return whether pings show that the cluster still runs, or can run without losing data."""
         node = self._settings.id
-        grantors = tier_map.grantors
         others = _others_serving(tier_map, node)
-        heard = {m.id: ping for m in others if (ping := self._last_ping(m))}
-        # Only grantors hear all members. Another node must not declare a stop for lack of pings.
-        counts_pings = tier_map.has_ledgers and (node in grantors or not self._suspects_stop)
-        if not (heard and counts_pings):
-            return bool(heard)
-        # One ping proves nothing:
-        # 1. A and B crash together. C runs on without a lease, so nobody writes.
-        # 2. A starts, and hears C. It joins without its ledger, and they vote B out.
-        # 3. The keys of A and B are lost, although both disks have their current values.
-        if 2 * len(heard.keys() & grantors) > len(grantors):
+        pings = {}
+        for member in others:
+            ping = self._last_ping(member)
+            if ping is not None:
+                pings[member.id] = ping
+        if not pings:
+            return False
+
+        # Only grantors, the nodes that grant leases, hear all members. Another node must not
+        # declare a stop merely because it gets few pings.
+        grantors = tier_map.grantors
+        needs_several_pings = tier_map.has_ledgers and (node in grantors or not self._suspects_stop)
+        if not needs_several_pings:
             return True
-        silent = [m.id for m in others if m.id not in heard]
-        if _is_listed(tier_map.member(node), incarnation):
-            silent.append(node)
-        return not silent or (len(silent) == 1 and _have_copies(silent[0], heard, tier_map))
+
+        # With persistent values, one ping proves nothing:
+        # 1. A and B crash together. C runs on without a lease, so nobody writes.
+        # 2. A starts, and hears C. It joins without its persistent values, and they vote B out.
+        # 3. The keys of A and B are lost, although both disks have their current values.
+        live_grantors = pings.keys() & grantors
+        if len(live_grantors) > len(grantors) / 2:
+            return True
+
+        # The cluster can also run if at most one member is missing, and that one has replicas.
+        missing = [member.id for member in others if member.id not in pings]
+        if _lists_earlier_process(tier_map.member(node), incarnation):
+            missing.append(node)
+        if not missing:
+            return True
+        return len(missing) == 1 and _have_copies(missing[0], pings, tier_map)
 
     def resume(
         self, tier_map: TierMap, timeout_multiplier: float, now: float
     ) -> tuple[list[Proposal], list[Action]]:
-        """Propose `ResumeCluster` once all awaited members are back, or `start_wait_s` is over.
+        """Propose that a stopped cluster resumes, once all members are back or the wait is over.
 
         Call this only while this node is a member, and is not stopping.
+
+        Returns:
+            The proposal, if it is due, and any log line about the wait.
         """
         if not tier_map.is_stopped:
             self._waits_since = None
             return [], []
-        late = tier_map.awaited
-        back = [m for m in tier_map.up if tier_map.is_back(m)]
-        # The timeout does not run while fewer members are back than are missing; new members do not
-        # count. Otherwise one node that was started by mistake would end the stop, and invalidate
-        # all other disks. Nor does the timeout run while members are still saving.
-        placed = {node for node, *_ in tier_map.ring}
-        are_few = sum(bool(m.disk_of) or m.id in placed for m in back) < len(late)
-        is_held = are_few or any(m.stopping for m in tier_map.members)
-        if self._waits_since is None or is_held:
+
+        is_timeout_suspended = _is_resume_timeout_suspended(tier_map)
+        if self._waits_since is None or is_timeout_suspended:
             self._waits_since = now
-        left_s = self._waits_since + self._settings.start_wait_s - now
-        if late and (left_s > 0 or is_held):
-            return [], self._log_wait(late, left_s, now)
-        # The map does not prove that a member is back, and neither does an old ping:
-        # 1. A comes back, pings us, and is stopped again while there is no quorum. It stays UP.
-        # 2. The last awaited members come back, and we resume just before A's next process joins.
-        # 3. That process joins a running cluster, and gives up its disk.
-        # Grantors hear all members this often; other nodes may have to leave the proposal to them.
-        since = now - self._settings.detector.down_after_s * timeout_multiplier
-        others = (m for m in tier_map.up if m.id != self._settings.id)
-        if not all(m in back and self._is_alive(m, since) for m in others):
+        remaining_s = self._waits_since + self._settings.start_wait_s - now
+
+        late_members = tier_map.awaited
+        if late_members and (remaining_s > 0 or is_timeout_suspended):
+            return [], self._log_wait(late_members, remaining_s, now)
+        if not self._are_up_members_alive(tier_map, timeout_multiplier, now):
             return [], []
-        command = ResumeCluster(id="", by=self._settings.id, since=tier_map.stop.since, late=late)
-        return [Proposal(SUBJECT, (tier_map.stop.since, late), command)], []
+
+        stop_version = tier_map.stop.since
+        command = ResumeCluster(id="", by=self._settings.id, since=stop_version, late=late_members)
+        return [Proposal(SUBJECT, key=(stop_version, late_members), command=command)], []
+
+    def _are_up_members_alive(
+        self, tier_map: TierMap, timeout_multiplier: float, now: float
+    ) -> bool:
+        """Return whether each other UP member has rejoined since the stop, and has just pinged.
+
+        The map alone does not prove that a member is back, and neither does an old ping:
+
+        1. A comes back, pings us, and is stopped again while there is no quorum. It stays UP.
+        2. The last awaited members come back, and we resume just before A's next process joins.
+        3. That process joins a running cluster, and so has to discard its disk.
+
+        Only the nodes that grant leases are sure to hear all members this often. Other nodes may
+        have to leave resuming the cluster to them.
+        """
+        oldest_ping_at = now - self._settings.detector.down_after_s * timeout_multiplier
+        return all(
+            tier_map.is_back(member) and self._is_alive(member, since=oldest_ping_at)
+            for member in tier_map.up
+            if member.id != self._settings.id
+        )
 
     def _last_ping(self, member: Member) -> PingReceived | None:
         """Return the member's last ping, if it came from the incarnation that the map shows."""
-        ping = self._heard.get(member.id)
+        ping = self._last_pings.get(member.id)
         return ping if ping and ping.incarnation == member.incarnation else None
 
     def _is_alive(self, member: Member, since: float) -> bool:
@@ -282,16 +357,40 @@ class Resumption:
         ping = self._last_ping(member)
         return ping is not None and ping.at >= since and not ping.leaving
 
-    def _log_wait(self, late: tuple[str, ...], left_s: float, now: float) -> list[Action]:
-        """Tell the operator, every LOG_EACH_S, which members the cluster is waiting for."""
-        if now < self._log_at:
+    def _log_wait(
+        self, late_members: tuple[str, ...], remaining_s: float, now: float
+    ) -> list[Action]:
+        """Tell the operator, every LOG_EACH_S seconds, which members the cluster is waiting for."""
+        if now < self._next_log_at:
             return []
-        self._log_at = now + LOG_EACH_S
-        return [log("info", "waits_for_members", members=", ".join(late), left_s=round(left_s))]
+        self._next_log_at = now + LOG_EACH_S
+
+        names = ", ".join(late_members)
+        return [log("info", "waits_for_members", members=names, left_s=round(remaining_s))]
+
+
+def _is_resume_timeout_suspended(tier_map: TierMap) -> bool:
+    """Return whether a stopped cluster has to wait for its missing members without a time limit.
+
+    That is so while members are still saving their entries, or while fewer members are back than
+    are missing. Otherwise one node that was started by mistake would resume the cluster, and so
+    invalidate all other disks.
+    """
+    if any(member.stopping for member in tier_map.members):
+        return True
+
+    # New members have neither a saved disk nor a position in the ring, and do not count.
+    ring_nodes = {node for node, *_ in tier_map.ring}
+    returned_members = [
+        member
+        for member in tier_map.up
+        if tier_map.is_back(member) and (member.disk_of or member.id in ring_nodes)
+    ]
+    return len(returned_members) < len(tier_map.awaited)
 
 
 def _others_serving(tier_map: TierMap, node: str) -> list[Member]:
-    return [m for m in tier_map.serving if m.id != node]
+    return [member for member in tier_map.serving if member.id != node]
 
 
 def _has_joined(me: Member | None, incarnation: str) -> bool:
@@ -299,42 +398,53 @@ def _has_joined(me: Member | None, incarnation: str) -> bool:
     return me is not None and me.process == process_of(incarnation)
 
 
-def _is_listed(me: Member | None, incarnation: str) -> bool:
+def _lists_earlier_process(me: Member | None, incarnation: str) -> bool:
     """Whether the map still shows an earlier process of this node as serving."""
     return me is not None and me.serves and not _has_joined(me, incarnation)
 
 
-def _has_stopped(member: Member) -> bool:
-    """Whether the member is DOWN after a clean stop, rather than a failure."""
-    return member.has_stopped_cleanly
+def _is_only_minority_running(tier_map: TierMap, closed_incarnations: dict[str, str]) -> bool:
+    """Return whether the cluster must count as stopped, because only a minority still runs.
 
+    ``closed_incarnations`` has, by node id, the memberships that are known to have shut down,
+    although the map may still show them as serving. If a minority went on without them:
 
-def _is_only_minority_running(tier_map: TierMap, closed: dict[str, str]) -> bool:
-    """Whether the cluster must count as stopped, because only a minority still runs.
-
-    ``closed`` has, by node id, the incarnations (membership ids) known to have shut down. The
-    result is True if the tier map still shows some of them as serving, and the other serving
-    members are fewer than half of the cluster.
+    1. A and B hand over their keys to C and D, and stop. The quorum is gone.
+    2. C stops, with the only copies of some values on its disk. D runs on.
+    3. All start again. C is DOWN or backfilling, so D owns C's keys, without their values.
     """
-    # If the rest went on without them:
-    # 1. A and B hand over their keys to C and D, and stop. That was the quorum.
-    # 2. C stops, with the only copies on its disk. D runs on.
-    # 3. All start again. C is DOWN or backfilling, so D owns its keys, without their entries.
-    rest = sum(closed.get(m.id) != m.incarnation for m in tier_map.serving)
-    is_any_closed = rest < len(tier_map.serving)
-    return is_any_closed and 2 * rest < len(tier_map.present) and not tier_map.is_stopped
+    if tier_map.is_stopped:
+        return False
+
+    still_running = [
+        member
+        for member in tier_map.serving
+        if closed_incarnations.get(member.id) != member.incarnation
+    ]
+    has_unrecorded_shutdown = len(still_running) < len(tier_map.serving)
+    is_minority = len(still_running) < len(tier_map.present) / 2
+    return has_unrecorded_shutdown and is_minority
 
 
 def _have_copies(node: str, pings: Mapping[str, PingReceived], tier_map: TierMap) -> bool:
-    """Whether the other serving members, whose pings these are, have all entries of ``node``."""
-    return tier_map.copies > 1 and all(
-        pings[m.id].fully_synced
-        and pings[m.id].map_version >= tier_map.ring_version
-        and node not in m.out_of_sync
-        for m in relied_on(_others_serving(tier_map, node))
-    )
+    """Return whether the other serving members have copies of all entries of ``node``.
+
+    ``pings`` has the last ping of each of those members.
+    """
+    if tier_map.copies <= 1:
+        return False
+
+    for member in relied_on(_others_serving(tier_map, node)):
+        ping = pings[member.id]
+        is_synced = ping.fully_synced and ping.map_version >= tier_map.ring_version
+        has_missed_writes = node in member.out_of_sync
+        if not is_synced or has_missed_writes:
+            return False
+    return True
 
 
-def _lack_quorum(members: list[Member], tier_map: TierMap) -> bool:
-    """Whether these members include no majority of the voters, and so could commit nothing."""
-    return 2 * sum(m.votes for m in members) <= len(tier_map.raft_voters or tier_map.voters)
+def _include_quorum(members: list[Member], tier_map: TierMap) -> bool:
+    """Return whether these members include a majority of the voters, and so can commit."""
+    included_voters = [member for member in members if member.votes]
+    all_voters = tier_map.raft_voters or tier_map.voters
+    return len(included_voters) > len(all_voters) / 2

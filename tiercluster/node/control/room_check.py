@@ -1,4 +1,4 @@
-"""Whether the disks can hold the costly values that this node's weight would bring them. Pure.
+"""Checks, before a node joins, that the disks have room for the share of keys (weight) it asks for.
 
     DUE --the machine has this weight already, or no other has a working disk--> PASSED
     DUE --> ASKING --the members' statuses--> PASSED, perhaps with the old weight, or REFUSED
@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import Enum, auto
 from math import fsum, isclose
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of
@@ -53,24 +54,39 @@ class RoomStage(Enum):
     REFUSED = auto()
 
 
+class _Disk(NamedTuple):
+    """A disk's size, and the weight that determines its share of the keys."""
+
+    weight: float
+    size_bytes: float
+
+
+class _DiskLoad(NamedTuple):
+    """How full a node's disk would be. A ``fill_ratio`` above 1 means that it would overflow."""
+
+    fill_ratio: float
+    node: str
+
+
 class RoomCheck:
     """Holds back a join that changes the machine's weight, until the disks are known to have room.
 
     Attributes:
         stage: The node may join only once this is PASSED.
         weight: The weight to join with.
-        refusal: The error to exit with; empty unless the node is REFUSED.
+        refusal: The error to exit with; None unless the node is REFUSED.
     """
 
     def __init__(self, settings: NodeSettings, stage: RoomStage) -> None:
         self._settings = settings
-        # This weight, the size and the old weight are totals over all shards of the machine.
-        self._wanted = settings.weight * settings.shares
-        self._size_bytes = settings.cold.capacity_bytes * settings.shares
-        self._old_weight = 0.0  # stays 0 for a new machine
         self.stage = stage
         self.weight = settings.weight
-        self.refusal = ""
+        self.refusal: str | None = None
+
+        # These are totals over all shards of the machine. A new machine's old weight is zero.
+        self._requested_weight = settings.weight * settings.shares
+        self._old_weight = 0.0
+        self._size_bytes = settings.cold.capacity_bytes * settings.shares
 
     def begin(self, tier_map: TierMap) -> list[Action]:
         """If this node's weight is new, ask the machines with the largest weights for their sizes.
@@ -80,27 +96,35 @@ class RoomCheck:
         if self.stage is not RoomStage.DUE:
             return []
         self.stage = RoomStage.PASSED
-        others = self._others(tier_map)
-        own = {m.id for m in tier_map.present} - {m.id for m in others}
-        self._old_weight = _weight_of(own, tier_map)
-        if not others or not self._is_change(tier_map):
+
+        others = self._members_of_other_machines(tier_map)
+        own_ids = {member.id for member in tier_map.present} - {member.id for member in others}
+        self._old_weight = _weight_of(own_ids, tier_map)
+        if not others or not self._is_weight_changed(tier_map):
             return []
-        members = [m for m in others if m.serves and has_working_disk(m)]
-        if tier_map.is_stopped or not members:
+
+        members_with_disk = [
+            member for member in others if member.serves and has_working_disk(member)
+        ]
+        if tier_map.is_stopped or not members_with_disk:
             return [log("warning", "room_not_checked", because="no other disk is in service")]
-        machines = tier_map.started_as()
-        asked = sorted({machines[m.id]: m for m in members}.values(), key=lambda m: -m.weight)
+
+        machine_of = tier_map.started_as()
+        one_per_machine = {machine_of[member.id]: member for member in members_with_disk}
+        heaviest_first = sorted(one_per_machine.values(), key=lambda member: -member.weight)
         self.stage = RoomStage.ASKING
-        return [AskStatuses(tuple(asked[:MAX_ASKED]))]
+        return [AskStatuses(tuple(heaviest_first[:MAX_ASKED]))]
 
-    def _others(self, tier_map: TierMap) -> list[Member]:
+    def _members_of_other_machines(self, tier_map: TierMap) -> list[Member]:
         """Return the members of other machines."""
-        settings = self._settings
-        machines = tier_map.started_as()
-        others = (m for m in tier_map.present if machines[m.id] != settings.key_name)
-        return [member for member in others if member.id != settings.id]
+        machine_of = tier_map.started_as()
+        return [
+            member
+            for member in tier_map.present
+            if machine_of[member.id] != self._settings.key_name and member.id != self._settings.id
+        ]
 
-    def _is_change(self, tier_map: TierMap) -> bool:
+    def _is_weight_changed(self, tier_map: TierMap) -> bool:
         """Return whether this node asks for a different total weight for its machine.
 
         A shard that is being added or retired does not: its supervisor fits its weight to those of
@@ -108,10 +132,15 @@ class RoomCheck:
         """
         me = tier_map.member(self._settings.id)
         if me is None or not me.incarnation:
+            # This node is new. Only the shard that is named like its machine brings a new weight.
             return self._settings.id == self._settings.key_name
-        is_same = isclose(self._wanted, self._old_weight)
-        is_same |= self.weight == me.weight and bool(tier_map.old_ring)  # accepted before
-        return me in tier_map.present and not is_same and self.weight > MIN_WEIGHT
+
+        is_unchanged = isclose(self._requested_weight, self._old_weight)
+        # The map has accepted this weight before, and the keys are still moving.
+        is_already_accepted = self.weight == me.weight and bool(tier_map.old_ring)
+        if is_unchanged or is_already_accepted:
+            return False
+        return me in tier_map.present and self.weight > MIN_WEIGHT
 
     def judge(self, statuses: Mapping[str, NodeStatus], tier_map: TierMap) -> list[Action]:
         """Accept or decline this node's weight, given the members' disk usage; return any warning.
@@ -119,68 +148,102 @@ class RoomCheck:
         If no member has answered, the weight is accepted.
         """
         self.stage = RoomStage.PASSED
-        told = {m: statuses[m.id] for m in tier_map.serving if m.id in statuses}
-        heard = {member: status for member, status in told.items() if _size_of(status)}
-        if not heard:
+        sample = {
+            member: statuses[member.id]
+            for member in tier_map.serving
+            if member.id in statuses and _disk_size_of(statuses[member.id]) > 0
+        }
+        if not sample:
             return [log("warning", "room_not_checked", because="no member has told its size")]
-        weight_per_byte = sum(m.weight for m in heard) / sum(map(_size_of, heard.values()))
-        suitable = self._size_bytes * weight_per_byte
+
+        proportional_weight = self._size_bytes * _weight_per_byte(sample)
         advice = (
-            f"start it with --weight {suitable:.3g}, which suits a --cold of "
+            f"start it with --weight {proportional_weight:.3g}, which suits a --cold of "
             f"{short_size(round(self._size_bytes))} in this cluster"
         )
-        times, node = self._fullest(self._wanted, heard, tier_map)
-        fallback_times, _ = self._fullest(self._old_weight or suitable, heard, tier_map)
-        because = NO_ROOM.format(weight=self._wanted, node=node, times=times)
-        if times > max(1, ROUNDING * fallback_times):
-            return self._decline(because, advice, tier_map)
-        if times > 1 and self._wanted < self._old_weight:
-            return [log("warning", "disks_too_small", because=because, remedy="increase --cold")]
-        if max(self._wanted / suitable, suitable / self._wanted) > DISPROPORTION:
+
+        # Decline the weight if a disk would overflow, and by more than with the fallback weight.
+        weight = self._requested_weight
+        fallback_weight = self._old_weight or proportional_weight
+        fullest = self._estimate_fullest_disk(weight, sample, tier_map)
+        fullest_with_fallback = self._estimate_fullest_disk(fallback_weight, sample, tier_map)
+        would_overflow = fullest.fill_ratio > 1
+        reason = NO_ROOM.format(weight=weight, node=fullest.node, times=fullest.fill_ratio)
+        if would_overflow and fullest.fill_ratio > ROUNDING * fullest_with_fallback.fill_ratio:
+            return self._decline(reason, advice, tier_map)
+
+        # The weight is accepted, but may still deserve a warning.
+        if would_overflow and weight < self._old_weight:
+            return [log("warning", "disks_too_small", because=reason, remedy="increase --cold")]
+        deviation_factor = max(weight / proportional_weight, proportional_weight / weight)
+        if deviation_factor > DISPROPORTION:
             return [log("warning", "weight_out_of_proportion", remedy=advice)]
         return []
 
-    def _fullest(
-        self, weight: float, heard: Mapping[Member, NodeStatus], tier_map: TierMap
-    ) -> tuple[float, str]:
+    def _estimate_fullest_disk(
+        self, weight: float, sample: Mapping[Member, NodeStatus], tier_map: TierMap
+    ) -> _DiskLoad:
         """Estimate which disk would be the fullest if this machine had the given weight.
 
-        Returns:
-            The ratio of that disk's costly or much-read values to its size, and its node.
+        Only costly or frequently read values count. ``sample`` has the statuses of some members.
         """
-        total = weight + sum(member.weight for member in self._others(tier_map))
-        disks = {self._settings.key_name: (weight, self._size_bytes)}
-        if self._old_weight:
-            disks |= {m.id: (m.weight, _size_of(status)) for m, status in heard.items()}
-            share_per_weight = tier_map.copies / total
-        else:
-            # A new node only relieves the others. Nodes that join at once do not see each other,
-            # and may make the cluster large enough for replicas. So count on that many equals.
-            equals = max(0, MIN_MEMBERS_FOR_COPIES - len(tier_map.present) - 1)
-            share_per_weight = max(1 / total, tier_map.replicas / (total + equals * weight))
-        needed_bytes = _valuable_bytes(heard, tier_map) / (1 - 1 / NEWCOMERS_SHARE)
-        return max(
-            (needed_bytes * min(1, disk_weight * share_per_weight) / size_bytes, node)
-            for node, (disk_weight, size_bytes) in disks.items()
-        )
+        # A new machine only relieves the others, so their disks need no check.
+        disks = {self._settings.key_name: _Disk(weight, self._size_bytes)}
+        if self._old_weight > 0:
+            for member, status in sample.items():
+                disks[member.id] = _Disk(member.weight, _disk_size_of(status))
 
-    def _decline(self, because: str, advice: str, tier_map: TierMap) -> list[Action]:
-        """Reject the weight: a new node may not join, and a member keeps its old weight.
+        # A part of each disk is reserved for recently written values.
+        usable_fraction = 1 - 1 / NEWCOMERS_SHARE
+        bytes_per_copy = _valuable_bytes(sample, tier_map) / usable_fraction
+        share_per_weight = self._share_per_weight(weight, tier_map)
+
+        loads = []
+        for node, disk in disks.items():
+            share_of_values = min(1, disk.weight * share_per_weight)
+            fill_ratio = bytes_per_copy * share_of_values / disk.size_bytes
+            loads.append(_DiskLoad(fill_ratio, node))
+        return max(loads)
+
+    def _share_per_weight(self, weight: float, tier_map: TierMap) -> float:
+        """Return the fraction of all values that a disk stores for each unit of its weight.
+
+        ``weight`` is the weight that this machine is assumed to have.
+        """
+        others = self._members_of_other_machines(tier_map)
+        total_weight = weight + sum(member.weight for member in others)
+        if self._old_weight > 0:
+            return tier_map.copies / total_weight
+
+        # New nodes that join at the same time do not see each other, and together may make the
+        # cluster large enough for replicas. So assume that enough nodes like this one join.
+        unseen_node_count = max(0, MIN_MEMBERS_FOR_COPIES - len(tier_map.present) - 1)
+        share_without_replicas = 1 / total_weight
+        share_with_replicas = tier_map.replicas / (total_weight + unseen_node_count * weight)
+        return max(share_without_replicas, share_with_replicas)
+
+    def _decline(self, reason: str, advice: str, tier_map: TierMap) -> list[Action]:
+        """Reject the requested weight: a new node may not join, and a member keeps its old weight.
 
         A member is not turned away, because the cluster needs its disk.
         """
         me = tier_map.member(self._settings.id)
-        if me is None or not self._old_weight:
+        if me is None or self._old_weight == 0:
             self.stage = RoomStage.REFUSED
-            self.refusal = f"{self._settings.id} cannot join: {because}: {advice}"
+            self.refusal = f"{self._settings.id} cannot join: {reason}: {advice}"
             return []
-        kept = max(self._old_weight / self._settings.shares, MIN_WEIGHT)
-        self.weight = me.weight if isclose(kept, me.weight) else kept
+
+        old_shard_weight = max(self._old_weight / self._settings.shares, MIN_WEIGHT)
+        if isclose(old_shard_weight, me.weight):
+            self.weight = me.weight  # A rounding error must not look like a change.
+        else:
+            self.weight = old_shard_weight
+
         remedy = f"weights are relative to those of the other nodes: add disk space, or {advice}"
-        return [log("warning", "weight_kept", weight=self.weight, because=because, remedy=remedy)]
+        return [log("warning", "weight_kept", weight=self.weight, because=reason, remedy=remedy)]
 
 
-def _size_of(status: NodeStatus) -> int:
+def _disk_size_of(status: NodeStatus) -> int:
     return status.tier(Tier.COLD).capacity_bytes
 
 
@@ -189,12 +252,26 @@ def _weight_of(nodes: set[str], tier_map: TierMap) -> float:
     return fsum(weight for node, weight, _, _ in tier_map.ring if node in nodes)
 
 
-def _valuable_bytes(heard: Mapping[Member, NodeStatus], tier_map: TierMap) -> float:
-    """Estimate the size of one copy of all costly or much-read values in the cluster.
+def _weight_per_byte(sample: Mapping[Member, NodeStatus]) -> float:
+    """Return the average weight that these members have for each byte of their disks."""
+    total_weight = sum(member.weight for member in sample)
+    total_bytes = sum(_disk_size_of(status) for status in sample.values())
+    return total_weight / total_bytes
 
-    A member may have nothing of the slots that it holds for an absent one. So only its usual slots
-    count, and the estimate is too high after a handover.
+
+def _valuable_bytes(sample: Mapping[Member, NodeStatus], tier_map: TierMap) -> float:
+    """Estimate the size of one copy of all costly or frequently read values in the cluster.
+
+    The estimate extrapolates from the slots (groups of keys) that the sampled members usually hold.
+    Slots that they hold for an absent member may be empty, so these are not counted. As a result
+    the estimate is too high after a handover.
     """
-    table = ring_of(tier_map).best((node for node, *_ in tier_map.ring), tier_map.copies)
-    slots = sum(member.id in nodes for member in heard for nodes in table)
-    return sum(status.count("valuable_bytes") for status in heard.values()) * SLOTS / max(slots, 1)
+    ring_nodes = (node for node, *_ in tier_map.ring)
+    holders_by_slot = ring_of(tier_map).best(ring_nodes, tier_map.copies)
+
+    sampled_slots = 0
+    for member in sample:
+        sampled_slots += sum(1 for holders in holders_by_slot if member.id in holders)
+
+    sampled_bytes = sum(status.count("valuable_bytes") for status in sample.values())
+    return sampled_bytes * SLOTS / max(sampled_slots, 1)

@@ -1,4 +1,4 @@
-"""The circuit breaker of one tier: pure, on the caller's monotonic clock.
+"""The circuit breaker that stops the use of one storage tier after too many failures.
 
     CLOSED --k failures at the failure rate, within the window: of its reads, writes or both--> OPEN
     CLOSED --k failures in a row, adding the streaks of reads and writes--> OPEN
@@ -20,6 +20,8 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 from enum import StrEnum
+from math import inf
+from typing import NamedTuple
 
 from tiercluster.node.common.failures import COUNTS, FailureKind
 from tiercluster.node.settings import TierSettings
@@ -54,17 +56,25 @@ class Trip:
     first_error_at: float
 
 
+class _Counts(NamedTuple):
+    """How many operations there were, and how many of them failed."""
+
+    calls: int
+    failures: int
+
+
 @dataclass(slots=True)
 class _Bucket:
     """The counts of calls and failures in one time slice of the breaker's sliding window.
 
-    Reads and writes are counted separately, indexed by ``is_write``.
+    The lists are [reads, writes]. They are indexed by ``is_write``, which is fast enough to be done
+    for every request.
     """
 
     start: float
     calls: list[int] = field(default_factory=lambda: [0, 0])
     failures: list[int] = field(default_factory=lambda: [0, 0])
-    first_error_at: float = 0.0
+    first_error_at: float | None = None
 
 
 class Breaker:
@@ -82,27 +92,28 @@ class Breaker:
 
     def __init__(self, settings: TierSettings) -> None:
         self._settings = settings
-        self._step_s = settings.window_s / BUCKETS
-        # The earlier steps of the sliding window, oldest first. `_bucket` is the current step,
-        # which ends at `_edge`.
-        self._past: deque[_Bucket] = deque()
-        self._bucket = _Bucket(float("-inf"))
-        self._edge = float("-inf")
-        self._in_a_row = [0, 0]  # failures, indexed by is_write
         self._closed = True
         self._half_open_at = 0.0
+        self.last_trip: Trip | None = None  # kept after the breaker closes
+
         # Rises whenever the breaker opens or closes. An asynchronous operation notes it at its
         # start and passes it with its result, so that results from before a change are ignored.
         self.epoch = 0
-        self._probes = 0
-        # The id of the running probe, which expires at `_probe_until`; None if there is none.
-        self._probe: int | None = None
-        self._probe_until = 0.0
-        self.last_trip: Trip | None = None  # kept after the breaker closes
+
+        # The sliding window consists of the past buckets, oldest first, and the current bucket.
+        self._bucket_length_s = settings.window_s / BUCKETS
+        self._past_buckets: deque[_Bucket] = deque()
+        self._bucket = _Bucket(start=-inf)
+        self._bucket_ends_at = -inf
+        self._consecutive_failures = [0, 0]  # of reads, and of writes
+
+        self._last_probe_id = 0
+        self._running_probe_id: int | None = None
+        self._probe_expires_at = 0.0
 
     def __repr__(self) -> str:
-        word = "closed" if self._closed else f"tripped, half-open at {self._half_open_at:.3f}"
-        return f"<Breaker {word}, epoch {self.epoch}, last trip {self.last_trip}>"
+        state = "closed" if self._closed else f"tripped, half-open at {self._half_open_at:.3f}"
+        return f"<Breaker {state}, epoch {self.epoch}, last trip {self.last_trip}>"
 
     def allows(self, now: float) -> bool:
         """Whether work other than a probe may use the tier."""
@@ -117,11 +128,13 @@ class Breaker:
         self, now: float, epoch: int | None = None, *, is_write: bool = False
     ) -> None:
         """Count an operation that the tier answered: a hit, a miss or a completed write."""
-        if now >= self._edge:
+        # Hot path: this runs for every request, so `is_write` serves directly as a list index.
+        if now >= self._bucket_ends_at:
             self._begin_bucket(now)
+
         if epoch is None or epoch == self.epoch:
             self._bucket.calls[is_write] += 1
-            self._in_a_row[is_write] = 0
+            self._consecutive_failures[is_write] = 0
 
     def record_failure(
         self, now: float, kind: FailureKind, epoch: int | None = None, *, is_write: bool = False
@@ -137,24 +150,33 @@ class Breaker:
         Returns:
             Whether this failure has opened the breaker.
         """
-        if kind not in COUNTS or not self._closed or (epoch is not None and epoch != self.epoch):
+        is_from_earlier_epoch = epoch is not None and epoch != self.epoch
+        if kind not in COUNTS or is_from_earlier_epoch or not self._closed:
             return False
-        if now >= self._edge:
-            self._begin_bucket(now)
+
         self._count_failure(now, is_write)
-        self._forget_before(now - self._settings.window_s)
-        if not self._is_failing():
+        self._drop_old_buckets(now)
+        if not self._has_too_many_failures():
             return False
+
         self._open(now, kind)
         return True
 
-    def _is_failing(self) -> bool:
-        enough = self._settings.trip_failures
-        rate = self._settings.trip_rate
-        failures, calls = self._tally()
-        shares = [*zip(failures, calls, strict=True), (sum(failures), sum(calls))]
-        by_rate = any(failed >= max(enough, rate * total) for failed, total in shares)
-        return by_rate or sum(self._in_a_row) >= enough
+    def _has_too_many_failures(self) -> bool:
+        """Return whether the recent failures are enough to open the breaker."""
+        min_failures = self._settings.trip_failures
+        if sum(self._consecutive_failures) >= min_failures:
+            return True
+
+        # Reads and writes are judged separately as well as together, so that successes of one kind
+        # cannot hide failures of the other.
+        reads = self._count_in_window(is_write=False)
+        writes = self._count_in_window(is_write=True)
+        total = _Counts(calls=reads.calls + writes.calls, failures=reads.failures + writes.failures)
+        return any(
+            counts.failures >= max(min_failures, self._settings.trip_rate * counts.calls)
+            for counts in (reads, writes, total)
+        )
 
     def trip(self, now: float, kind: FailureKind) -> bool:
         """Open the breaker at once, because no operation can succeed, as when the worker is dead.
@@ -164,9 +186,9 @@ class Breaker:
         """
         if not self._closed:
             return False
-        if now >= self._edge:
-            self._begin_bucket(now)
-        self._count_failure(now, is_write=True)  # read or write does not matter: it opens anyway
+
+        # Whether this counts as a read or a write does not matter, as the breaker opens anyway.
+        self._count_failure(now, is_write=True)
         self._open(now, kind)
         return True
 
@@ -180,17 +202,19 @@ class Breaker:
 
     def is_probing(self, now: float) -> bool:
         """Return whether a test operation on the failed tier is running, and has not timed out."""
-        return self._probe is not None and now < self._probe_until
+        return self._running_probe_id is not None and now < self._probe_expires_at
 
     def try_probe(self, now: float) -> int | None:
         """Start a probe, and return its id for `probe_result`; None if none may start now."""
-        if self._closed or now < self._half_open_at or self.is_probing(now):
+        is_half_open = not self._closed and now >= self._half_open_at
+        if not is_half_open or self.is_probing(now):
             return None
-        self._probes += 1
-        self._probe = self._probes
-        # An unanswered probe expires, so that it cannot block the next one for ever.
-        self._probe_until = now + max(self._settings.cooldown_s, self._settings.deadline_s)
-        return self._probe
+
+        self._last_probe_id += 1
+        self._running_probe_id = self._last_probe_id
+        # An unanswered probe expires, so that it cannot block the next one forever.
+        self._probe_expires_at = now + max(self._settings.cooldown_s, self._settings.deadline_s)
+        return self._running_probe_id
 
     def probe_wait_s(self, now: float) -> float:
         """Seconds until the breaker is half-open; until then `try_probe` returns None."""
@@ -198,53 +222,75 @@ class Breaker:
 
     def probe_result(self, probe_id: int, ok: bool, now: float) -> None:
         """Record the result of a probe; ignored unless ``probe_id`` is the last one issued."""
-        if probe_id != self._probe:
+        if probe_id != self._running_probe_id:
             return
-        self._probe = None
+        self._running_probe_id = None
         if not ok:
             self._half_open_at = now + self._settings.cooldown_s
 
     def _open(self, now: float, kind: FailureKind) -> None:
-        failures, calls = self._tally()
-        first_error_at = next(b.first_error_at for b in self._window() if any(b.failures))
-        self.last_trip = Trip(now, kind, sum(failures), sum(calls), first_error_at)
+        """Open the breaker, and keep the window's counts as evidence in `last_trip`."""
+        buckets = self._buckets_in_window()
+        error_times = [
+            bucket.first_error_at for bucket in buckets if bucket.first_error_at is not None
+        ]
+        self.last_trip = Trip(
+            at=now,
+            kind=kind,
+            failures=sum(sum(bucket.failures) for bucket in buckets),
+            calls=sum(sum(bucket.calls) for bucket in buckets),
+            first_error_at=error_times[0],
+        )
+
         self._closed = False
         self._half_open_at = now + self._settings.cooldown_s
         self._begin_epoch()
 
     def _begin_epoch(self) -> None:
+        """Forget all counts, and ignore the results of operations that are still running."""
         self.epoch += 1
-        self._probe = None
-        self._in_a_row = [0, 0]
-        self._past.clear()
-        self._bucket = _Bucket(float("-inf"))
-        self._edge = float("-inf")
+        self._running_probe_id = None
+        self._consecutive_failures = [0, 0]
+        self._past_buckets.clear()
+        self._bucket = _Bucket(start=-inf)
+        self._bucket_ends_at = -inf
 
     def _begin_bucket(self, now: float) -> None:
-        self._past.append(self._bucket)
-        self._bucket = _Bucket(now)
-        self._edge = now + self._step_s
-        self._forget_before(now - self._settings.window_s)
+        """Advance the sliding window by starting a new time slice."""
+        self._past_buckets.append(self._bucket)
+        self._bucket = _Bucket(start=now)
+        self._bucket_ends_at = now + self._bucket_length_s
+        self._drop_old_buckets(now)
 
-    def _forget_before(self, oldest: float) -> None:
-        # By start time: a bucket is dropped before its oldest call leaves the window.
-        while self._past and self._past[0].start <= oldest:
-            self._past.popleft()
+    def _drop_old_buckets(self, now: float) -> None:
+        """Drop each time slice as soon as its beginning is outside the sliding window."""
+        window_start = now - self._settings.window_s
+        while self._past_buckets and self._past_buckets[0].start <= window_start:
+            self._past_buckets.popleft()
 
     def _count_failure(self, now: float, is_write: bool) -> None:
+        """Add a failed read or write to the current time slice of the sliding window."""
+        if now >= self._bucket_ends_at:
+            self._begin_bucket(now)
+
         bucket = self._bucket
-        if not any(bucket.failures):
+        if bucket.first_error_at is None:
             bucket.first_error_at = now
-        bucket.calls[is_write] += 1
-        bucket.failures[is_write] += 1
-        self._in_a_row[is_write] += 1
 
-    def _window(self) -> list[_Bucket]:
-        return [*self._past, self._bucket]
+        # The counters are lists of [reads, writes].
+        index = 1 if is_write else 0
+        bucket.calls[index] += 1
+        bucket.failures[index] += 1
+        self._consecutive_failures[index] += 1
 
-    def _tally(self) -> tuple[list[int], list[int]]:
-        """Return the failures and the calls in the window, each as [reads, writes]."""
-        window = self._window()
-        failures = [sum(b.failures[kind] for b in window) for kind in (False, True)]
-        calls = [sum(b.calls[kind] for b in window) for kind in (False, True)]
-        return failures, calls
+    def _buckets_in_window(self) -> list[_Bucket]:
+        return [*self._past_buckets, self._bucket]
+
+    def _count_in_window(self, *, is_write: bool) -> _Counts:
+        """Return the counts of either the writes or the reads in the sliding window."""
+        index = 1 if is_write else 0
+        buckets = self._buckets_in_window()
+        return _Counts(
+            calls=sum(bucket.calls[index] for bucket in buckets),
+            failures=sum(bucket.failures[index] for bucket in buckets),
+        )

@@ -1,4 +1,4 @@
-"""Tells a busy disk from a hung one, by the reports of the cold process (`ColdActivity`). Pure.
+"""Tells a busy disk from a hung one, from the reports of the process that does the disk's I/O.
 
     WORKING --no sign of life for SILENT_S--> SILENT --none for HUNG_S--> HUNG
        ^--------------a sign of life------------'                          ^
@@ -8,7 +8,7 @@ Callers wait for a WORKING disk, however late it is, and go around a SILENT one.
 an idle disk on which an operation is stuck. Only a HUNG disk is taken out of service. Going around
 a disk early and judging it late follows CockroachDB's failover of its write-ahead log.
 
-The answer to a command is no sign of life, since it may come from the page cache.
+The answer to a command is not a sign of life, since it may come from the page cache.
 """
 
 from __future__ import annotations
@@ -39,20 +39,24 @@ class DiskActivity:
     def __init__(self, view: MapView) -> None:
         self._view = view
         self.heard_at = 0.0
-        self._worked_at = 0.0  # the last report that showed more than IDLE_BYTES_PER_S
-        self._reported_longest_s = 0.0
-        self._reads = RecentRate(WINDOW_S)
-        self._bytes = RecentRate(WINDOW_S)
-        self._waiting = RecentRate(WINDOW_S)
+        self._last_busy_at = 0.0  # the last report that showed more than IDLE_BYTES_PER_S
+        self._reported_longest_s = 0.0  # the age of the oldest operation in the last report
+
+        self._read_rate = RecentRate(WINDOW_S)
+        self._byte_rate = RecentRate(WINDOW_S)
+        self._waiting_share = RecentRate(WINDOW_S)
 
     def note_report(self, report: ColdActivity, now: float) -> None:
+        """Record a report of the disk's recent work, which is also a sign of life."""
         self.heard_at = now
-        if report.moved_bytes > IDLE_BYTES_PER_S * report.took_s:
-            self._worked_at = now
         self._reported_longest_s = report.longest_s
-        self._reads.add(report.reads, now)
-        self._bytes.add(report.moved_bytes, now)
-        self._waiting.add(report.took_s if report.is_awaited else 0.0, now)
+        if report.moved_bytes > IDLE_BYTES_PER_S * report.took_s:
+            self._last_busy_at = now
+
+        waited_s = report.took_s if report.is_awaited else 0.0
+        self._read_rate.add(report.reads, now)
+        self._byte_rate.add(report.moved_bytes, now)
+        self._waiting_share.add(waited_s, now)
 
     def note_first_command(self, now: float) -> None:
         """Start anew, because the disk is given work after a time without any."""
@@ -73,13 +77,13 @@ class DiskActivity:
         return self._view.map.relies_on_disk(self._view.node)
 
     @property
-    def _factor(self) -> int:
+    def _timeout_factor(self) -> int:
         return LAST_COPY_FACTOR if self.has_last_copies else 1
 
     @property
     def longest_s(self) -> float:
         """How long one operation may take while the disk shows signs of life."""
-        return LONGEST_S * self._factor
+        return LONGEST_S * self._timeout_factor
 
     def verdict(self, silent_s: float, oldest_s: float) -> Failure | None:
         """Return why the disk counts as hung, or None if it does not.
@@ -89,22 +93,28 @@ class DiskActivity:
             oldest_s: The age of the oldest command that should take only a few operations.
         """
         oldest_s = max(oldest_s, self._reported_longest_s)
-        if silent_s >= HUNG_S and silent_s >= HUNG_S * self._factor:
-            text = f"the disk has completed nothing for {silent_s:.0f} s"
-        elif oldest_s >= LONGEST_S and oldest_s >= self.longest_s:
-            text = f"an operation on the disk has not ended after {oldest_s:.0f} s"
-        else:
-            return None
-        return Failure(FailureKind.TIMEOUT, text)
+
+        # The limits are longer for a disk with the only copies of some values. Looking that up
+        # costs time, so the basic limit is checked first.
+        if silent_s >= HUNG_S and silent_s >= HUNG_S * self._timeout_factor:
+            detail = f"the disk has completed nothing for {silent_s:.0f} s"
+            return Failure(FailureKind.TIMEOUT, detail)
+
+        if oldest_s >= LONGEST_S and oldest_s >= self.longest_s:
+            detail = f"an operation on the disk has not ended after {oldest_s:.0f} s"
+            return Failure(FailureKind.TIMEOUT, detail)
+        return None
 
     def is_loaded(self, now: float) -> bool:
         """Return whether the disk does so much work, for any program, that delays are expected."""
-        reading = self._reads.at(now) / SLOWEST_OPERATIONS_PER_S
-        return reading + self._bytes.at(now) / SLOWEST_BYTES_PER_S >= 1
+        # Each load is a fraction of what the slowest acceptable disk can do.
+        operation_load = self._read_rate.at(now) / SLOWEST_OPERATIONS_PER_S
+        transfer_load = self._byte_rate.at(now) / SLOWEST_BYTES_PER_S
+        return operation_load + transfer_load >= 1
 
     def is_idle(self, now: float) -> bool:
         """Return whether the disk has lately done so little that no queue can explain a delay."""
-        return now >= self._worked_at + SILENT_S
+        return now >= self._last_busy_at + SILENT_S
 
     def stuck_s(self, oldest_s: float, now: float) -> float:
         """Return for how long an operation has waited for an idle disk, as on a frozen filesystem.
@@ -115,14 +125,18 @@ class DiskActivity:
         return oldest_s if oldest_s >= SILENT_S and self.is_idle(now) else 0.0
 
     def _is_saturated(self, now: float) -> bool:
-        return self.is_loaded(now) and self._waiting.at(now) >= SATURATED_SHARE
+        """Return whether the disk is heavily loaded, and work waits for it most of the time."""
+        return self.is_loaded(now) and self._waiting_share.at(now) >= SATURATED_SHARE
 
     def queue_s(self, size_bytes: int, now: float) -> float:
         """Return how long a saturated disk takes for so many bytes; 0 for any other disk."""
-        return size_bytes / max(self._bytes.at(now), 1.0) if self._is_saturated(now) else 0.0
+        if not self._is_saturated(now):
+            return 0.0
+        bytes_per_s = max(self._byte_rate.at(now), 1.0)
+        return size_bytes / bytes_per_s
 
     def counters(self, now: float) -> tuple[tuple[str, int], ...]:
         return (
             ("disk_saturated", int(self._is_saturated(now))),
-            ("disk_bytes_per_second", round(self._bytes.at(now))),
+            ("disk_bytes_per_second", round(self._byte_rate.at(now))),
         )

@@ -1,4 +1,4 @@
-"""When to probe a tier that is out of service, and when it may return. Pure.
+"""Decides when to test (probe) a storage tier that has failed, and when it may return to service.
 
     IN_USE --out, by the map or by the breaker--> HOLDING --hold-down over--> PROBING
     PROBING --probe failed--> HOLDING (a relapse if one had succeeded before)
@@ -76,38 +76,38 @@ Step = ProbeNow | ProposeRecovering | ProposeRecovered | ProposeFailed
 
 
 @dataclass(slots=True)
-class _Probing:
-    """The recovery state of one tier.
+class _TierState:
+    """How far one tier is on its way back into service.
 
     Attributes:
-        level: How often the hold-down, the wait between a failure and the first probe, has been
-            doubled.
+        backoff_level: How often the hold-down, the wait between a failure and the first probe, has
+            been doubled.
         has_recovered: Whether the tier has returned recently, so that a failure is a relapse.
-        due: The earliest time for the next probe.
-        asked_at: When the unanswered probe was ordered; None if there is none.
-        streak: The number of successful probes in a row, since ``first_success_at``.
-        failure: Why the last probe failed; empty if it did not.
-        relapses: The times of recent relapses.
-        calm_since: When the tier returned, or its hold-down last shrank.
+        next_probe_at: The earliest time for the next probe.
+        probe_sent_at: When the unanswered probe was ordered; None if there is none.
+        success_streak: The number of successful probes in a row, since ``first_success_at``.
+        last_error: Why the last probe failed; None if it did not.
+        relapse_times: The times of recent relapses.
+        healthy_since: When the tier returned, or its hold-down last shrank.
         hits: The tier's count of hits in the shard's last report.
-        health: The tier's health in the last tier map. ``since_version`` comes from the same
-            record.
+        health: The tier's health in the last tier map.
+        since_version: The map version in which the tier's record last changed; None without a map.
     """
 
     tier: Tier
     phase: Phase = Phase.IN_USE
-    level: int = 0
+    backoff_level: int = 0
     has_recovered: bool = False
-    due: float = 0.0
-    asked_at: float | None = None
-    streak: int = 0
+    next_probe_at: float = 0.0
+    probe_sent_at: float | None = None
+    success_streak: int = 0
     first_success_at: float = 0.0
-    failure: str = ""
-    relapses: deque[float] = field(default_factory=deque)
-    calm_since: float = 0.0
+    last_error: str | None = None
+    relapse_times: deque[float] = field(default_factory=deque)
+    healthy_since: float = 0.0
     hits: int = 0
     health: Health = Health.UP
-    since_version: int = -1
+    since_version: int | None = None
 
 
 class Prober:
@@ -118,19 +118,19 @@ class Prober:
 
     def __init__(self, settings: RecoverySettings) -> None:
         self._settings = settings
-        self._probings = {tier: _Probing(tier) for tier in TIERS}
+        self._states = {tier: _TierState(tier) for tier in TIERS}
 
     def phase(self, tier: Tier) -> Phase:
-        return self._probings[tier].phase
+        return self._states[tier].phase
 
     @property
     def latched(self) -> tuple[Tier, ...]:
         """The tiers that only an operator can bring back."""
-        return tuple(t for t, probing in self._probings.items() if probing.phase is Phase.LATCHED)
+        return tuple(tier for tier, state in self._states.items() if state.phase is Phase.LATCHED)
 
     def hold_down_s(self, tier: Tier) -> float:
         """Return how long the tier must now wait after a failure until a probe, without jitter."""
-        level = self._probings[tier].level
+        level = self._states[tier].backoff_level
         return min(self._settings.hold_down_s * 2.0**level, self._settings.hold_down_max_s)
 
     # --- events ---------------------------------------------------------------------------------
@@ -141,25 +141,35 @@ class Prober:
         ``is_tripped`` says that the shard avoids the tier, whatever the map says. ``jitter`` is a
         random number from 0 to 1.
         """
-        probing = self._probings[record.tier]
-        was = probing.health
-        is_new = record.since_version != probing.since_version
-        probing.health = record.health
-        probing.since_version = record.since_version
-        if record.admin is AdminState.OUT:
-            probing.phase = Phase.IN_USE
-            self._forget_probes(probing)
-        elif record.health is Health.UP and not record.suspect and not is_tripped:
-            self._come_back(probing, now)
-        elif is_new and record.health is Health.RECOVERING and not record.evidence:
-            self._start_over(probing, now)
-        elif probing.phase is Phase.IN_USE:
-            self._go_out(probing, now, jitter)
-        elif is_new and probing.streak and record.health is Health.DOWN and was is not Health.UP:
-            # The tier returned and failed again between two maps: earlier probes no longer count.
-            self._fail(probing, "", now, jitter)
-        elif probing.phase is Phase.LATCHED and record.suspect:
-            self._hold(probing, now, jitter)
+        state = self._states[record.tier]
+        has_record_changed = record.since_version != state.since_version
+        was_out = state.health is not Health.UP
+        state.health = record.health
+        state.since_version = record.since_version
+
+        is_drained = record.admin is AdminState.OUT
+        is_in_service = record.health is Health.UP and not record.suspect and not is_tripped
+        # This node's own proposals always carry evidence, but an operator's restore does not.
+        was_restored = (
+            has_record_changed and record.health is Health.RECOVERING and not record.evidence
+        )
+        # The tier has returned and failed again between two maps.
+        has_failed_again = has_record_changed and was_out and record.health is Health.DOWN
+
+        if is_drained:
+            state.phase = Phase.IN_USE  # A drained tier is not probed.
+            self._forget_probes(state)
+        elif is_in_service:
+            self._mark_in_service(state, now)
+        elif was_restored:
+            self._restart_recovery(state, now)
+        elif state.phase is Phase.IN_USE:
+            self._begin_recovery(state, now, jitter)
+        elif has_failed_again and state.success_streak > 0:
+            self._record_setback(state, error=None, now=now, jitter=jitter)
+        elif state.phase is Phase.LATCHED and record.suspect:
+            # The map keeps a suspect tier UP, so no operator could restore it. Resume the probes.
+            self._start_hold_down(state, now, jitter)
 
     def tripped(self, tier: Tier, now: float) -> None:
         """Restart the wait before probing, because requests have failed in a recovering tier.
@@ -167,38 +177,46 @@ class Prober:
         That happens to a failed tier that the cluster could not spare, and that serves while it is
         probed. The failed requests show that the successful probes so far prove nothing.
         """
-        probing = self._probings[tier]
-        if probing.phase in (Phase.HOLDING, Phase.PROBING):
-            probing.phase = Phase.HOLDING
-            probing.asked_at = None
-            probing.streak = 0
-            probing.due = max(probing.due, now + self.hold_down_s(tier))
+        state = self._states[tier]
+        if state.phase not in (Phase.HOLDING, Phase.PROBING):
+            return
 
-    def probed(self, tier: Tier, failure: str, now: float, jitter: float) -> None:
-        """Count the result of a probe that `tick` ordered. ``failure`` is empty after a success."""
-        probing = self._probings[tier]
-        if probing.asked_at is None or probing.phase is not Phase.PROBING:
+        state.phase = Phase.HOLDING
+        state.probe_sent_at = None
+        state.success_streak = 0
+        state.next_probe_at = max(state.next_probe_at, now + self.hold_down_s(tier))
+
+    def probed(self, tier: Tier, error: str | None, now: float, jitter: float) -> None:
+        """Count the result of a probe that `tick` ordered. ``error`` is None after a success."""
+        state = self._states[tier]
+        is_result_awaited = state.phase is Phase.PROBING and state.probe_sent_at is not None
+        if not is_result_awaited:
             return
-        probing.asked_at = None
-        if failure:
-            self._fail(probing, failure, now, jitter)
+        state.probe_sent_at = None
+
+        if error:
+            self._record_setback(state, error, now, jitter)
             return
-        probing.first_success_at = probing.first_success_at if probing.streak else now
-        probing.streak += 1
-        probing.failure = ""
-        probing.due = now + self._settings.probe_interval_s
+
+        if state.success_streak == 0:
+            state.first_success_at = now
+        state.success_streak += 1
+        state.last_error = None
+        state.next_probe_at = now + self._settings.probe_interval_s
 
     def denied(self, tier: Tier, wait_s: float, now: float) -> None:
         """Postpone a probe that did not run, because the breaker is open for another ``wait_s``.
 
         Some other probe must have failed, so successes are counted from zero again.
         """
-        probing = self._probings[tier]
-        if probing.asked_at is None or probing.phase is not Phase.PROBING:
+        state = self._states[tier]
+        is_result_awaited = state.phase is Phase.PROBING and state.probe_sent_at is not None
+        if not is_result_awaited:
             return
-        probing.asked_at = None
-        probing.streak = 0
-        probing.due = now + wait_s
+
+        state.probe_sent_at = None
+        state.success_streak = 0
+        state.next_probe_at = now + wait_s
 
     def traffic(self, tier: Tier, hits: int, now: float) -> None:
         """Halve the hold-down of a recovered tier that has been answering reads for a while.
@@ -206,126 +224,156 @@ class Prober:
         The hold-down is the wait between a failure and the first probe. ``hits`` is the tier's
         total since the start.
         """
-        probing = self._probings[tier]
-        grew = hits > probing.hits
-        probing.hits = hits
-        if probing.phase is not Phase.IN_USE or not probing.has_recovered or not grew:
+        state = self._states[tier]
+        has_new_hits = hits > state.hits
+        state.hits = hits
+
+        is_recently_recovered = state.phase is Phase.IN_USE and state.has_recovered
+        if not is_recently_recovered or not has_new_hits:
             return
-        if now - probing.calm_since >= max(CALM_S, self.hold_down_s(tier)):
-            probing.calm_since = now
-            probing.has_recovered = probing.level > 0
-            probing.level = max(0, probing.level - 1)
+        if now - state.healthy_since < max(CALM_S, self.hold_down_s(tier)):
+            return
+
+        state.healthy_since = now
+        if state.backoff_level > 0:
+            state.backoff_level -= 1
+        else:
+            state.has_recovered = False  # Its next failure no longer counts as a relapse.
 
     def tick(self, now: float, jitter: float) -> tuple[Step, ...]:
         """Fail the probes that have timed out, and return the steps that are due for all tiers."""
+        for state in self._states.values():
+            sent_at = state.probe_sent_at
+            if sent_at is not None and now - sent_at > PROBE_TIMEOUT_S:
+                self.probed(state.tier, "the probe was not answered", now, jitter)
+
         steps: list[Step] = []
-        for probing in self._probings.values():
-            if probing.asked_at is not None and now - probing.asked_at > PROBE_TIMEOUT_S:
-                self.probed(probing.tier, "the probe was not answered", now, jitter)
-        for probing in self._probings.values():
-            steps += self._steps(probing, now)
+        for state in self._states.values():
+            steps += self._advance_recovery(state, now)
         return tuple(steps)
 
     # --- decisions ------------------------------------------------------------------------------
 
-    def _steps(self, probing: _Probing, now: float) -> list[Step]:
-        """Return the probe and the health changes that are now due for one failed tier.
+    def _advance_recovery(self, state: _TierState, now: float) -> list[Step]:
+        """Return the probe and the changes of health that are now due for one tier."""
+        is_probe_due = now >= state.next_probe_at
+        if state.phase is Phase.HOLDING and is_probe_due:
+            state.phase = Phase.PROBING
 
-        Probing begins once the wait after the tier's failure is over.
-        """
         steps: list[Step] = []
-        if probing.phase is Phase.HOLDING and now >= probing.due:
-            probing.phase = Phase.PROBING
-        if probing.health is Health.RECOVERING and probing.failure:
-            steps.append(ProposeFailed(probing.tier, probing.failure))
-        if probing.phase is not Phase.PROBING:
+        if state.health is Health.RECOVERING and state.last_error is not None:
+            steps.append(ProposeFailed(state.tier, state.last_error))
+        if state.phase is not Phase.PROBING:
             return steps
-        if self._is_proven(probing, now) and not self._awaits_others(probing, now):
-            stable_s = now - probing.first_success_at
-            steps.append(ProposeRecovered(probing.tier, probing.streak, stable_s))
-        elif probing.streak and probing.health is Health.DOWN:
-            steps.append(ProposeRecovering(probing.tier))
-        if probing.asked_at is None and now >= probing.due:
-            probing.asked_at = now
-            steps.append(ProbeNow(probing.tier))
+
+        # Report what the successful probes have shown so far.
+        if self._has_passed_probes(state, now) and not self._should_wait_for_other_tiers(
+            state, now
+        ):
+            stable_s = now - state.first_success_at
+            steps.append(ProposeRecovered(state.tier, state.success_streak, stable_s))
+        elif state.success_streak > 0 and state.health is Health.DOWN:
+            steps.append(ProposeRecovering(state.tier))
+
+        # Only one probe runs at a time.
+        if is_probe_due and state.probe_sent_at is None:
+            state.probe_sent_at = now
+            steps.append(ProbeNow(state.tier))
         return steps
 
-    def _is_proven(self, probing: _Probing, now: float) -> bool:
-        is_stable = now - probing.first_success_at >= self._settings.stable_s
-        return is_stable and probing.streak >= self._settings.successes
+    def _has_passed_probes(self, state: _TierState, now: float) -> bool:
+        """Return whether enough probes in a row have succeeded, over a long enough time."""
+        is_stable = now - state.first_success_at >= self._settings.stable_s
+        return is_stable and state.success_streak >= self._settings.successes
 
-    def _awaits_others(self, probing: _Probing, now: float) -> bool:
-        """Return whether a tier that was restored together with this one is still being proven.
+    def _should_wait_for_other_tiers(self, state: _TierState, now: float) -> bool:
+        """Return whether a tier that was restored together with this one is still being tested.
 
-        Such tiers return in one map, because each map costs every shard passes over all slots. A
-        probe that fails, is denied or times out ends the wait.
+        Such tiers return in a single change of the tier map, because each change is expensive for
+        all nodes. A probe that fails, is denied or times out ends the wait.
         """
-        return probing.health is Health.RECOVERING and any(
-            (other.streak or other.asked_at is not None) and not self._is_proven(other, now)
-            for other in self._probings.values()
-            if other.since_version == probing.since_version
-        )
+        if state.health is not Health.RECOVERING:
+            return False
 
-    def _come_back(self, probing: _Probing, now: float) -> None:
+        for other in self._states.values():
+            was_restored_together = other.since_version == state.since_version
+            is_being_tested = other.success_streak > 0 or other.probe_sent_at is not None
+            if (
+                was_restored_together
+                and is_being_tested
+                and not self._has_passed_probes(other, now)
+            ):
+                return True
+        return False
+
+    def _mark_in_service(self, state: _TierState, now: float) -> None:
         """Stop probing a tier that is in service again. Its next failure counts as a relapse."""
-        if probing.phase is Phase.IN_USE:
+        if state.phase is Phase.IN_USE:
             return
-        probing.phase = Phase.IN_USE
-        probing.has_recovered = True
-        probing.calm_since = now
-        self._forget_probes(probing)
+        state.phase = Phase.IN_USE
+        state.has_recovered = True
+        state.healthy_since = now
+        self._forget_probes(state)
 
-    def _start_over(self, probing: _Probing, now: float) -> None:
+    def _restart_recovery(self, state: _TierState, now: float) -> None:
         """Forget a tier's failures and probe it at once, because an operator has restored it."""
-        probing.phase = Phase.PROBING
-        probing.level = 0
-        probing.has_recovered = False
-        probing.relapses.clear()
-        probing.due = now
-        self._forget_probes(probing)
+        state.phase = Phase.PROBING
+        state.backoff_level = 0
+        state.has_recovered = False
+        state.relapse_times.clear()
+        state.next_probe_at = now
+        self._forget_probes(state)
 
-    def _go_out(self, probing: _Probing, now: float, jitter: float) -> None:
+    def _begin_recovery(self, state: _TierState, now: float, jitter: float) -> None:
         """Schedule the first probe of a tier that has just failed, unless it fails too often."""
-        self._forget_probes(probing)
-        if probing.has_recovered:
-            self._relapse(probing, now)
-        if probing.phase is not Phase.LATCHED:
-            self._hold(probing, now, jitter)
+        self._forget_probes(state)
+        if state.has_recovered:
+            self._count_relapse(state, now)
+        if state.phase is not Phase.LATCHED:
+            self._start_hold_down(state, now, jitter)
 
-    def _fail(self, probing: _Probing, failure: str, now: float, jitter: float) -> None:
+    def _record_setback(
+        self, state: _TierState, error: str | None, now: float, jitter: float
+    ) -> None:
         """Handle a failed probe: discard earlier successes, and wait before probing again.
 
         If there were successes, the tier is flapping. The wait then doubles, and after too many
         such failures the probes stop.
         """
-        if probing.streak:
-            self._relapse(probing, now)
-        self._forget_probes(probing)
-        probing.failure = failure
-        if probing.phase is not Phase.LATCHED:
-            self._hold(probing, now, jitter)
+        if state.success_streak > 0:
+            self._count_relapse(state, now)
+        self._forget_probes(state)
+        state.last_error = error
 
-    def _relapse(self, probing: _Probing, now: float) -> None:
+        if state.phase is not Phase.LATCHED:
+            self._start_hold_down(state, now, jitter)
+
+    def _count_relapse(self, state: _TierState, now: float) -> None:
         """Double the wait before probes, and stop probing a tier that fails again too often."""
-        if self.hold_down_s(probing.tier) < self._settings.hold_down_max_s:
-            probing.level += 1
-        probing.relapses.append(now)
-        while probing.relapses[0] <= now - self._settings.latch_window_s:
-            probing.relapses.popleft()
-        if len(probing.relapses) > self._settings.latch_relapses:
-            probing.relapses.popleft()
-            probing.phase = Phase.LATCHED
+        if self.hold_down_s(state.tier) < self._settings.hold_down_max_s:
+            state.backoff_level += 1
 
-    def _hold(self, probing: _Probing, now: float, jitter: float) -> None:
+        # Count only the relapses within the sliding window.
+        state.relapse_times.append(now)
+        window_start = now - self._settings.latch_window_s
+        while state.relapse_times[0] <= window_start:
+            state.relapse_times.popleft()
+
+        if len(state.relapse_times) > self._settings.latch_relapses:
+            state.relapse_times.popleft()
+            state.phase = Phase.LATCHED  # Only an operator can bring the tier back now.
+
+    def _start_hold_down(self, state: _TierState, now: float, jitter: float) -> None:
         """Start the wait before a failed tier is probed.
 
         Random jitter keeps tiers that failed together from returning together.
         """
-        probing.phase = Phase.HOLDING
-        probing.due = now + self.hold_down_s(probing.tier) * (1 + self._settings.jitter * jitter)
+        jitter_factor = 1 + self._settings.jitter * jitter
+        state.phase = Phase.HOLDING
+        state.next_probe_at = now + self.hold_down_s(state.tier) * jitter_factor
 
-    def _forget_probes(self, probing: _Probing) -> None:
+    def _forget_probes(self, state: _TierState) -> None:
         """Discard past results and any pending probe, so none counts toward the next recovery."""
-        probing.asked_at = None
-        probing.streak = 0
-        probing.failure = ""
+        state.probe_sent_at = None
+        state.success_streak = 0
+        state.last_error = None

@@ -1,4 +1,4 @@
-"""Carries out the strategies of the recovery table for this node's tiers.
+"""Responds to a failing storage tier by shrinking it, making it read-only, or taking it out of use.
 
     an operation failed --it began in another breaker epoch, or its tier is already out--> nothing
                         --a recovery since it began covers it--> nothing more
@@ -73,36 +73,41 @@ MEMORY_WRITE = FailedOperation(is_write=True)  # a synchronous write to hot or w
 
 @dataclass(slots=True)
 class _Remedies:
-    """The record of what was done about one tier's failures, such as lowering its size limit.
+    """The record of what was done about one tier's failures, such as lowering its size limit."""
 
-    ``since`` is the `since_version` that the tier had in the map when it was last shrunk or made
-    read-only.
-    """
-
-    shrunk_at: deque[float] = field(default_factory=deque)  # times within the breaker's window
-    shrinks: int = 0  # in total
-    last_shrink: float = 0.0
+    recent_shrink_times: deque[float] = field(default_factory=deque)  # within the breaker's window
+    total_shrinks: int = 0
+    last_shrunk_at: float = 0.0
     is_shrunk: bool = False
-    unproven: bool = False  # shrunk, and no write has succeeded since
+    is_shrink_unconfirmed: bool = False  # no write has succeeded since the last shrink
     reads_work: bool = True
-    since: int = 0
+    # The `since_version` of the tier's record when the tier was last shrunk or made read-only.
+    record_version: int = 0
 
 
 class Recovery(Job):
     """Responds to a tier's failures by shrinking it, making it read-only, or failing over."""
 
     def __init__(self, settings: NodeSettings, tier_health: TierHealth, outbox: Outbox) -> None:
-        limits = (settings.hot, settings.warm, settings.cold)
-        self._full = tuple(limit.capacity_bytes for limit in limits)
-        self._windows_s = tuple(limit.window_s for limit in limits)
+        all_tier_settings = (settings.hot, settings.warm, settings.cold)
+        self._configured_capacities = tuple(tier.capacity_bytes for tier in all_tier_settings)
+        self._windows_s = tuple(tier.window_s for tier in all_tier_settings)
         self._tier_health = tier_health
         self._outbox = outbox
-        self._remedies = tuple(_Remedies() for _ in TIERS)
-        self._sized: tuple[Sized, ...] = ()
+
+        # These two are set by `watch`.
+        self._stores: tuple[Sized, ...] = ()
         self._evict: Callable[[TierIndex, float], None] = lambda tier_index, now: None
-        self._last: tuple[Tier, str] = (Tier.COLD, "map")  # the last failure, as evidence
+
+        self._remedies = tuple(_Remedies() for _ in TIERS)
         self._is_emergency = False
-        self.shrinks = self.degradations = self.emergencies = 0
+        # The last failure, which is reported as the cause of an emergency.
+        self._last_failed_tier = Tier.COLD
+        self._last_failure_kind = "map"
+
+        self.shrinks = 0
+        self.degradations = 0
+        self.emergencies = 0
 
     def watch(self, sized: tuple[Sized, ...], evict: Callable[[TierIndex, float], None]) -> None:
         """Connect the tiers that may have to be shrunk.
@@ -111,7 +116,7 @@ class Recovery(Job):
             sized: The tiers, in the order of TIERS.
             evict: Given a tier's index and the time, evicts until the tier is below its limit.
         """
-        self._sized = sized
+        self._stores = sized
         self._evict = evict
 
     # --- results of operations ------------------------------------------------------------------
@@ -122,7 +127,7 @@ class Recovery(Job):
         If the operation later fails for lack of space, the count shows whether the tier has been
         shrunk since it began (`FailedOperation.shrinks`).
         """
-        return self._remedies[tier_index].shrinks
+        return self._remedies[tier_index].total_shrinks
 
     def operation(
         self, tier_index: TierIndex, *, is_write: bool, had_room: bool = False
@@ -139,8 +144,8 @@ class Recovery(Job):
         remedies = self._remedies[tier_index]
         if not is_write:
             remedies.reads_work = True
-        elif remedies.unproven:
-            remedies.unproven = False
+        elif remedies.is_shrink_unconfirmed:
+            remedies.is_shrink_unconfirmed = False
             self._report(
                 tier_index,
                 Strategy.REALLOCATE,
@@ -164,64 +169,81 @@ class Recovery(Job):
             The chosen strategy. After REALLOCATE there may be room to retry a write.
         """
         local = self._tier_health.tiers[tier_index]
-        tier = TIERS[tier_index]
-        is_current = (
-            operation.breaker_epoch is None or operation.breaker_epoch == local.breaker.epoch
-        )
-        if not is_current or not local.is_readable:
-            return Strategy.TIER_FAILOVER
-        if failure.counts:
-            self._last = tier, str(failure.kind)
-            self._remedies[tier_index].reads_work &= operation.is_write
-        covered = self._covered(tier_index, failure.kind, operation)
-        if covered is not None:
-            return covered
-        return self._recover(tier_index, failure, operation, now)
 
-    def _covered(
+        # Ignore the failure if the breaker has opened or closed since the operation began, or if
+        # the tier is out of service anyway.
+        began_in_epoch = operation.breaker_epoch
+        is_outdated = began_in_epoch is not None and began_in_epoch != local.breaker.epoch
+        if is_outdated or not local.is_readable:
+            return Strategy.TIER_FAILOVER
+
+        if failure.counts:
+            self._last_failed_tier = TIERS[tier_index]
+            self._last_failure_kind = str(failure.kind)
+            if not operation.is_write:
+                self._remedies[tier_index].reads_work = False
+
+        # Operations that fail together cause only one remedy.
+        applied_strategy = self._find_applied_strategy(tier_index, failure.kind, operation)
+        if applied_strategy is not None:
+            return applied_strategy
+        return self._apply_strategy(tier_index, failure, operation, now)
+
+    def _find_applied_strategy(
         self, tier_index: TierIndex, kind: FailureKind, operation: FailedOperation
     ) -> Strategy | None:
-        """Return the recovery strategy if this failure has been dealt with already, else None.
+        """Return the strategy that has already dealt with this failure; None if there is none."""
+        # The tier has been made read-only, so the write has to go to another tier.
+        is_denied_write = kind is FailureKind.READ_ONLY and operation.is_write
+        if is_denied_write and self._tier_health.tiers[tier_index].is_read_only:
+            return Strategy.TIER_FAILOVER
 
-        That is so if the tier is already read-only, or was shrunk after the operation began.
-        """
-        if kind is FailureKind.READ_ONLY and operation.is_write:
-            is_known = self._tier_health.tiers[tier_index].is_read_only
-            return Strategy.TIER_FAILOVER if is_known else None
-        if kind is FailureKind.NO_SPACE and operation.shrinks is not None:
-            is_known = operation.shrinks < self._remedies[tier_index].shrinks
-            return Strategy.REALLOCATE if is_known else None
+        # The tier has been shrunk since the operation began, so there may be space now.
+        total_shrinks = self._remedies[tier_index].total_shrinks
+        was_shrunk_meanwhile = operation.shrinks is not None and operation.shrinks < total_shrinks
+        if kind is FailureKind.NO_SPACE and was_shrunk_meanwhile:
+            return Strategy.REALLOCATE
+
         return None
 
-    def _context(
+    def _gather_context(
         self, tier_index: TierIndex, operation: FailedOperation, now: float
     ) -> RecoveryContext:
+        """Collect the facts about a tier that decide how to respond to a failed operation."""
         local = self._tier_health.tiers[tier_index]
         remedies = self._remedies[tier_index]
-        used = self._sized[tier_index].size_bytes
-        while remedies.shrunk_at and remedies.shrunk_at[0] <= now - self._windows_s[tier_index]:
-            remedies.shrunk_at.popleft()
-        was_in_vain = operation.had_room and remedies.unproven
+
+        window_start = now - self._windows_s[tier_index]
+        while remedies.recent_shrink_times and remedies.recent_shrink_times[0] <= window_start:
+            remedies.recent_shrink_times.popleft()
+
+        # If even a write that fits the lowered limit fails, another program is taking whatever is
+        # freed. Further shrinks would not help, so count them as used up.
+        is_shrinking_useless = operation.had_room and remedies.is_shrink_unconfirmed
+        shrink_count = SHRINK_LIMIT if is_shrinking_useless else len(remedies.recent_shrink_times)
+
+        has_entries_to_evict = self._stores[tier_index].size_bytes > 0
         return RecoveryContext(
             is_tripped=not local.breaker.allows(now),
-            shrinks=SHRINK_LIMIT if was_in_vain else len(remedies.shrunk_at),
-            can_shrink=used > 0 and operation.is_write,
+            shrinks=shrink_count,
+            can_shrink=has_entries_to_evict and operation.is_write,
             is_read_only=local.is_read_only,
             reads_work=remedies.reads_work,
             has_other_tier=self._tier_health.has_other(tier_index),
         )
 
-    def _recover(
+    def _apply_strategy(
         self, tier_index: TierIndex, failure: Failure, operation: FailedOperation, now: float
     ) -> Strategy:
-        context = self._context(tier_index, operation, now)
+        """Choose a strategy for a tier's failure, carry it out, and return it."""
+        context = self._gather_context(tier_index, operation, now)
         strategy = decide(failure.kind, context)
         match strategy:
             case Strategy.REALLOCATE:
                 self._shrink(tier_index, now)
             case Strategy.DEGRADE:
                 self.degradations += 1
-                self._remember(tier_index)
+                self._remember_record_version(tier_index)
                 self._tier_health.make_read_only(tier_index, is_read_only=True)
             case Strategy.TIER_FAILOVER | Strategy.EMERGENCY:
                 if opens_breaker(strategy, failure.kind, context):
@@ -233,35 +255,38 @@ class Recovery(Job):
         return strategy
 
     def _fail_over(self, tier_index: TierIndex, failure: Failure, now: float) -> None:
-        if self._remedies[tier_index].unproven:
-            self._remedies[tier_index].unproven = False
-            self._report(
-                tier_index,
-                Strategy.REALLOCATE,
-                failure.kind,
-                ok=False,
-                note="there is still no space",
-            )
+        """Take a tier out of service at once. If it was just shrunk, report that this failed."""
+        remedies = self._remedies[tier_index]
+        if remedies.is_shrink_unconfirmed:
+            remedies.is_shrink_unconfirmed = False
+            note = "there is still no space"
+            self._report(tier_index, Strategy.REALLOCATE, failure.kind, ok=False, note=note)
+
         self._tier_health.trip(tier_index, failure, now)
 
     # --- REALLOCATE -----------------------------------------------------------------------------
 
     def _shrink(self, tier_index: TierIndex, now: float) -> None:
+        """Lower the size limit of a tier that has run out of space, and evict the excess."""
         remedies = self._remedies[tier_index]
-        sized = self._sized[tier_index]
-        remedies.shrunk_at.append(now)
-        remedies.shrinks += 1
+        remedies.recent_shrink_times.append(now)
+        remedies.total_shrinks += 1
+        remedies.last_shrunk_at = now
         remedies.is_shrunk = True
-        remedies.last_shrink = now
-        remedies.unproven = True
+        remedies.is_shrink_unconfirmed = True
+        self._remember_record_version(tier_index)
         self.shrinks += 1
-        self._remember(tier_index)
-        sized.capacity = min(sized.capacity, shrunk_capacity(sized.size_bytes))
+
+        store = self._stores[tier_index]
+        store.capacity = min(store.capacity, shrunk_capacity(store.size_bytes))
         self._evict(tier_index, now)
 
-    def _remember(self, tier_index: TierIndex) -> None:
+    def _remember_record_version(self, tier_index: TierIndex) -> None:
+        """Note the version of the tier's record in the map, to recognize a later recovery."""
         record = self._tier_health.tiers[tier_index].record
-        self._remedies[tier_index].since = record.since_version if record is not None else 0
+        self._remedies[tier_index].record_version = (
+            record.since_version if record is not None else 0
+        )
 
     # --- DEGRADE --------------------------------------------------------------------------------
 
@@ -271,72 +296,77 @@ class Recovery(Job):
         If the read has failed too, take the tier out of service.
         """
         if failure is None:
-            self._report(
-                tier_index,
-                Strategy.DEGRADE,
-                FailureKind.READ_ONLY,
-                ok=True,
-                note="a read succeeded",
-            )
-            return
-        self._report(tier_index, Strategy.DEGRADE, failure.kind, ok=False, note="reads fail, too")
-        self._tier_health.trip(tier_index, failure, now)
+            note = "a read succeeded"
+            self._report(tier_index, Strategy.DEGRADE, FailureKind.READ_ONLY, ok=True, note=note)
+        else:
+            note = "reads fail, too"
+            self._report(tier_index, Strategy.DEGRADE, failure.kind, ok=False, note=note)
+            self._tier_health.trip(tier_index, failure, now)
 
     def write_succeeded(self, tier_index: TierIndex) -> None:
-        """End read-only mode: a probe could write to the tier."""
-        if self._tier_health.tiers[tier_index].is_read_only:
-            self._tier_health.make_read_only(tier_index, is_read_only=False)
-            self._report(
-                tier_index,
-                Strategy.DEGRADE,
-                FailureKind.READ_ONLY,
-                ok=True,
-                note="writes work again",
-            )
+        """End a tier's read-only mode, because a test write has succeeded."""
+        if not self._tier_health.tiers[tier_index].is_read_only:
+            return
+
+        self._tier_health.make_read_only(tier_index, is_read_only=False)
+        note = "writes work again"
+        self._report(tier_index, Strategy.DEGRADE, FailureKind.READ_ONLY, ok=True, note=note)
 
     # --- back to normal, and EMERGENCY ----------------------------------------------------------
 
     def restore_recovered(self) -> None:
         """Undo the shrinking and read-only mode of tiers that the map has put back in service."""
         for tier_index, local in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
-            if _is_back(local.record, self._remedies[tier_index].since):
-                self._restore(tier_index)
+            if _has_recovered_since(local.record, self._remedies[tier_index].record_version):
+                self._undo_shrinking(tier_index)
                 if local.is_read_only:
                     self._tier_health.make_read_only(tier_index, is_read_only=False)
 
     def tick(self, now: float) -> None:
+        """Restore the size of shrunk tiers that have worked for a while, and report emergencies."""
         for tier_index, remedies in zip(TIER_INDEXES, self._remedies, strict=True):
-            is_quiet = now >= remedies.last_shrink + SHRINK_QUIET_S and not remedies.unproven
-            is_in_use = self._tier_health.tiers[tier_index].is_readable
-            if is_quiet and is_in_use and remedies.is_shrunk:
-                self._restore(tier_index)
-        self._watch_emergency()
+            if not remedies.is_shrunk or remedies.is_shrink_unconfirmed:
+                continue
 
-    def _restore(self, tier_index: TierIndex) -> None:
-        if self._remedies[tier_index].is_shrunk:
-            sized = self._sized[tier_index]
-            sized.capacity = max(
-                sized.capacity, self._full[tier_index]
-            )  # it may have been lent more
-        self._remedies[tier_index].is_shrunk = False
-        self._remedies[tier_index].shrunk_at.clear()
-        self._remedies[tier_index].unproven = False
-        self._remedies[tier_index].reads_work = True
+            has_waited_enough = now >= remedies.last_shrunk_at + SHRINK_QUIET_S
+            if has_waited_enough and self._tier_health.tiers[tier_index].is_readable:
+                self._undo_shrinking(tier_index)
 
-    def _watch_emergency(self) -> None:
+        self._report_emergency_change()
+
+    def _undo_shrinking(self, tier_index: TierIndex) -> None:
+        """Give a tier its configured size limit back, and forget its earlier failures."""
+        remedies = self._remedies[tier_index]
+        if remedies.is_shrunk:
+            # The limit may already be higher, if the tier has been lent extra space.
+            store = self._stores[tier_index]
+            store.capacity = max(store.capacity, self._configured_capacities[tier_index])
+
+        remedies.is_shrunk = False
+        remedies.is_shrink_unconfirmed = False
+        remedies.recent_shrink_times.clear()
+        remedies.reads_work = True
+
+    def _report_emergency_change(self) -> None:
         """Tell the control worker when this node loses its last readable tier, or regains one."""
-        if self._tier_health.is_emergency is self._is_emergency:
+        if self._tier_health.is_emergency == self._is_emergency:
             return
         self._is_emergency = self._tier_health.is_emergency
+
         if self._is_emergency:
             self.emergencies += 1
-        note = "reads miss, writes are not stored" if self._is_emergency else "it is over"
-        tier, kind = self._last
-        self._outbox.control(
-            RecoveryAttempted(
-                tier, str(Strategy.EMERGENCY), kind, ok=True, evidence=evidence(note=note)
-            )
+            note = "reads miss, writes are not stored"
+        else:
+            note = "it is over"
+
+        report = RecoveryAttempted(
+            self._last_failed_tier,
+            str(Strategy.EMERGENCY),
+            self._last_failure_kind,
+            ok=True,
+            evidence=evidence(note=note),
         )
+        self._outbox.control(report)
 
     # --- status ---------------------------------------------------------------------------------
 
@@ -344,7 +374,7 @@ class Recovery(Job):
         """Return the tier's limitation, if any, for `status`."""
         if self._tier_health.tiers[tier_index].is_read_only:
             return TierNote.READ_ONLY
-        is_shrunk = self._sized[tier_index].capacity < self._full[tier_index]
+        is_shrunk = self._stores[tier_index].capacity < self._configured_capacities[tier_index]
         return TierNote.SHRUNK if is_shrunk else TierNote.NONE
 
     def counters(self) -> Counters:
@@ -357,17 +387,16 @@ class Recovery(Job):
     def _report(
         self, tier_index: TierIndex, strategy: Strategy, kind: FailureKind, ok: bool, note: str
     ) -> None:
-        sized = self._sized[tier_index]
-        facts = evidence(note=note, capacity_bytes=sized.capacity, holds_bytes=sized.size_bytes)
+        """Tell the control worker, which logs it, whether a recovery strategy has worked."""
+        store = self._stores[tier_index]
+        facts = evidence(note=note, capacity_bytes=store.capacity, holds_bytes=store.size_bytes)
         self._outbox.control(
             RecoveryAttempted(TIERS[tier_index], str(strategy), str(kind), ok, facts)
         )
 
 
-def _is_back(record: TierRecord | None, since: int) -> bool:
-    return (
-        record is not None
-        and since < record.since_version
-        and record.is_usable
-        and not record.suspect
-    )
+def _has_recovered_since(record: TierRecord | None, version: int) -> bool:
+    """Return whether the map has put a tier back into service after the given version."""
+    if record is None:
+        return False
+    return record.since_version > version and record.is_usable and not record.suspect

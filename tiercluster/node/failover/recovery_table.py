@@ -1,4 +1,4 @@
-"""The strategies for each kind of failure, and the attempt to carry one out.
+"""Chooses the strategy for each kind of tier failure, and judges whether a failover has worked.
 
 An attempt succeeds only when its effect is seen.
 
@@ -72,7 +72,7 @@ RECOVERY: dict[FailureKind, tuple[Strategy, ...]] = {
     FailureKind.DEAD: _OTHER_TIER,
     FailureKind.NO_SPACE: (Strategy.REALLOCATE, Strategy.TIER_FAILOVER),
     FailureKind.READ_ONLY: (Strategy.DEGRADE, Strategy.TIER_FAILOVER),
-    # Overload is no evidence against the tier. Only this value needs another place.
+    # Overload is no evidence against the tier. Only this value needs another tier.
     FailureKind.SHED: _OTHER_TIER,
     FailureKind.TOO_LARGE: _OTHER_TIER,
 }
@@ -82,15 +82,18 @@ TRIPS_AT_ONCE: frozenset[FailureKind] = frozenset({FailureKind.GONE, FailureKind
 
 def decide(kind: FailureKind, context: RecoveryContext) -> Strategy:
     """Return the first strategy for this kind of failure that the tier's state allows."""
-    possible = (s for s in RECOVERY[kind] if _is_possible(s, context))
-    return next(possible, Strategy.EMERGENCY)
+    for strategy in RECOVERY[kind]:
+        if _is_possible(strategy, context):
+            return strategy
+    return Strategy.EMERGENCY
 
 
 def _is_possible(strategy: Strategy, context: RecoveryContext) -> bool:
+    """Return whether the state of a failing tier allows this recovery strategy."""
     match strategy:
         case Strategy.REALLOCATE:
-            has_more = context.can_shrink and context.shrinks < SHRINK_LIMIT
-            return has_more and not context.is_tripped
+            may_shrink_again = context.can_shrink and context.shrinks < SHRINK_LIMIT
+            return may_shrink_again and not context.is_tripped
         case Strategy.DEGRADE:
             return context.reads_work and not context.is_read_only
         case Strategy.TIER_FAILOVER:
@@ -103,10 +106,13 @@ def _is_possible(strategy: Strategy, context: RecoveryContext) -> bool:
 
 def opens_breaker(strategy: Strategy, kind: FailureKind, context: RecoveryContext) -> bool:
     """Return whether this failure takes the tier out of service at once, without further ones."""
+    is_fatal = kind in TRIPS_AT_ONCE
     if strategy is not Strategy.TIER_FAILOVER:
-        return kind in TRIPS_AT_ONCE
-    is_proof = kind in TRIPS_AT_ONCE or _is_hopeless(kind, context)
-    return (context.is_tripped or is_proof) and kind in COUNTS
+        return is_fatal
+
+    if kind not in COUNTS:  # Overload is no evidence against the tier.
+        return False
+    return is_fatal or context.is_tripped or _is_hopeless(kind, context)
 
 
 def shrunk_capacity(used_bytes: int) -> int:
@@ -115,7 +121,7 @@ def shrunk_capacity(used_bytes: int) -> int:
 
 
 def _is_hopeless(kind: FailureKind, context: RecoveryContext) -> bool:
-    """Whether the tier has shrunk so often in vain that shrinking again will not help."""
+    """Whether the tier has shrunk so often without success that shrinking again will not help."""
     return kind is FailureKind.NO_SPACE and context.shrinks >= SHRINK_LIMIT
 
 
@@ -154,23 +160,25 @@ def attempt_recovery(
     Returns:
         The verdict, or None while the failover is in progress.
     """
-    record = tier_map.record(attempt.ref)
     if not has_target(tier_map, attempt.ref):
         return AttemptResult(ok=False, reason="no other tier is left to take over")
+
+    record = tier_map.record(attempt.ref)
     if record is not None and record.health is not Health.UP:
         return AttemptResult(ok=True, reason="DOWN is committed and applied")
     if record is not None and record.generation != attempt.generation:
-        return AttemptResult(
-            ok=False, reason=f"overtaken: the tier is at generation {record.generation}"
-        )
-    if outcome is OutcomeCode.REFUSED or (record is not None and record.suspect):
-        return AttemptResult(
-            ok=False, reason="refused by the guard; the tier is suspect and not used here"
-        )
+        reason = f"overtaken: the tier is at generation {record.generation}"
+        return AttemptResult(ok=False, reason=reason)
+
+    # The map's guard refuses to take out too many tiers, and marks such a tier as suspect.
+    is_suspect = record is not None and record.suspect
+    if outcome is OutcomeCode.REFUSED or is_suspect:
+        reason = "refused by the guard; the tier is suspect and not used here"
+        return AttemptResult(ok=False, reason=reason)
+
     if now >= attempt.deadline:
-        return AttemptResult(
-            ok=False, reason=f"not committed within {attempt.deadline - attempt.started:.1f} s"
-        )
+        timeout_s = attempt.deadline - attempt.started
+        return AttemptResult(ok=False, reason=f"not committed within {timeout_s:.1f} s")
     return None
 
 
@@ -179,15 +187,15 @@ def has_target(tier_map: TierMap, ref: TierRef) -> bool:
     member = tier_map.member(ref.node)
     if member is None:
         return False
-    if any(r.is_usable for r in member.tiers if r.tier is not ref.tier):
+    if any(record.is_usable for record in member.tiers if record.tier is not ref.tier):
         return True
     return has_cold_elsewhere(tier_map, ref.node)
 
 
 def has_cold_elsewhere(tier_map: TierMap, node: str) -> bool:
     """Whether any other node that is UP has a usable cold tier."""
-    return any(_takes_cold(m) for m in tier_map.members if m.id != node)
+    return any(_has_usable_disk(member) for member in tier_map.members if member.id != node)
 
 
-def _takes_cold(member: Member) -> bool:
+def _has_usable_disk(member: Member) -> bool:
     return member.state is NodeState.UP and member.tier(Tier.COLD).is_usable

@@ -1,4 +1,4 @@
-"""Failover of this node's own tiers: compares breakers and prober with the map. Pure.
+"""Tells the cluster, through the tier map, when this node's storage tiers fail and recover.
 
 Level-triggered: every tick returns each difference again until the map shows it.
 """
@@ -47,6 +47,7 @@ from .recovery_table import AttemptResult, FailoverAttempt, attempt_recovery
 from .tier_health import is_trip_over
 
 OPEN_STATS = 3  # after this many reports of an open breaker in a row, assume a lost TierTripped
+MAX_ERROR_LENGTH = 200  # of the text that describes a failed probe
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +69,7 @@ class _Trip:
 
     report: TripReport
     record: TierRecord
-    incarnation: str
+    incarnation: str | None
     was_seen_out: bool
 
 
@@ -92,14 +93,16 @@ class TierFailover:
         self._node = node
         self._timeout_s = settings.attempt_timeout_s
         self.prober = Prober(settings)
-        self._member: Member | None = None
+        self._member: Member | None = None  # this node's record in the map
+
         self._trips: dict[Tier, _Trip] = {}
         self._attempts: dict[Tier, FailoverAttempt] = {}
         # The outcome of the last `TierFailed` command for each tier, since it last tripped.
-        self._codes: dict[Tier, OutcomeCode] = {}
-        self._drained: dict[Tier, Evidence] = {}
+        self._failure_outcomes: dict[Tier, OutcomeCode] = {}
         # How many reports in a row have shown a tier's breaker open without a known trip.
-        self._open_stats: dict[Tier, int] = dict.fromkeys(TIERS, 0)
+        self._unexplained_open_counts: dict[Tier, int] = dict.fromkeys(TIERS, 0)
+
+        self._finished_drains: dict[Tier, Evidence] = {}
 
     def is_tripped(self, tier: Tier) -> bool:
         """Whether the shard has stopped using the tier, and the map shows no recovery yet."""
@@ -111,7 +114,8 @@ class TierFailover:
         if self._member is None or self._trips or self._attempts:
             return False
         return all(
-            t.health is Health.UP and not (t.suspect or t.is_read_only) for t in self._member.tiers
+            record.health is Health.UP and not record.suspect and not record.is_read_only
+            for record in self._member.tiers
         )
 
     # --- events ---------------------------------------------------------------------------------
@@ -124,20 +128,30 @@ class TierFailover:
             now: Monotonic seconds.
             jitter: A random number from 0 to 1, which spreads the probes.
         """
-        before, self._member = self._member, member
+        previous = self._member
+        self._member = member
         if member is None:
             return
-        if before is not None and _was_taken_out_as_slow(before, member):
+
+        if previous is not None and _was_taken_out_as_slow(previous, member):
             self._note_slow_disk(member.tier(Tier.COLD), now)
+
         for record in member.tiers:
-            trip = self._trips.get(record.tier)
-            if trip is not None:
-                trip.was_seen_out |= record.health is not Health.UP
-                if is_trip_over(record, trip.record, trip.was_seen_out):
-                    del self._trips[record.tier]
+            self._forget_trip_if_over(record)
             self.prober.use_record(record, self.is_tripped(record.tier), now, jitter)
             if record.admin is not AdminState.DRAINING:
-                self._drained.pop(record.tier, None)
+                self._finished_drains.pop(record.tier, None)
+
+    def _forget_trip_if_over(self, record: TierRecord) -> None:
+        """Forget that a tier's breaker has opened, once the map has put it back in service."""
+        trip = self._trips.get(record.tier)
+        if trip is None:
+            return
+
+        if record.health is not Health.UP:
+            trip.was_seen_out = True
+        if is_trip_over(record, trip.record, trip.was_seen_out):
+            del self._trips[record.tier]
 
     def _note_slow_disk(self, record: TierRecord, now: float) -> None:
         """Record that the disk has worked until now, so that it keeps its entries when it returns.
@@ -145,48 +159,69 @@ class TierFailover:
         The shard uses a slow disk until the map says DOWN, so no `TierTripped` reports this.
         """
         if not self.is_tripped(Tier.COLD):
-            self._trip(Tier.COLD, TripReport("slow", record.evidence, keeps_data=True), now)
+            self._begin_failover(
+                Tier.COLD, TripReport("slow", record.evidence, keeps_data=True), now
+            )
 
     def tripped(self, report: TierTripped, now: float) -> None:
         """Begin the failover of a tier whose breaker has opened.
 
         If the cause was corruption, the tier will not keep its entries when it returns.
         """
-        took_ms = round((now - report.first_error_at) * 1000, 1)
-        known: dict[str, str | int | float] = {"kind": str(report.kind), "to_trip_ms": took_ms}
-        facts = evidence(**known | dict(report.evidence))
-        keeps = report.kind is not FailureKind.CORRUPT
-        self._trip(report.tier, TripReport(str(report.kind), facts, keeps), now)
+        time_to_trip_ms = round((now - report.first_error_at) * 1000, 1)
+        facts: dict[str, str | int | float] = {
+            "kind": str(report.kind),
+            "to_trip_ms": time_to_trip_ms,
+        }
+        facts.update(report.evidence)
 
-    def _trip(self, tier: Tier, report: TripReport, now: float) -> None:
-        """Record that a tier has failed, so that `tick` proposes `TierFailed`; start a timer.
+        is_corrupt = report.kind is FailureKind.CORRUPT
+        trip_report = TripReport(str(report.kind), evidence(**facts), keeps_data=not is_corrupt)
+        self._begin_failover(report.tier, trip_report, now)
 
-        The timer limits how long the failover may take.
-        """
-        record = self._member.tier(tier) if self._member is not None else TierRecord(tier)
-        incarnation = self._member.incarnation if self._member is not None else ""
-        is_out = record.health is not Health.UP
-        self._trips[tier] = _Trip(report, record, incarnation, is_out)
-        ref = TierRef(self._node, tier)
-        until = now + self._timeout_s
-        self._attempts[tier] = FailoverAttempt(ref, record.generation, now, until)
-        self._codes.pop(tier, None)
+    def _begin_failover(self, tier: Tier, report: TripReport, now: float) -> None:
+        """Record that a tier has failed, so that `tick` proposes to take it out of service."""
+        if self._member is None:  # This node has not joined yet.
+            record = TierRecord(tier)
+            incarnation = None
+        else:
+            record = self._member.tier(tier)
+            incarnation = self._member.incarnation
+
+        is_already_out = record.health is not Health.UP
+        self._trips[tier] = _Trip(report, record, incarnation, was_seen_out=is_already_out)
+        self._attempts[tier] = FailoverAttempt(
+            ref=TierRef(self._node, tier),
+            generation=record.generation,
+            started=now,
+            deadline=now + self._timeout_s,
+        )
+        self._failure_outcomes.pop(tier, None)
         self.prober.tripped(tier, now)
 
     def stats(self, stats: ShardStats, now: float) -> None:
-        """Act on the shard's periodic statistics.
+        """Pass on each tier's cache hits and breaker state from the shard's periodic statistics."""
+        for tier, tier_stats, breaker_state in zip(TIERS, stats.tiers, stats.breakers, strict=True):
+            self.prober.traffic(tier, tier_stats.hits, now)
+            self._detect_unreported_trip(tier, breaker_state, now)
 
-        Cache hits in a recovered tier shorten the wait that would follow its next failure. A
-        circuit breaker that stays open without a known failure starts a failover, because its
-        `TierTripped` report must have been lost.
+    def _detect_unreported_trip(self, tier: Tier, breaker_state: str, now: float) -> None:
+        """Begin a failover if a tier's circuit breaker stays open without a known failure.
+
+        The shard's report of that failure must have been lost.
         """
-        for tier, counted, breaker in zip(TIERS, stats.tiers, stats.breakers, strict=True):
-            self.prober.traffic(tier, counted.hits, now)
-            is_lost = breaker != "closed" and not self.is_tripped(tier) and self._is_up(tier)
-            self._open_stats[tier] = self._open_stats[tier] + 1 if is_lost else 0
-            if self._open_stats[tier] >= OPEN_STATS:
-                facts = evidence(breaker=breaker, note="its report was lost")
-                self._trip(tier, TripReport("breaker open", facts, self._is_adopted(tier)), now)
+        is_open = breaker_state != "closed"
+        if not is_open or self.is_tripped(tier) or not self._is_up(tier):
+            self._unexplained_open_counts[tier] = 0
+            return
+
+        self._unexplained_open_counts[tier] += 1
+        if self._unexplained_open_counts[tier] >= OPEN_STATS:
+            facts = evidence(breaker=breaker_state, note="its report was lost")
+            report = TripReport(
+                "breaker open", facts, keeps_data=self._is_disk_from_before_restart(tier)
+            )
+            self._begin_failover(tier, report, now)
 
     def _is_up(self, tier: Tier) -> bool:
         return self._member is not None and self._member.tier(tier).health is Health.UP
@@ -199,11 +234,14 @@ class TierFailover:
             now: Monotonic seconds.
             jitter: A random number from 0 to 1, which spreads the probes.
         """
-        if report.is_emptied and (trip := self._trips.get(report.tier)):
+        trip = self._trips.get(report.tier)
+        if trip is not None and report.is_emptied:
             trip.report = replace(trip.report, keeps_data=False)
-        failure = report.failure
-        text = "" if failure is None else brief(f"{failure.kind}: {failure.detail}", 200)
-        self.prober.probed(report.tier, text, now, jitter)
+
+        error = None
+        if report.failure is not None:
+            error = brief(f"{report.failure.kind}: {report.failure.detail}", MAX_ERROR_LENGTH)
+        self.prober.probed(report.tier, error, now, jitter)
 
     def denied(self, report: ProbeDenied, now: float) -> None:
         self.prober.denied(report.tier, report.wait_s, now)
@@ -211,39 +249,52 @@ class TierFailover:
     def drained(self, report: DrainDone) -> None:
         """Record that the shard has finished a drain, so that `tick` proposes `Drained`."""
         facts = evidence(moved=report.moved, left_behind=report.left_behind)
-        self._drained.update(dict.fromkeys(report.tiers, facts))
+        self._finished_drains.update(dict.fromkeys(report.tiers, facts))
 
     def decided(self, command: Command, outcome: Outcome) -> None:
         """Record the outcome of a `TierFailed`, by which `ended` judges the failover."""
         if isinstance(command, TierFailed):
-            self._codes[command.ref.tier] = outcome.code
+            self._failure_outcomes[command.ref.tier] = outcome.code
 
     # --- decisions ------------------------------------------------------------------------------
 
     def tick(self, now: float, jitter: float) -> tuple[list[Tier], list[Proposal]]:
-        """Return the tiers to probe now, and the commands whose effect the map still lacks."""
+        """Return the tiers to probe now, and the commands whose effect is not in the map yet."""
         member = self._member
         if member is None:
             return [], []
+
         steps = self.prober.tick(now, jitter)
-        probes = [w.tier for w in steps if isinstance(w, ProbeNow)]
-        failed = (self._failed(member.tier(tier), trip) for tier, trip in self._trips.items())
-        proposals = {d.subject: d for d in failed if d is not None}
+        tiers_to_probe = [step.tier for step in steps if isinstance(step, ProbeNow)]
+
+        proposals = _merge_recoveries(self._health_proposals(member, steps))
+        proposals += self._drain_proposals(member)
+        return tiers_to_probe, proposals
+
+    def _health_proposals(self, member: Member, steps: tuple[Step, ...]) -> list[Proposal]:
+        """Return at most one proposal for each tier whose health differs from what the map says.
+
+        ``steps`` are the conclusions that the prober has drawn from its tests of failed tiers.
+        """
+        proposals: dict[Tier, Proposal] = {}
+
+        # Tiers whose breaker has opened, but which the map still shows as in service.
+        for tier, trip in self._trips.items():
+            record = member.tier(tier)
+            if record.health is Health.UP and record.admin is not AdminState.OUT:
+                proposals[tier] = self._failure_proposal(
+                    record, trip.report.kind, trip.report.evidence
+                )
+
+        # A failure normally takes precedence over the prober's result. But for a suspect tier the
+        # map has refused the failure and keeps the tier UP, so its recovery must replace that.
         for step in steps:
             record = member.tier(step.tier)
-            proposal = self._proposal(record, step)
-            if proposal is None:
-                continue
-            # The guard keeps a suspect tier UP, so the prober's proposal replaces the failure.
-            if record.suspect or proposal.subject not in proposals:
-                proposals[proposal.subject] = proposal
-        return probes, [*_with_one_recovery([*proposals.values()]), *self._drain_proposals(member)]
+            proposal = self._proposal_for_step(record, step)
+            if proposal is not None and (record.suspect or step.tier not in proposals):
+                proposals[step.tier] = proposal
 
-    def _failed(self, record: TierRecord, trip: _Trip) -> Proposal | None:
-        """Propose `TierFailed` for a tier whose breaker opened, unless it is marked out already."""
-        if record.health is not Health.UP or record.admin is AdminState.OUT:
-            return None
-        return self._failure_proposal(record, trip.report.kind, trip.report.evidence)
+        return list(proposals.values())
 
     def _failure_proposal(
         self, record: TierRecord, reason: str, facts: Evidence, *, is_slow: bool = False
@@ -263,107 +314,126 @@ class TierFailover:
         )
         return Proposal(str(command.ref), ("failed", record.generation), command)
 
-    def _proposal(self, record: TierRecord, step: Step) -> Proposal | None:
+    def _proposal_for_step(self, record: TierRecord, step: Step) -> Proposal | None:
         """Build the proposal to mark a probed tier as failed, recovering or recovered.
 
-        ``step`` is the `Prober`'s decision. Return None if it only asks for another probe.
+        ``step`` is the prober's decision. Return None if it only asks for another probe.
         """
-        node = self._node
         ref = TierRef(self._node, record.tier)
-        generation = record.generation
         command: Command
         match step:
             case ProbeNow():
                 return None
-            case ProposeFailed(reason=reason):
-                return self._failure_proposal(
-                    record, f"a probe failed: {reason}", evidence(probe=reason)
-                )
+            case ProposeFailed(reason=error):
+                reason = f"a probe failed: {error}"
+                return self._failure_proposal(record, reason, evidence(probe=error))
             case ProposeRecovering():
-                facts = evidence(probe="succeeded")
                 command = TierRecovering(
-                    id="", by=node, ref=ref, generation=generation, evidence=facts
+                    id="",
+                    by=self._node,
+                    ref=ref,
+                    generation=record.generation,
+                    evidence=evidence(probe="succeeded"),
                 )
             case ProposeRecovered(successes=successes, stable_s=stable_s):
-                keep = self._may_keep_entries(record.tier)
-                facts = evidence(probes=successes, stable_s=round(stable_s, 3))
                 command = TierRecovered(
-                    id="", by=node, ref=ref, generation=generation, keep=keep, evidence=facts
+                    id="",
+                    by=self._node,
+                    ref=ref,
+                    generation=record.generation,
+                    keep=self._may_keep_entries(record.tier),
+                    evidence=evidence(probes=successes, stable_s=round(stable_s, 3)),
                 )
-        return Proposal(str(ref), (type(command).__name__, generation), command)
+
+        key = (type(command).__name__, record.generation)
+        return Proposal(subject=str(ref), key=key, command=command)
 
     def _may_keep_entries(self, tier: Tier) -> bool:
         """Return whether a recovered tier may keep its entries.
 
-        They must be intact, and the outage must have begun in this incarnation, which then knows
-        every change to their keys since.
+        The entries must be intact, and this node must know every change to their keys since the
+        tier failed.
         """
-        trip = self._trips.get(tier)
-        member = self._member
-        if member is None:
+        if self._member is None:
             return False
-        if self._is_adopted(tier):  # the shard knows every change since then, too
-            return trip is None or trip.report.keeps_data
-        return bool(trip and trip.report.keeps_data and trip.incarnation == member.incarnation)
 
-    def _is_adopted(self, tier: Tier) -> bool:
+        trip = self._trips.get(tier)
+        if trip is not None and not trip.report.keeps_data:
+            return False
+
+        # The changes are known for a disk that was kept valid across the restart, and for any
+        # outage that began after this node last joined.
+        if self._is_disk_from_before_restart(tier):
+            return True
+        return trip is not None and trip.incarnation == self._member.incarnation
+
+    def _is_disk_from_before_restart(self, tier: Tier) -> bool:
         """Return whether this tier is a disk whose entries from before a restart are still valid.
 
         Such a disk may have failed before this node joined.
         """
         return tier is Tier.COLD and self._member is not None and bool(self._member.disk_of)
 
-    def ledger_proposals(self, turn: ShardTurn, tier_map: TierMap) -> list[Proposal]:
-        """Return the tier map command, if any, that this node's ledger needs.
+    def ledger_proposals(self, shard_report: ShardTurn, tier_map: TierMap) -> list[Proposal]:
+        """Return the command, if any, that this node's ledger (store of persistent values) needs.
 
-        `VoidLedger` declares the store invalid, so that its contents are not trusted after a crash.
-        `UseLedgers` records that the cluster has begun to keep persistent values. The shard's
-        report says whether either is needed (see `ledger/writer.py`).
+        `VoidLedger` declares the ledger invalid, so that it is not trusted after a crash.
+        `UseLedgers` records that the cluster has begun to keep persistent values.
         """
         node = self._node
-        known = turn.ledger_to_void
-        if known:
-            return [Proposal("ledger", known, VoidLedger(id="", by=node, node=node, known=known))]
-        is_first = turn.has_ledger and not tier_map.has_ledgers
-        return [Proposal("ledger", 0, UseLedgers(id="", by=node))] if is_first else []
+
+        version_to_void = shard_report.ledger_to_void
+        if version_to_void:
+            command = VoidLedger(id="", by=node, node=node, known=version_to_void)
+            return [Proposal("ledger", key=version_to_void, command=command)]
+
+        is_first_ledger_in_cluster = shard_report.has_ledger and not tier_map.has_ledgers
+        if is_first_ledger_in_cluster:
+            return [Proposal("ledger", key="first ledger", command=UseLedgers(id="", by=node))]
+        return []
 
     def slow_disk_proposals(self, report: SlowDiskReport | None) -> list[Proposal]:
         """Propose `TierFailed` for this node's disk, if the shard has found it too slow to keep."""
-        if report is None or report.stays_because is not None:
+        if report is None or self._member is None:
             return []
-        if self.is_tripped(Tier.COLD) or self._member is None or not self._is_up(Tier.COLD):
+
+        has_reason_to_stay = report.stays_because is not None
+        is_in_service = self._is_up(Tier.COLD) and not self.is_tripped(Tier.COLD)
+        if has_reason_to_stay or not is_in_service:
             return []
+
         reason = "slow: for several seconds, it was much slower than the disks of other nodes"
         record = self._member.tier(Tier.COLD)
         return [self._failure_proposal(record, reason, evidence_of_slowness(report), is_slow=True)]
 
     def _drain_proposals(self, member: Member) -> list[Proposal]:
-        """Propose `Drained` for each tier that is closed, but still DRAINING in the map."""
-        return [
-            Proposal(
-                f"drained:{tier}",
-                (member.incarnation, member.tier(tier).generation),
-                Drained(
-                    id="",
-                    by=self._node,
-                    node=self._node,
-                    tiers=(tier,),
-                    incarnation=member.incarnation,
-                    evidence=facts,
-                ),
+        """Propose `Drained` for each tier whose drain has finished, until the map shows that."""
+        proposals = []
+        for tier, facts in self._finished_drains.items():
+            command = Drained(
+                id="",
+                by=self._node,
+                node=self._node,
+                tiers=(tier,),
+                incarnation=member.incarnation,
+                evidence=facts,
             )
-            for tier, facts in self._drained.items()
-        ]
+            key = (member.incarnation, member.tier(tier).generation)
+            proposals.append(Proposal(f"drained:{tier}", key, command))
+        return proposals
 
     def ended(self, tier_map: TierMap, now: float) -> list[FailoverEnded]:
         """Remove and return the failovers that have succeeded or failed since the last call."""
-        ended = []
+        finished = []
         for tier, attempt in list(self._attempts.items()):
-            verdict = attempt_recovery(attempt, tier_map, self._codes.get(tier), now)
-            if verdict is not None:
-                del self._attempts[tier]
-                ended.append(FailoverEnded(attempt.ref, verdict, now - attempt.started))
-        return ended
+            outcome = self._failure_outcomes.get(tier)
+            verdict = attempt_recovery(attempt, tier_map, outcome, now)
+            if verdict is None:
+                continue  # The failover is still in progress.
+
+            del self._attempts[tier]
+            finished.append(FailoverEnded(attempt.ref, verdict, took_s=now - attempt.started))
+        return finished
 
 
 def evidence_of_slowness(report: SlowDiskReport) -> Evidence:
@@ -384,12 +454,20 @@ def _was_taken_out_as_slow(before: Member, after: Member) -> bool:
     return was_up and after.tier(Tier.COLD).is_slow and before.incarnation == after.incarnation
 
 
-def _with_one_recovery(proposals: list[Proposal]) -> list[Proposal]:
-    """Merge the proposals of `TierRecovered`, so that those tiers return in one map."""
-    back = {p.subject: p.command for p in proposals if isinstance(p.command, TierRecovered)}
-    if len(back) < 2:
+def _merge_recoveries(proposals: list[Proposal]) -> list[Proposal]:
+    """Combine all `TierRecovered` proposals into one, so that the tiers return in a single map."""
+    recoveries: list[TierRecovered] = []
+    other_proposals = []
+    for proposal in proposals:
+        if isinstance(proposal.command, TierRecovered):
+            recoveries.append(proposal.command)
+        else:
+            other_proposals.append(proposal)
+    if len(recoveries) < 2:
         return proposals
-    first, *others = back.values()
-    command = replace(first, along=tuple(tier for other in others for tier in other.about))
-    rest = [proposal for proposal in proposals if proposal.subject not in back]
-    return [*rest, Proposal(str(first.ref), command.about, command)]
+
+    # A command's `about` lists the tiers that it recovers, and `along` adds more tiers to it.
+    first, *rest = recoveries
+    further_tiers = tuple(tier for recovery in rest for tier in recovery.about)
+    merged = replace(first, along=further_tiers)
+    return [*other_proposals, Proposal(subject=str(first.ref), key=merged.about, command=merged)]

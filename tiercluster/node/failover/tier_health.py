@@ -1,4 +1,4 @@
-"""Which of this node's tiers may be read and written now, given the map and the breakers.
+"""Tracks which of this node's storage tiers may be read and written, by the map and the breakers.
 
 Only the map puts a tier into service; a breaker, an ended drain or a missing store takes it out.
 """
@@ -20,6 +20,7 @@ from .breaker import Breaker
 from .recovery_table import has_cold_elsewhere
 
 NOT_LIVE = -1  # matches no entry
+MAX_DETAIL_LENGTH = 200  # of a failure's description in the report of a trip
 ERRORS_QUIET_S = 120.0  # a tier's errors are forgotten after this long without another
 
 
@@ -71,32 +72,44 @@ class LocalTier:
 
     def take_doubt(self) -> bool:
         """Return whether a probe was asked for since the last call."""
-        was_doubted, self.is_doubted = self.is_doubted, False
+        was_doubted = self.is_doubted
+        self.is_doubted = False
         return was_doubted
 
     def recent_errors(self, now: float) -> int:
         return self.errors if now < self.error_at + ERRORS_QUIET_S else 0
 
     def count_error(self, failure: Failure, now: float) -> None:
-        """Count a failure that shows faulty hardware, as a busy or a full tier's does not."""
+        """Count a failure if it points to faulty hardware, rather than to a busy or full tier."""
         if failure.kind in (FailureKind.IO_ERROR, FailureKind.CORRUPT):
             self.errors = self.recent_errors(now) + 1
             self.error_at = now
 
     def use(self, record: TierRecord | None, now: float) -> None:
+        """Adopt the tier's record from a new map, which may put the tier back into service."""
         self.record = record
         if record is None:
             return
-        if self.closed_generation is not None and record.generation != self.closed_generation:
+
+        # A tier that was closed after a drain opens again with its next generation.
+        if record.generation != self.closed_generation:
             self.closed_generation = None
-        if self.tripped_in is not None:
-            self.was_seen_out |= record.health is not Health.UP
-            if is_trip_over(record, self.tripped_in, self.was_seen_out):
-                self.tripped_in = None
-                self.breaker.reset(now)
-                self.errors = 0
-                # A join makes a tier usable without any probe, even if its store did not open.
-                self.is_doubted = not self.was_seen_out
+
+        if self.tripped_in is None:  # The breaker has not opened.
+            return
+        if record.health is not Health.UP:
+            self.was_seen_out = True
+        if is_trip_over(record, self.tripped_in, self.was_seen_out):
+            self._end_trip(now)
+
+    def _end_trip(self, now: float) -> None:
+        """Close the breaker, because the map has put the tier back into service."""
+        self.tripped_in = None
+        self.breaker.reset(now)
+        self.errors = 0
+        # A join makes a tier usable without any probe, even if its store did not open. So a tier
+        # that was never seen out of service needs a probe now.
+        self.is_doubted = not self.was_seen_out
 
 
 def is_trip_over(record: TierRecord, tripped_in: TierRecord, was_seen_out: bool) -> bool:
@@ -114,8 +127,11 @@ def is_trip_over(record: TierRecord, tripped_in: TierRecord, was_seen_out: bool)
         return False
     if was_seen_out or record.generation != tripped_in.generation:
         return True
-    # A DOWN may have come and gone between two maps. A drain in between is not a recovery.
-    return record.since_version > tripped_in.since_version and record.admin is tripped_in.admin
+
+    # The tier may have gone DOWN and come back between two maps that this node saw. That changes
+    # its record, but so does a drain, which is not a recovery.
+    has_record_changed = record.since_version > tripped_in.since_version
+    return has_record_changed and record.admin is tripped_in.admin
 
 
 class TierHealth:
@@ -131,16 +147,19 @@ class TierHealth:
 
     def __init__(self, settings: NodeSettings, view: MapView, outbox: Outbox) -> None:
         self._node = settings.id
-        self._outbox = outbox
-        limits = (settings.hot, settings.warm, settings.cold)
-        self.tiers = tuple(
-            LocalTier(tier, Breaker(limit)) for tier, limit in zip(TIERS, limits, strict=True)
-        )
         self._view = view
+        self._outbox = outbox
+        self._on_trip: Callable[[], None] = lambda: None
+
+        all_tier_settings = (settings.hot, settings.warm, settings.cold)
+        self.tiers = tuple(
+            LocalTier(tier, Breaker(tier_settings))
+            for tier, tier_settings in zip(TIERS, all_tier_settings, strict=True)
+        )
+
         self.live: list[int] = [NOT_LIVE] * len(TIERS)
         self.writable: tuple[TierIndex, ...] = ()
         self.is_emergency = False
-        self._on_trip: Callable[[], None] = lambda: None
 
     def watch_trips(self, on_trip: Callable[[], None]) -> None:
         """Have ``on_trip`` called whenever a breaker has opened and the attributes show that."""
@@ -150,32 +169,43 @@ class TierHealth:
         """Take each tier's record from the newest map."""
         member = self._view.me
         for local in self.tiers:
-            local.use(member.tier(local.tier) if member else None, now)
+            record = member.tier(local.tier) if member is not None else None
+            local.use(record, now)
         self._refresh()
 
     def _refresh(self) -> None:
+        """Recompute `live`, `writable` and `is_emergency` after the state of a tier has changed."""
         for tier_index, local in zip(TIER_INDEXES, self.tiers, strict=True):
             self.live[tier_index] = self.generation(tier_index) if local.is_readable else NOT_LIVE
-        usable = tuple(p for p, s in enumerate(self.tiers) if s.is_usable)
-        is_open = [s.is_readable and not s.is_read_only for s in self.tiers]
-        # A draining disk is written to until it closes: that may take long, and it is the last.
-        self.writable = tuple(
-            tier_index
-            for tier_index, tier in zip(TIER_INDEXES, self.tiers, strict=True)
-            if tier_index in usable
-            or (is_open[tier_index] and (not usable or tier.tier is Tier.COLD))
-        )
-        self.is_emergency = self._view.me is not None and not any(s.is_readable for s in self.tiers)
+
+        self.writable = self._find_writable_tiers()
+
+        is_any_readable = any(local.is_readable for local in self.tiers)
+        self.is_emergency = self._view.me is not None and not is_any_readable
+
+    def _find_writable_tiers(self) -> tuple[TierIndex, ...]:
+        """Return the indexes of the tiers that accept new entries, best first."""
+        is_any_usable = any(local.is_usable for local in self.tiers)
+
+        writable = []
+        for tier_index, local in zip(TIER_INDEXES, self.tiers, strict=True):
+            # A draining tier still accepts entries if no other tier does. A draining disk always
+            # accepts them, because its drain may take long and there is no tier below it.
+            is_open = local.is_readable and not local.is_read_only
+            is_needed_while_draining = not is_any_usable or local.tier is Tier.COLD
+            if local.is_usable or (is_open and is_needed_while_draining):
+                writable.append(tier_index)
+        return tuple(writable)
 
     @property
     def is_disk_out_elsewhere(self) -> bool:
         """Whether the disk of another member that is UP has failed, or is drained."""
         others = (member for member in self._view.map.up if member.id != self._node)
-        return not all(map(has_working_disk, others))
+        return not all(has_working_disk(member) for member in others)
 
     def has_other(self, tier_index: TierIndex) -> bool:
         """Return whether another tier, on any node, can take over from the tier at this index."""
-        if any(s.is_usable for p, s in enumerate(self.tiers) if p != tier_index):
+        if any(local.is_usable for index, local in enumerate(self.tiers) if index != tier_index):
             return True
         return has_cold_elsewhere(self._view.map, self._node)
 
@@ -202,6 +232,7 @@ class TierHealth:
         *,
         is_write: bool = False,
     ) -> None:
+        """Count a successful operation in the tier's circuit breaker."""
         self.tiers[tier_index].breaker.record_success(now, breaker_epoch, is_write=is_write)
 
     def failed(
@@ -212,31 +243,38 @@ class TierHealth:
         If the breaker opens, stop using the tier and tell the control worker.
         """
         local = self.tiers[tier_index]
-        local.is_doubted |= failure.counts
+        if failure.counts:
+            local.is_doubted = True
         local.count_error(failure, now)
-        if local.breaker.record_failure(now, failure.kind, is_write=is_write):
-            self._take_out(local, failure, now)
+
+        has_breaker_opened = local.breaker.record_failure(now, failure.kind, is_write=is_write)
+        if has_breaker_opened:
+            self._take_out(local, failure)
 
     def trip(self, tier_index: TierIndex, failure: Failure, now: float) -> None:
         """Take a tier that cannot work any more out of use at once, whatever its failure count."""
         local = self.tiers[tier_index]
         if local.breaker.trip(now, failure.kind):
-            self._take_out(local, failure, now)
+            self._take_out(local, failure)
 
-    def _take_out(self, local: LocalTier, failure: Failure, now: float) -> None:
-        local.tripped_in = local.record or TierRecord(local.tier)
-        local.was_seen_out = local.tripped_in.health is not Health.UP
+    def _take_out(self, local: LocalTier, failure: Failure) -> None:
+        """Stop using a tier whose breaker has just opened, and tell the control worker."""
+        record = local.record or TierRecord(local.tier)
+        local.tripped_in = record
+        local.was_seen_out = record.health is not Health.UP
         self._refresh()
         self._on_trip()
+
         trip = local.breaker.last_trip
+        assert trip is not None
         evidence = (
-            ("failures", trip.failures if trip else 0),
-            ("calls", trip.calls if trip else 0),
-            ("detail", failure.detail[:200]),
+            ("failures", trip.failures),
+            ("calls", trip.calls),
+            ("detail", failure.detail[:MAX_DETAIL_LENGTH]),
         )
-        first = trip.first_error_at if trip else now
-        generation = local.tripped_in.generation
-        self._outbox.control(TierTripped(local.tier, generation, failure.kind, evidence, first))
+        self._outbox.control(
+            TierTripped(local.tier, record.generation, failure.kind, evidence, trip.first_error_at)
+        )
 
     def make_read_only(self, tier_index: TierIndex, is_read_only: bool) -> None:
         self.tiers[tier_index].is_read_only = is_read_only
@@ -249,11 +287,12 @@ class TierHealth:
 
     def is_called_off(self, tier_index: TierIndex) -> bool:
         """Return whether the tier's drain was cancelled after this node had closed the tier."""
-        record = self.tiers[tier_index].record
-        closed = self.tiers[tier_index].closed_generation
-        if record is None or closed is None:
+        local = self.tiers[tier_index]
+        if local.record is None or local.closed_generation is None:
             return False
-        return record.admin is AdminState.IN and record.generation == closed
+
+        is_same_generation = local.record.generation == local.closed_generation
+        return is_same_generation and local.record.admin is AdminState.IN
 
     def reopen(self, tier_index: TierIndex) -> None:
         """Allow reads and writes again in a tier that was closed at the end of a drain."""

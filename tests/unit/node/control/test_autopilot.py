@@ -71,7 +71,7 @@ class Cluster:
             self.state = with_voters_ready(self.state, but=self.walled_in)
             self._counts.append(len(self.state.map.voters))
             for member in self.state.map.up:
-                obstacle = OBSTACLE if member.id in self.walled_in else ""
+                obstacle = OBSTACLE if member.id in self.walled_in else None
                 for one in self.pilots[member.id].proposals(self.state.map, obstacle, self.now):
                     self.offers += [self.now] * isinstance(one.command, OfferVote)
                     self.commit(one.command)
@@ -122,7 +122,7 @@ def test_there_are_never_two_voters_while_one_candidate_cannot_vote(node: str) -
     cluster.run(400 * STABLE_S)
     assert cluster.counts == [1]
     assert MAX_PAUSE <= (cluster.offers[-1] - cluster.offers[-2]) / STABLE_S < MAX_PAUSE + 4
-    statuses = {n: NodeStatus(note=pilot.obstacle) for n, pilot in cluster.pilots.items()}
+    statuses = {n: NodeStatus(note=pilot.obstacle or "") for n, pilot in cluster.pilots.items()}
     texts = [one.text for one in findings(View(cluster.state.map, statuses))]
     assert any(f"single point of failure; {node} {OBSTACLE}" in text for text in texts)
     cluster.walled_in = set()

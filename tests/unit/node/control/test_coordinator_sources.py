@@ -243,7 +243,7 @@ def test_a_sick_raft_worker_is_forgotten_when_the_voters_change() -> None:
 def test_lost_orders_are_sent_to_the_shard_again() -> None:
     world = World("n2")
     world.orders.clear()
-    world.node.order_lost()
+    world.node.resend_essential_orders()
     world.run(0.05)
     assert {type(o) for o in world.orders} == {UseMap, Withhold, ConsensusReport}
 
@@ -304,7 +304,7 @@ def test_an_order_to_stop_that_was_lost_is_sent_again() -> None:
     world = World()
     world.tell(StopRequested())
     world.orders.clear()
-    world.node.order_lost()
+    world.node.resend_essential_orders()
     world.run(0.05)
     assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s)]
 

@@ -8,7 +8,12 @@ from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import WALL, World, vote_out
 from tiercluster.node.common.messages import ShardStopped
 from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
-from tiercluster.node.control.lifecycle import LATELY_S, READY_TIMEOUT_S, hold_down_s, losses_of
+from tiercluster.node.control.lifecycle import (
+    LATELY_S,
+    READY_TIMEOUT_S,
+    failures_of,
+    rejoin_delay_s,
+)
 from tiercluster.tiermap import (
     ChangeVoters,
     Event,
@@ -33,13 +38,13 @@ def event(
 
 
 def test_the_rejoin_wait_doubles_from_the_third_loss_up_to_its_limit() -> None:
-    waits = [hold_down_s([event()] * losses, NOW, MAX_S) for losses in range(1, 9)]
+    waits = [rejoin_delay_s([event()] * losses, NOW, MAX_S) for losses in range(1, 9)]
     assert waits == [0, 0, 1, 2, 4, 8, 16, MAX_S]
 
 
 @pytest.mark.parametrize(("ago_s", "wait_s"), [(0.25, 0.75), (2.0, 0.0), (-0.5, 1.0)])
 def test_the_rejoin_wait_counts_from_the_last_loss(ago_s: float, wait_s: float) -> None:
-    assert hold_down_s([event(20), event(10), event(ago_s)], NOW, MAX_S) == wait_s
+    assert rejoin_delay_s([event(20), event(10), event(ago_s)], NOW, MAX_S) == wait_s
 
 
 @pytest.mark.parametrize(
@@ -54,12 +59,12 @@ def test_the_rejoin_wait_counts_from_the_last_loss(ago_s: float, wait_s: float) 
     ],
 )
 def test_only_recent_unplanned_losses_of_this_node_delay_its_rejoin(other: Event) -> None:
-    assert hold_down_s(losses_of("n1", [other, event(), event()]), NOW, MAX_S) == 0
+    assert rejoin_delay_s(failures_of("n1", [other, event(), event()]), NOW, MAX_S) == 0
 
 
 def test_old_losses_do_not_count_as_recent_when_the_clock_is_behind() -> None:
     losses = [event(ago_s) for ago_s in (3000, 2000, 1000, 20, 10, 0)]
-    assert hold_down_s(losses, NOW - 3600, MAX_S) == 1.0
+    assert rejoin_delay_s(losses, NOW - 3600, MAX_S) == 1.0
 
 
 @pytest.mark.parametrize("ahead_s", [0.0, 3600.0])

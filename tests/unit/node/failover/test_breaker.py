@@ -237,7 +237,7 @@ def test_memory_stays_bounded_by_the_buckets() -> None:
     breaker = Breaker(RULES)
     for i in range(5000):
         breaker.record_success(i * 0.37)
-    assert len(breaker._past) <= BUCKETS + 1  # noqa: SLF001 - only memory shows it
+    assert len(breaker._past_buckets) <= BUCKETS + 1  # noqa: SLF001 - only memory shows it
 
 
 class Counted(NamedTuple):

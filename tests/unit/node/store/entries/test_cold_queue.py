@@ -43,8 +43,8 @@ def on_disk(count: int) -> World:
 
 def failed_reads(world: World) -> int:
     breaker = world.shard.tier_health.tiers[COLD].breaker
-    (reads, _), _ = breaker._tally()  # noqa: SLF001 - a closed breaker shows no counts
-    return reads
+    # A closed breaker shows no counts.
+    return breaker._count_in_window(is_write=False).failures  # noqa: SLF001
 
 
 def trips(world: World) -> list[tuple[Tier, FailureKind]]:
