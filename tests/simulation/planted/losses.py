@@ -61,7 +61,7 @@ def _disk_goes_unnoticed(original: Any) -> Any:
 
 def _drops_in_silence(self: Tiering, allowed_bytes: int, reason: str) -> None:
     blocks = self._packed.warm.blocks
-    while blocks.size_bytes and self._above() > 2 * self._packed.warm.capacity:
+    while blocks.size_bytes and self._warm_excess_bytes() > 2 * self._packed.warm.capacity:
         self._packed.drop(blocks, (blocks.first,))
 
 
@@ -105,7 +105,7 @@ LOSS_BUGS: dict[str, Bug] = {
         has_moves=True,
     ),
     "a replica's answer is taken for another key": _of_users(
-        wrapped(replica_reads, "_found", _in_another_order),
+        wrapped(replica_reads, "_decode_outcomes", _in_another_order),
         0,
         "another key's value",
         COMPLETE,

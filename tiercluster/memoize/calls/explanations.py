@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.catalog.catalog import Catalog, RelatedRecords, shorten_digests
-from tiercluster.memoize.catalog.records import Digests, Record
+from tiercluster.memoize.catalog.catalog import Catalog, peek_stored_results, shorten_digests
+from tiercluster.memoize.catalog.records import NO_VERSION, Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason
 from tiercluster.memoize.catalog.versions import python_release_of
-from tiercluster.memoize.inputs.traces import Input, Kind, Trace, unpack_trace
+from tiercluster.memoize.inputs.traces import Input, Trace, unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -27,9 +28,10 @@ from tiercluster.operations.operations import GetOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.keys import Key, encode_key
-from tiercluster.values.result_keys import with_variant
+from tiercluster.values.result_keys import with_variant, without_variant
 from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope
 
+from .former_names import FormerNames
 from .variants import read_stored_variants
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
@@ -48,10 +50,11 @@ class Hit(NamedTuple):
 class Explainer:
     """Records the results of one function, and explains its calls by those records."""
 
-    def __init__(self, api: Api, keys: FunctionKeys, trust: Trust) -> None:
+    def __init__(self, api: Api, keys: FunctionKeys, trust: Trust, *, is_batched: bool) -> None:
         self._trust = trust
         self._api = api
         self._keys = keys
+        self._is_batched = is_batched
         self.catalog = Catalog(api, keys.prefix)
         self._recent_records: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan per miss
         # By the key of the call's first variant; None once a result was stored after all.
@@ -71,7 +74,13 @@ class Explainer:
         return self._keys.scheme.in_variant(call, 0).key
 
     def build_record(
-        self, call: Call, preview: str, size_bytes: int, metadata: Metadata, ttl_s: float | None
+        self,
+        call: Call,
+        preview: str,
+        size_bytes: int,
+        metadata: Metadata,
+        ttl_s: float | None,
+        batch_size: int | None,
     ) -> Record:
         """Build the record that describes a result in listings and explanations.
 
@@ -97,29 +106,30 @@ class Explainer:
             inputs=shorten_digests(call.inputs),
             busy_s=metadata.busy_s,
             pattern=self._keys.pattern,
+            batch_size=batch_size,
         )
 
     def remember_stored(
-        self, records: Mapping[Key, Record], symbols: Mapping[str, bytes], flags: int
+        self, records: Sequence[Record], symbols: Mapping[str, bytes], flags: int
     ) -> Procedure[None]:
         """Remember stored results for later explanations, and add their version to the catalog.
 
         Args:
-            records: The records by their results' keys, all of one code version.
+            records: The records of the results, all of one code version.
             symbols: The hashes of that version's code and globals, by label.
             flags: The flags of the results' entries.
         """
-        self._recent_records.extend(records.values())
+        self._recent_records.extend(records)
+        return self.catalog.add_version(records[0], symbols, flags)
 
-        self._forget_not_stored_reasons(records)
+    def forget_not_stored(self, keys: Iterable[Key]) -> None:
+        """Forget why earlier results were not stored under these keys, now that new ones are."""
+        if not self._not_stored_reasons:
+            return
 
-        any_record = next(iter(records.values()))
-        return self.catalog.add_version(any_record, symbols, flags)
-
-    def _forget_not_stored_reasons(self, records: Mapping[Key, Record]) -> None:
-        """Forget why earlier results of these calls were not stored, now that new ones are."""
-        for key, record in records.items():
-            first_variant_key = with_variant(str(key), 0) if record.version else key
+        has_variants = self._keys.scheme.has_variants
+        for key in keys:
+            first_variant_key = with_variant(str(key), 0) if has_variants else key
             if self._not_stored_reasons.get(first_variant_key):
                 self._not_stored_reasons.put(first_variant_key, None)
 
@@ -279,6 +289,13 @@ class Explainer:
     def _explain_from_records(self, call: Call) -> Procedure[Explanation]:
         """Explain a miss from the records of earlier results for the same arguments."""
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
+
+        may_lack_records = self._is_batched and call.version != NO_VERSION
+        if may_lack_records and not related.records:
+            explanation = yield from self._explain_from_stored_rows(call)
+            if explanation is not None:
+                return explanation
+
         if related.is_invalidated:
             return self.explanation("invalidated")
 
@@ -293,6 +310,31 @@ class Explainer:
             return self.explanation("changed", listed(changed), changed)
 
         return (yield from self._explain_new_arguments(call))
+
+    def _explain_from_stored_rows(self, call: Call) -> Procedure[Explanation | None]:
+        """Explain a miss by the rows that are stored for the same item, but have no records.
+
+        Return None if there are no such rows.
+        """
+        row_keys = yield from scans.all_keys(self._api, call.group, MAX_COMPARED)
+        rows = yield from peek_stored_results(self._api, row_keys)
+
+        own_key = without_variant(self._api.space.encode_key(call.key))
+        other_keys = []
+        for row in rows:
+            if without_variant(row.encoded_key) != own_key:
+                other_keys.append(row.encoded_key)
+            elif row.is_invalidated:
+                return self.explanation("invalidated", "by one of its tags")
+        if not other_keys:
+            return None
+
+        # The record of another item with the same code and inputs tells what those were.
+        compared_keys = other_keys[:MAX_COMPARED_VERSIONS]
+        records = yield from self.catalog.read_records_with_same_inputs(compared_keys)
+        changed = yield from self._compare_with_most_similar(call, records)
+        changed = _without_kind(SymbolKind.ARGUMENT, changed) or ["its code or inputs"]
+        return self.explanation("changed", listed(changed), changed)
 
     def _explain_vanished_result(self, record: Record) -> Procedure[Explanation]:
         """Explain why a result that has a record is no longer stored."""
@@ -320,54 +362,31 @@ class Explainer:
         has_default_key = bool(call.group)  # a key from ``key=`` has no group
         if has_default_key and not self._recent_records:
             self._recent_records += yield from self.catalog.read_records(MAX_COMPARED)
+            if not self._recent_records:
+                return (yield from self._explain_first_call())
 
         changed = yield from self._compare_with_most_similar(call, list(self._recent_records))
-        detail = f"the most similar call differs in {listed(changed)}" if changed else ""
-        return self.explanation("never computed", detail, changed)
 
-    def find_changes_since_result(self, call: Call, min_cost_s: float) -> Procedure[list[str]]:
-        """Name the inputs that have changed since these arguments last had a costly result.
-
-        A result is costly if it took at least ``min_cost_s``. The list is empty if there was no
-        such result, or if it has merely expired, or was evicted or invalidated.
-        """
-        # The catalog keeps a record of each earlier result, even after the result itself is gone.
-        history = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
-        had_costly_result = any(record.cost_s >= min_cost_s for record in history.records)
-        if not had_costly_result:
-            return []
-
-        stored_results = yield from self._read_stored_results(call)
-        if self._was_result_removed(call, history, stored_results):
-            return []
-
-        # If the key still has results, the change is in a file or variable that they have read.
-        if stored_results:
-            return (yield from self._find_why_outdated(call, stored_results.values()))
-
-        # Otherwise the key itself has changed, because of the code, a global or a file in it.
-        changed = yield from self._compare_with_most_similar(call, history.records)
-        return _without_kind(SymbolKind.ARGUMENT, changed)
-
-    def _was_result_removed(
-        self, call: Call, history: RelatedRecords, stored_results: Mapping[bytes, Envelope]
-    ) -> bool:
-        """Return whether a call has missed because of an invalidation, an eviction or its TTL."""
-        # If a result is stored despite an invalidation, it was computed afterwards.
-        if history.is_invalidated and not stored_results:
-            return True
-
-        had_result = any(record.key == encode_key(call.key) for record in history.records)
-        still_has_result = self._api.space.encode_key(call.key) in stored_results
-        return had_result and not still_has_result
-
-    def _find_why_outdated(self, call: Call, entries: Collection[Envelope]) -> Procedure[list[str]]:
-        """Name the inputs that made these stored results unusable, after the function ran again."""
-        changed = yield from self._find_fewest_changed_inputs(call, entries)
+        details = []
+        if any(record.is_sample for record in self._recent_records):
+            details.append("or else no longer stored (most items of a quick batch have no history)")
         if changed:
-            return changed
-        # Nothing differs now, so the new run must have restored an output file that had changed.
-        return _output_files_of(entries)
+            details.append(f"the most similar call differs in {listed(changed)}")
+        return self.explanation("never computed", "; ".join(details), changed)
+
+    def _explain_first_call(self) -> Procedure[Explanation]:
+        """Explain a call of a function without results, which a colleague's script may have."""
+        script = self._keys.home
+        names = FormerNames(self._api, self._keys, self.catalog, script)
+        has_run_elsewhere = yield from names.has_copy_under_other_name()
+        if not has_run_elsewhere:
+            return self.explanation("never computed")
+
+        detail = (
+            f"a function with this name has run in another location than {script.name}. To share "
+            "results, keep the script at the same path in one project, or in each home directory"
+        )
+        return self.explanation("never computed", detail)
 
     def _compare_with_most_similar(
         self, call: Call, records: Sequence[Record]
@@ -442,13 +461,6 @@ def _sort_for_comparison(records: Iterable[Record], python: str | None) -> list[
 def _is_large_and_not_pickled(entry: Envelope) -> bool:
     is_large = entry.flags == MANIFEST
     return is_large and read_manifest(entry.data).flags != SIGNED  # pickles are always signed
-
-
-def _output_files_of(entries: Iterable[Envelope]) -> list[str]:
-    """Return the labels of the files that the runs of these results have written or tested for."""
-    traces = [unpack_trace(entry.metadata.trace) or Trace() for entry in entries]
-    inputs = [recorded for trace in traces for recorded in trace.inputs]
-    return sorted({file.label for file in inputs if file.kind in (Kind.OUTPUT, Kind.PRESENCE)})
 
 
 def _changed_call_inputs(record: Record, inputs: Digests, python: str | None) -> list[str]:

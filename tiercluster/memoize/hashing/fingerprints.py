@@ -159,7 +159,7 @@ class _Context(NamedTuple):
         holder: The kind of object that contains the value.
         possible_handle: The outermost enclosing library object that is compared by identity, if
             any. If it contains something unhashable, such as a socket, it is a *handle*, and is
-            hashed by its class alone.
+            not hashed by its state.
     """
 
     holder: Holder = Holder.USER
@@ -398,7 +398,7 @@ class Description:
     def _hash_without_caches(self, value: Any) -> bytes:
         """Return the hash of a value without its internal caches.
 
-        A handle, such as a database connection, must be hashed by its class alone, since its state
+        A handle, such as a database connection, must not be hashed by its state, since that
         changes with use. But a handle is only recognized after part of its state has been hashed.
         So if the walk discovers a handle, its results are discarded, and the walk is repeated.
         """
@@ -527,25 +527,31 @@ class Description:
         return None
 
     def _describe_or_skip(self, value: Any, max_depth: int) -> Any:
-        """Describe a value. If that fails and the error is tolerable, describe only its class."""
+        """Describe a value, and fall back to `_describe_unhashable` if that fails."""
         try:
             return self._describe_by_type(value, max_depth - 1)
-        except Exception as error:  # the value's own methods may raise anything
+        except TooLarge:
+            raise
+        except Exception as error:  # noqa: BLE001 - the value's own methods may raise anything
             raise_wrapped_interrupt(error)
-            if type(error) is TooLarge or not self._tolerate_error(error):
-                raise
+            return self._describe_unhashable(value, error)
 
-            # If the unhashable value, such as a socket, is inside a library's object, then that
-            # object is a connection or a similar handle. Record it, to leave out all of its state.
-            enclosing_object = self._context.possible_handle
-            if enclosing_object is not None:
-                self._handles.setdefault(id(enclosing_object), _Handle(enclosing_object, error))
+    def _describe_unhashable(self, value: Any, error: Exception) -> list[Any]:
+        """Describe a value by its class alone, or raise ``error`` if that is not good enough."""
+        if not self._tolerate_error(error, value):
+            raise error
 
-            # The tag "unseen" marks the place of a value whose contents are not in the hash.
-            return ["unseen", self.describe_any_class(type(value))]
+        # If the unhashable value, such as a socket, is inside a library's object, then that
+        # object is a connection or a similar handle. Record it, to leave out all of its state.
+        handle = self._context.possible_handle
+        if handle is not None:
+            self._handles.setdefault(id(handle), _Handle(handle, error))
 
-    def _tolerate_error(self, error: Exception) -> bool:
-        """Return whether to skip a part that cannot be hashed, instead of raising the error."""
+        # The tag "unseen" marks the place of a value whose contents are not in the hash.
+        return ["unseen", self.describe_any_class(type(value))]
+
+    def _tolerate_error(self, error: Exception, value: Any) -> bool:
+        """Return whether to skip a value that cannot be hashed, instead of raising the error."""
         return self._context.holder is Holder.WRAPPER
 
     def _require_rehashing(self) -> None:
@@ -1398,7 +1404,7 @@ class Description:
         settings = self._read_client_settings(client)
         if settings.has_credentials_provider:
             error = TypeError("its credentials renew themselves, so its account is unknown")
-            if not self._tolerate_error(error):
+            if not self._tolerate_error(error, client):
                 raise error
 
         kind: type = type(client)
@@ -1467,9 +1473,10 @@ class Description:
         if holder is Holder.USER and not is_standard(kind):
             holder = Holder.LIBRARY
 
-        # A library's object without ``__eq__`` may be a connection or the like, whose state is
+        # A client, or a library's object without ``__eq__``, may be a connection, whose state is
         # left out. Callables and models also lack ``__eq__``, but their state must be hashed.
-        may_be_handle = is_compared_by_identity(kind) and not (callable(value) or is_model(kind))
+        may_be_connection = is_compared_by_identity(kind) or may_be_client(kind)
+        may_be_handle = may_be_connection and not (callable(value) or is_model(kind))
         if may_be_handle and possible_handle is None:  # keep the outermost one
             possible_handle = value
         return _Context(holder, possible_handle)
