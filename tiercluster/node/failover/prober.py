@@ -194,7 +194,7 @@ class Prober:
             return
         state.probe_sent_at = None
 
-        if error:
+        if error is not None:
             self._record_setback(state, error, now, jitter)
             return
 

@@ -57,7 +57,7 @@ class World:
             case ProbeNow(tier):
                 self.probes.append(self.now)
                 if self.answers:
-                    failure = "" if self.disk_works else "EIO"
+                    failure = None if self.disk_works else "EIO"
                     self.prober.probed(tier, failure, self.now, 0.5)
             case ProposeRecovering():
                 self.change(health=Health.RECOVERING, evidence=(("probe", "ok"),))
@@ -268,7 +268,7 @@ def test_an_unexpected_probe_result_is_ignored() -> None:
     world.run(1.1)
     assert world.phase is Phase.PROBING
     for _ in range(10):
-        world.prober.probed(Tier.COLD, "", world.now, 0.5)
+        world.prober.probed(Tier.COLD, None, world.now, 0.5)
     world.run(0.9)
     assert not world.recovered
 
