@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.credentials import VARIABLE, is_line
 from tiercluster.errors import ProtocolError, TierclusterError
-from tiercluster.node.monitoring.health.findings import RULES, FindingKind, Level, findings
+from tiercluster.node.monitoring.health.findings import FindingKind, Level, Topic, findings
 from tiercluster.node.monitoring.health.machines import machines
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.settings import NodeSettings
@@ -274,7 +274,7 @@ def diagnose_cluster(view: View, events: Sequence[Event], now: float) -> Iterato
     """Yield the results of all checks of a reachable cluster. ``now`` is a Unix time."""
     passed_checks = _healthy_messages(view)
     for finding in findings(view):
-        check = RULES[finding.kind].topic.format(finding.subject)
+        check = finding.topic.format(finding.subject)
         passed_checks.pop(check, None)
         level = FAIL if finding.level >= Level.FAILURE else WARN
         yield Diagnosis(level, check, finding.text, finding.advice)
@@ -301,7 +301,7 @@ def _diagnose_earlier_losses(
     for node, event in latest_loss_by_node.items():
         status = view.statuses.get(node)
         if status is None or not status.count("costly_values_lost"):
-            check = RULES[FindingKind.LOST].topic.format(node)
+            check = Topic.LOSSES.format(node)
             advice = "`tiercluster events` shows when, and how many"
             yield Diagnosis(WARN, check, event.reason, advice)
 
@@ -311,18 +311,17 @@ def _healthy_messages(view: View) -> dict[str, str]:
     nodes_with_tier_problems: set[str] = set()
     nodes_with_problems: set[str] = set()
     for finding in findings(view):
-        is_about_tier = "/" in finding.subject  # such as "n2/cold"
-        if is_about_tier or finding.kind in DRAIN_FINDINGS:
+        if finding.tier is not None or finding.kind in DRAIN_FINDINGS:
             nodes_with_tier_problems.update(finding.nodes)
-        if RULES[finding.kind].topic == "node {}":
+        if finding.topic is Topic.NODE:
             nodes_with_problems.update(finding.nodes)
 
-    messages = {"quorum": f"yes, leader {view.leader or 'unknown'}"}
+    messages = {Topic.QUORUM.value: f"yes, leader {view.leader or 'unknown'}"}
     for machine in machines(view.map):
         if not any(member.id in nodes_with_problems for member in machine.members):
-            messages[f"node {machine.name}"] = "UP and serving"
-    messages["map version"] = f"{view.map.version} on all nodes"
-    messages["agreement"] = "the tier maps match, and no stale replica was found"
+            messages[Topic.NODE.format(machine.name)] = "UP and serving"
+    messages[Topic.MAP_VERSION.value] = f"{view.map.version} on all nodes"
+    messages[Topic.AGREEMENT.value] = "the tier maps match, and no stale replica was found"
 
     nodes_with_healthy_tiers = sorted(view.statuses.keys() - nodes_with_tier_problems)
     if nodes_with_healthy_tiers:

@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Unavailable
 from tiercluster.node.monitoring.health.domains import best_new_voter
-from tiercluster.node.monitoring.health.findings import of_voters_together
+from tiercluster.node.monitoring.health.findings import check_voter_spread
 from tiercluster.tiermap import MAX_VOTERS, Barrier, ChangeVoters, NodeState, RecoverVoters, TierMap
 from tiercluster.tiermap.growth import ENOUGH_VOTERS
 
@@ -396,7 +396,7 @@ def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
 
     machines = {member.machine for member in tier_map.present}
     if len(machines) > 1:  # Only then could the voters be spread more widely.
-        for finding in of_voters_together(tier_map):
+        for finding in check_voter_spread(tier_map):
             yield f"{finding.text}; {finding.advice}"
     member = tier_map.member(old)
     if member is not None and member.state is NodeState.DOWN:

@@ -40,15 +40,20 @@ class NodeView:
             others: The statuses of the other members that answered, by id.
             unasked: The members whose status is missing only because it was not requested.
         """
-        reason = "starting" if self.serving and not self.ready else self.serving_reason
-        serves = self.serving and self.ready
+        is_starting = self.serving and not self.ready
         serving = ServingChanged(
-            serves, reason, self.map.version, self.is_in_minority, self.handoff_s, self.awaits_disk
+            serving=self.serving and self.ready,
+            reason="starting" if is_starting else self.serving_reason,
+            map_version=self.map.version,
+            is_in_minority=self.is_in_minority,
+            handoff_s=self.handoff_s,
+            awaits_disk=self.awaits_disk,
         )
-        own = node_status(self.settings, self.map, self.leader_status, serving, self.stats)
-        return View(self.map, {**others, self.node: own}, unasked)
+
+        own_status = node_status(self.settings, self.map, self.leader_status, serving, self.stats)
+        return View(self.map, statuses={**others, self.node: own_status}, unasked=unasked)
 
     def findings(self) -> list[Finding]:
         """Return the health problems that this node can detect without asking other members."""
-        others = frozenset(m.id for m in self.map.members if m.id != self.node)
-        return findings(self.beside({}, others))
+        other_nodes = frozenset(member.id for member in self.map.members) - {self.node}
+        return findings(self.beside(others={}, unasked=other_nodes))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from tiercluster.cluster.protocol.usage import NodeUsage, Usage
 from tiercluster.tiermap import Member, NodeState, TierMap, listed
@@ -12,7 +12,8 @@ from tiercluster.values.keys import decode_text
 from tiercluster.values.labels import label_of
 
 MAX_LISTED = 5  # nodes in one sentence
-_QUOTA = "limit_bytes", "charged_bytes", "evicted", "refused"
+
+Amount = TypeVar("Amount", int, float)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,45 +56,90 @@ def summarize(
             always named.
         unasked: The nodes that have not been queried yet.
     """
-    # Under another ring a node has counted slots that others have counted, too.
-    counts = [report for report in reports.values() if report.ring_version == tier_map.ring_version]
-    by_name = {None: Usage(None)} | _sums(
-        *(report.held for report in counts),
-        *(report.read + report.denied + report.limited for report in reports.values()),
-    )
-    other = by_name.pop(None)
-    ranked = sorted(
-        by_name.values(), key=lambda u: (-u.size_bytes, -u.hits - u.misses, u.namespace)
-    )
-    named = ranked[:limit] + [usage for usage in ranked[limit:] if usage.limit_bytes]
-    other = sum([usage for usage in ranked[limit:] if not usage.limit_bytes], other)
-    hot: dict[bytes, float] = {}
-    for key, rate in (pair for report in reports.values() for pair in report.hot):
-        hot[key] = hot.get(key, 0.0) + rate
-    # Each node that has parts of a value names it; the one with the last part knows its size.
-    big = dict(sorted((pair for report in counts for pair in report.big), key=lambda pair: pair[1]))
+    # A node that counted its entries under an older ring may have included slots that now belong
+    # to other nodes. Those entries would be counted twice, so only its reads are used.
+    current_reports = [
+        report for report in reports.values() if report.ring_version == tier_map.ring_version
+    ]
+    usages = [usage for report in current_reports for usage in report.held]
+    for report in reports.values():
+        usages += report.read + report.denied + report.limited
+
+    missing_reports = {
+        member.id: _explain_missing_report(member, unasked)
+        for member in tier_map.present
+        if member.id not in reports
+    }
+    incomplete_counts = {
+        node: _explain_incomplete_count(report, tier_map)
+        for node, report in sorted(reports.items())
+    }
     return Summary(
-        usages=(*named, other),
-        is_sampled=any(report.is_sampled for report in counts),
-        age_s=max((report.age_s or 0.0 for report in counts), default=0.0),
-        read_gaps=_in_words(
-            {m.id: _silence(m, unasked) for m in tier_map.present if m.id not in reports}
-        ),
-        count_gaps=_in_words({n: _gap(report, tier_map) for n, report in sorted(reports.items())}),
-        hot=tuple(sorted(hot.items(), key=lambda pair: (-pair[1], pair[0]))[:limit]),
-        big=tuple(sorted(big.items(), key=lambda pair: (-pair[1], pair[0]))[:limit]),
+        usages=_rank_namespaces(usages, limit),
+        is_sampled=any(report.is_sampled for report in current_reports),
+        age_s=max((report.age_s or 0.0 for report in current_reports), default=0.0),
+        read_gaps=_describe_gaps(missing_reports),
+        count_gaps=_describe_gaps(incomplete_counts),
+        hot=_hottest_keys(reports.values(), limit),
+        big=_largest_values(current_reports, limit),
     )
 
 
-def _sums(*lists: Iterable[Usage]) -> dict[bytes | None, Usage]:
-    sums: dict[bytes | None, Usage] = {}
-    for usage in (usage for usages in lists for usage in usages):
-        name = usage.namespace
-        sums[name] = sums[name] + usage if name in sums else usage
-    return sums
+def _rank_namespaces(usages: Iterable[Usage], limit: int) -> tuple[Usage, ...]:
+    """Add up the usage by namespace, and return the totals, the largest first.
+
+    Only the ``limit`` largest namespaces and those with a quota are listed individually. The last
+    item is the sum of all other namespaces.
+    """
+    totals: dict[bytes | None, Usage] = {}
+    for usage in usages:
+        if usage.namespace in totals:
+            totals[usage.namespace] += usage
+        else:
+            totals[usage.namespace] = usage
+
+    remainder = totals.pop(None, Usage(None))
+    ranked = sorted(
+        totals.values(),
+        key=lambda usage: (-usage.size_bytes, -(usage.hits + usage.misses), usage.namespace),
+    )
+
+    named = ranked[:limit]
+    for usage in ranked[limit:]:
+        if usage.limit_bytes:
+            named.append(usage)
+        else:
+            remainder += usage
+    return (*named, remainder)
 
 
-def _silence(member: Member, unasked: Container[str]) -> str:
+def _hottest_keys(reports: Iterable[NodeUsage], limit: int) -> tuple[tuple[bytes, float], ...]:
+    """Return the most frequently read keys, with their reads per second on all nodes together."""
+    rate_by_key: dict[bytes, float] = {}
+    for report in reports:
+        for key, reads_per_s in report.hot:
+            rate_by_key[key] = rate_by_key.get(key, 0.0) + reads_per_s
+    return _top_keys(rate_by_key, limit)
+
+
+def _largest_values(reports: Iterable[NodeUsage], limit: int) -> tuple[tuple[bytes, int], ...]:
+    """Return the keys of the largest values, with their sizes in bytes."""
+    # Each node with parts of a value reports it. Only the one with the last part knows its size.
+    size_by_key: dict[bytes, int] = {}
+    for report in reports:
+        for key, size_bytes in report.big:
+            size_by_key[key] = max(size_by_key.get(key, 0), size_bytes)
+    return _top_keys(size_by_key, limit)
+
+
+def _top_keys(amounts: Mapping[bytes, Amount], limit: int) -> tuple[tuple[bytes, Amount], ...]:
+    """Return the ``limit`` keys with the highest amounts, each with its amount."""
+    ranked_keys = sorted(amounts, key=lambda key: (-amounts[key], key))
+    return tuple((key, amounts[key]) for key in ranked_keys[:limit])
+
+
+def _explain_missing_report(member: Member, unasked: Container[str]) -> str:
+    """Say why a member has sent no usage report, and which figures are missing as a result."""
     if member.id in unasked:
         return "not queried yet, so the entries and reads there are missing"
     if member.state is NodeState.UP:
@@ -101,18 +147,25 @@ def _silence(member: Member, unasked: Container[str]) -> str:
     return "down, so the reads served there are missing"
 
 
-def _gap(report: NodeUsage, tier_map: TierMap) -> str:
+def _explain_incomplete_count(report: NodeUsage, tier_map: TierMap) -> str | None:
+    """Say why a report does not count all of its node's entries; None if it counts them all."""
     if report.age_s is None or report.ring_version != tier_map.ring_version:
         return "not counted yet, so the entries there are missing"
-    return "some entries are in a failed tier, or still being copied" if report.is_lacking else ""
+    if report.is_lacking:
+        return "some entries are in a failed tier, or still being copied"
+    return None
 
 
-def _in_words(gaps: Mapping[str, str]) -> tuple[str, ...]:
+def _describe_gaps(reason_by_node: Mapping[str, str | None]) -> tuple[str, ...]:
     """Group the nodes by the reason why figures are missing, with one sentence for each reason."""
-    nodes: dict[str, list[str]] = {}
-    for node, gap in gaps.items():
-        nodes.setdefault(gap, []).append(node)
-    return tuple(f"{listed(ids, MAX_LISTED)}: {gap}" for gap, ids in nodes.items() if gap)
+    nodes_by_reason: dict[str, list[str]] = {}
+    for node, reason in reason_by_node.items():
+        if reason is not None:
+            nodes_by_reason.setdefault(reason, []).append(node)
+
+    return tuple(
+        f"{listed(nodes, MAX_LISTED)}: {reason}" for reason, nodes in nodes_by_reason.items()
+    )
 
 
 def namespaces_document(summary: Summary) -> dict[str, Any]:
@@ -130,7 +183,8 @@ def namespaces_document(summary: Summary) -> dict[str, Any]:
 
 
 def _figures(usage: Usage) -> dict[str, Any]:
-    return {
+    """Return the JSON fields for the usage of one namespace, including its quota if it has one."""
+    figures: dict[str, Any] = {
         "label": label_of(usage.namespace),
         "entries": usage.entries,
         "bytes": usage.size_bytes,
@@ -139,4 +193,12 @@ def _figures(usage: Usage) -> dict[str, Any]:
         "misses": usage.misses,
         "denied": usage.denied,
         "hottest_reads_per_s": round(usage.hottest_per_s, 2),
-    } | ({"quota": {name: getattr(usage, name) for name in _QUOTA}} if usage.limit_bytes else {})
+    }
+    if usage.limit_bytes:
+        figures["quota"] = {
+            "limit_bytes": usage.limit_bytes,
+            "charged_bytes": usage.charged_bytes,
+            "evicted": usage.evicted,
+            "refused": usage.refused,
+        }
+    return figures

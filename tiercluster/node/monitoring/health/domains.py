@@ -1,76 +1,121 @@
-"""What the loss of one host or zone would cost: copies and votes that share a failure domain."""
+"""Finds replicas and voters that share a failure domain: a host or zone that can fail at once."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from operator import attrgetter, itemgetter
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
 from tiercluster.tiermap import Member, TierMap, growth
 
-OVERLOAD = 1.4  # copies of a machine, as a multiple of its share by weight
-ROUNDING_SLOTS = 8  # so many more than that come about in large rings, too
-_LEVELS: tuple[Callable[[Member], str], ...] = (attrgetter("machine"), attrgetter("domain"))
+OVERLOAD = 1.4  # a machine is overloaded with this many times its fair share of the copies
+ROUNDING_SLOTS = 8  # this many further copies occur by chance, even in large rings
+
+
+class FailureDomain(NamedTuple):
+    """A machine or a zone, with a label for messages, such as ``host h1`` or ``zone a``."""
+
+    label: str
+    is_zone: bool
+
+    @property
+    def location(self) -> str:
+        """The label with its preposition: ``on host h1`` or ``in zone a``."""
+        return f"in {self.label}" if self.is_zone else f"on {self.label}"
+
+
+class Concentration(NamedTuple):
+    """A failure domain, and the number of slots that have all their copies in it."""
+
+    domain: FailureDomain
+    slots: int
+
+
+class Overload(NamedTuple):
+    """A machine's label, and its number of copies as a multiple of its fair share."""
+
+    machine: str
+    factor: float
 
 
 class SharedVotes(NamedTuple):
     """A host or zone with so many voters that its loss would end the quorum.
 
     Attributes:
-        domain: The label of the host or zone.
+        domain: The host or zone.
         voters: The voters in it.
-        instead: A member that would spread the votes better by replacing one of them, if any.
+        replacement: A member that would spread the votes better by replacing the last of those
+            voters, if there is one.
     """
 
-    domain: str
+    domain: FailureDomain
     voters: Sequence[Member]
-    instead: Member | None
+    replacement: Member | None
 
 
-def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
+def _machine_of(member: Member) -> FailureDomain:
+    return FailureDomain(member.machine, is_zone=False)
+
+
+def _zone_or_machine_of(member: Member) -> FailureDomain:
+    return FailureDomain(member.domain, is_zone=bool(member.zone))
+
+
+def slots_in_one_domain(tier_map: TierMap) -> list[Concentration]:
     """Find the machines, or else zones, that hold all copies of some slots.
 
-    Returns:
-        Pairs of a domain's label and its number of such slots, the highest number first. Slots with
-        only one copy are not counted.
+    The domain with the most such slots comes first. Slots with only one copy are not counted.
     """
-    members = {m.id: m for m in tier_map.members}
-    found = Counter[str]()
-    for kept_by, slots in Counter(holders(tier_map)).items():
-        nodes = [node for node in kept_by if node not in tier_map.unplaced]
-        shared = ({level(members[node]) for node in nodes} for level in _LEVELS)
-        if len(nodes) > 1 and (names := next((s for s in shared if len(s) == 1), None)):
-            found[names.pop()] += slots
-    return sorted(found.items(), key=lambda pair: (-pair[1], pair[0]))
+    members_by_id = {member.id: member for member in tier_map.members}
+    slots_by_holders = Counter(holders(tier_map))
+
+    slots_by_domain = Counter[FailureDomain]()
+    for nodes, slots in slots_by_holders.items():
+        members_with_copy = [members_by_id[node] for node in nodes if node not in tier_map.unplaced]
+        domain = _common_domain(members_with_copy)
+        if domain is not None and len(members_with_copy) > 1:
+            slots_by_domain[domain] += slots
+
+    concentrations = [Concentration(domain, slots) for domain, slots in slots_by_domain.items()]
+    return sorted(concentrations, key=lambda item: (-item.slots, item.domain.label))
 
 
-def overloaded(tier_map: TierMap) -> tuple[str, float] | None:
+def _common_domain(members: Sequence[Member]) -> FailureDomain | None:
+    """Return the machine, or else the zone, that contains all these members; None if none does."""
+    for domain_of in (_machine_of, _zone_or_machine_of):
+        domains = {domain_of(member) for member in members}
+        if len(domains) == 1:
+            return domains.pop()
+    return None
+
+
+def most_overloaded_machine(tier_map: TierMap) -> Overload | None:
     """Find the machine that is most overloaded with replicas because zones or hosts are unequal.
 
-    Returns:
-        The machine's label, and its copies as a multiple of its share by weight, assuming that all
-        members serve. None if no machine exceeds OVERLOAD.
+    A machine's fair share follows from the weights of its members, assuming that all members
+    serve. The result is None if no machine exceeds its share by the factor OVERLOAD.
     """
-    present = tier_map.present
-    copies = tier_map.copies
-    if tier_map.old_ring or not any(host for *_, host in tier_map.ring):
+    are_hosts_known = any(host for *_, host in tier_map.ring)
+    if tier_map.old_ring or not are_hosts_known:
         return None
-    machine_of = {m.id: m.machine for m in present}
-    table = ring_of(tier_map).best(machine_of, copies)
-    held = Counter(machine_of[node] for nodes in table for node in nodes)
-    total = sum(m.weight for m in present)
-    shares = dict.fromkeys(held, 0.0)
-    for member in present:
-        if member.machine in shares:
-            shares[member.machine] += SLOTS * copies * member.weight / total
-    times = {
-        name: held[name] / share
-        for name, share in shares.items()
-        if held[name] > OVERLOAD * share + ROUNDING_SLOTS
-    }
-    return max(times.items(), key=itemgetter(1), default=None)
+
+    machine_by_node = {member.id: member.machine for member in tier_map.present}
+    holders_by_slot = ring_of(tier_map).best(machine_by_node, tier_map.copies)
+    actual_copies = Counter(machine_by_node[node] for nodes in holders_by_slot for node in nodes)
+
+    total_weight = sum(member.weight for member in tier_map.present)
+    fair_copies = dict.fromkeys(actual_copies, 0.0)
+    for member in tier_map.present:
+        if member.machine in fair_copies:
+            fair_copies[member.machine] += SLOTS * tier_map.copies * member.weight / total_weight
+
+    overloads = [
+        Overload(machine, factor=actual_copies[machine] / fair_share)
+        for machine, fair_share in fair_copies.items()
+        if actual_copies[machine] > OVERLOAD * fair_share + ROUNDING_SLOTS
+    ]
+    return max(overloads, key=lambda overload: overload.factor, default=None)
 
 
 def shared_votes(tier_map: TierMap) -> SharedVotes | None:
@@ -78,42 +123,59 @@ def shared_votes(tier_map: TierMap) -> SharedVotes | None:
 
     If the tier map is kept in etcd, the members that grant leases to serve count as voters.
     """
-    voters = tuple(m for m in tier_map.members if m.votes or m.grants_leases)
-    for level in _LEVELS:
-        votes = Counter(map(level, voters))
-        for name, count in votes.most_common(1):
-            if count > 1 and 2 * count >= len(tier_map.raft_voters or voters):
-                inside = [voter for voter in voters if level(voter) == name]
-                best = best_new_voter(tier_map, inside[-1].id)
-                helps = best is not None and votes[level(best)] + 1 < count
-                return SharedVotes(name, inside, best if helps else None)
+    voters = [member for member in tier_map.members if member.votes or member.grants_leases]
+    if not voters:
+        return None
+    total_votes = len(tier_map.raft_voters or voters)
+
+    for domain_of in (_machine_of, _zone_or_machine_of):
+        votes_by_domain = Counter(domain_of(voter) for voter in voters)
+        domain, votes = votes_by_domain.most_common(1)[0]
+        if votes == 1 or votes < total_votes / 2:
+            continue
+
+        voters_in_domain = [voter for voter in voters if domain_of(voter) == domain]
+        replacement = best_new_voter(tier_map, instead_of=voters_in_domain[-1].id)
+        if replacement is not None and votes_by_domain[domain_of(replacement)] + 1 >= votes:
+            replacement = None  # Its domain would then have at least as many votes.
+        return SharedVotes(domain, voters_in_domain, replacement)
     return None
 
 
-def shared_host(tier_map: TierMap) -> str:
-    """Return a host name that several nodes report, as cloned machines do; empty if none.
+def shared_host(tier_map: TierMap) -> str | None:
+    """Return a host name that several nodes report, as cloned machines do; None if there is none.
 
     The shards of a node count as one node.
     """
-    node_of = tier_map.started_as()
-    hosts = Counter(m.host for m in tier_map.present if m.host and node_of[m.id] == m.id)
-    return next((host for host, nodes in hosts.items() if nodes > 1), "")
+    node_by_member = tier_map.started_as()
+    nodes = [member for member in tier_map.present if node_by_member[member.id] == member.id]
+    node_counts = Counter(node.host for node in nodes if node.host)
+
+    for host, node_count in node_counts.items():
+        if node_count > 1:
+            return host
+    return None
 
 
 def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
-    """Choose a member to replace a voter; None if no member is suitable.
+    """Choose a member to replace the voter ``instead_of``; None if no member is suitable.
 
     The member is healthy, and on a machine without another voter, or else on that of the old voter.
-    Its zone has the fewest votes.
+    Among such members, one in the zone with the fewest votes is chosen.
     """
-    others = [voter for voter in tier_map.voters if voter.id != instead_of]
-    machines = {m.machine for m in others}
-    taken = machines - {m.machine for m in tier_map.voters if m.id == instead_of}
-    votes = Counter(m.domain for m in others)
-    free = (m for m in growth.willing(tier_map) if m.machine not in taken and not m.unreachable_by)
-    return min(free, key=lambda m: (m.machine in machines, votes[m.domain]), default=None)
+    remaining_voters = [voter for voter in tier_map.voters if voter.id != instead_of]
+    machines_with_voter = {voter.machine for voter in remaining_voters}
+    old_machines = {voter.machine for voter in tier_map.voters if voter.id == instead_of}
+    excluded_machines = machines_with_voter - old_machines
 
+    candidates = [
+        member
+        for member in growth.willing(tier_map)
+        if member.machine not in excluded_machines and not member.unreachable_by
+    ]
+    votes_by_domain = Counter(voter.domain for voter in remaining_voters)
 
-def where(domain: str) -> str:
-    """Put a preposition before a domain's label: ``on host h1`` or ``in zone a``."""
-    return f"{'in' if domain.startswith('zone ') else 'on'} {domain}"
+    def crowding(member: Member) -> tuple[bool, int]:
+        return member.machine in machines_with_voter, votes_by_domain[member.domain]
+
+    return min(candidates, key=crowding, default=None)

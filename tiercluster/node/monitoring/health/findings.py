@@ -1,20 +1,21 @@
-"""Derives a list of health problems (findings) from the tier map and the nodes' statuses.
+"""The health checks, which list a cluster's problems (findings) with advice for the operator.
 
 Nothing else judges health. `status`, `doctor`, `check`, `--wait`, `/readyz`, the page and the
 alerts choose among these findings by their kind or level (docs/design/failover.md#health).
 
-The map says what was decided, and a node's status what is so. They differ while a decision is under
-way, when the guard refuses it, and for as long as there is no quorum. So both are read.
+The tier map says what the cluster has decided, and a node's status says what is actually the case.
+The two differ while a decision is under way, when the guard refuses it, and for as long as there is
+no quorum. So the checks read both.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum, auto
 from errno import EACCES
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from tiercluster.cluster.protocol.last_copies import costly_values
 from tiercluster.cluster.protocol.node_status import (
@@ -44,11 +45,13 @@ from tiercluster.tiermap import (
 
 from . import domains
 from .machines import Machine, machines
-from .view import BackfillStatus, View
+from .view import BackfillStatus, View, WaitReason
 
-ELECTION_S = 5.0  # for which a node may lack a leader after a healthy change of the voters
+ELECTION_S = 5.0  # how long a node may be without a leader after a normal change of the voters
 SIMILAR_SIZE = 1.2  # disks within this factor fill up together; shares of the ring vary by less
-MIN_ERRORS = 3  # of a tier that is UP; fewer may all come from one damaged value
+MIN_ERRORS = 3  # before a tier that is UP is reported; fewer may all come from one damaged value
+ROUND_TRIPS_PER_LEASE = 5  # for the lease duration that is recommended on a slow network
+MAX_NODES_PER_DIGEST = 7  # how many nodes are named for each side of a disagreement
 
 
 class Level(IntEnum):
@@ -116,88 +119,121 @@ class FindingKind(StrEnum):
     UNEVEN_DOMAINS = auto()
 
 
+class Topic(StrEnum):
+    """What `doctor` has examined. Each value is a label, with ``{}`` in place of the subject."""
+
+    QUORUM = "quorum"
+    AGREEMENT = "agreement"
+    KNOWN_VOTERS = "voters of {}"
+    ADDRESS = "address of {}"
+    SERVICE = "service"
+    START = "start"
+    NODE = "node {}"
+    DISK = "disk of {}"
+    VOTE = "vote of {}"
+    TIER = "tier {}"
+    QUORUM_AT_NODE = "quorum at {}"
+    DISTANCE = "distance of {}"
+    MAP_VERSION = "map version"
+    STOP = "stop of {}"
+    REPLICAS = "replicas on {}"
+    VALUES = "values on {}"
+    OWNERS = "owners"
+    VOTERS = "voters"
+    MEMORY = "memory of {}"
+    CREDENTIALS = "credentials of {}"
+    DRAIN = "drain of {}"
+    COPIES = "copies of {}"
+    SIZES = "sizes of {}"
+    LOSSES = "losses at {}"
+    DOMAINS = "domains"
+
+
 class Rule(NamedTuple):
     """The severity and presentation of one kind of health problem (finding).
 
     Attributes:
         level: The severity.
-        topic: A label for what was examined, with ``{}`` in place of the subject.
+        topic: The check under which `doctor` lists the finding.
         is_awaited: No other node may be stopped while the finding lasts, so `status --wait` waits
             for it to end.
     """
 
     level: Level
-    topic: str
+    topic: Topic
     is_awaited: bool = True
 
 
 RULES: Mapping[FindingKind, Rule] = {
-    FindingKind.NO_QUORUM: Rule(Level.CRITICAL, "quorum"),
+    FindingKind.NO_QUORUM: Rule(Level.CRITICAL, Topic.QUORUM),
     # This finding lasts until the node restarts, so waiting would forbid that very restart.
-    FindingKind.DISAGREE: Rule(Level.CRITICAL, "agreement", is_awaited=False),
-    FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}"),
-    FindingKind.STRANGER: Rule(Level.CRITICAL, "address of {}"),
+    FindingKind.DISAGREE: Rule(Level.CRITICAL, Topic.AGREEMENT, is_awaited=False),
+    FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, Topic.KNOWN_VOTERS),
+    FindingKind.STRANGER: Rule(Level.CRITICAL, Topic.ADDRESS),
     # Each node has a finding that says why it does not serve, and those are awaited.
-    FindingKind.OUTAGE: Rule(Level.CRITICAL, "service", is_awaited=False),
-    FindingKind.STOPPED: Rule(Level.FAILURE, "start"),
-    FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}"),
-    FindingKind.SILENT: Rule(Level.FAILURE, "node {}"),
-    FindingKind.DISK_STUCK: Rule(Level.FAILURE, "disk of {}"),
-    FindingKind.HANDOFF_STUCK: Rule(Level.FAILURE, "node {}"),
-    FindingKind.NO_VOTE: Rule(Level.FAILURE, "vote of {}"),
-    FindingKind.TIER_DOWN: Rule(Level.FAILURE, "tier {}"),
-    FindingKind.TIER_FAILING: Rule(Level.FAILURE, "tier {}"),
-    FindingKind.CUT_OFF: Rule(Level.WARNING, "quorum at {}"),
-    FindingKind.TOO_FAR: Rule(Level.WARNING, "distance of {}", is_awaited=False),
-    FindingKind.NOT_JOINED: Rule(Level.WARNING, "node {}"),
-    FindingKind.NOT_SERVING: Rule(Level.WARNING, "node {}"),
-    FindingKind.HANDOFF: Rule(Level.WARNING, "node {}"),
-    FindingKind.NO_TIER: Rule(Level.WARNING, "node {}"),
-    FindingKind.SYNCING: Rule(Level.WARNING, "node {}"),
-    FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version"),
-    FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}"),
-    FindingKind.TIER_ERRORS: Rule(Level.WARNING, "tier {}", is_awaited=False),
-    FindingKind.TIER_SLOW: Rule(Level.WARNING, "tier {}", is_awaited=False),
-    FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", is_awaited=False),
-    FindingKind.UNSAFE_STOP: Rule(Level.WARNING, "stop of {}", is_awaited=False),
-    FindingKind.UNSAFE_RESTART: Rule(Level.WARNING, "stop of {}", is_awaited=False),
-    FindingKind.LACKS_COPIES: Rule(Level.WARNING, "replicas on {}"),
-    FindingKind.AT_RISK: Rule(Level.WARNING, "values on {}"),
-    FindingKind.UNREACHABLE: Rule(Level.WARNING, "values on {}", is_awaited=False),
-    FindingKind.NO_ROOM: Rule(Level.WARNING, "replicas on {}"),
-    FindingKind.OUT_OF_SYNC: Rule(Level.WARNING, "replicas on {}"),
-    FindingKind.MOVING: Rule(Level.WARNING, "owners"),
-    FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}"),
-    FindingKind.VOTERS_GROWING: Rule(Level.WARNING, "voters"),
-    FindingKind.INDEX_TOO_LARGE: Rule(Level.WARNING, "memory of {}", is_awaited=False),
-    FindingKind.MEMORY_LIMIT: Rule(Level.WARNING, "memory of {}", is_awaited=False),
+    FindingKind.OUTAGE: Rule(Level.CRITICAL, Topic.SERVICE, is_awaited=False),
+    FindingKind.STOPPED: Rule(Level.FAILURE, Topic.START),
+    FindingKind.NODE_DOWN: Rule(Level.FAILURE, Topic.NODE),
+    FindingKind.SILENT: Rule(Level.FAILURE, Topic.NODE),
+    FindingKind.DISK_STUCK: Rule(Level.FAILURE, Topic.DISK),
+    FindingKind.HANDOFF_STUCK: Rule(Level.FAILURE, Topic.NODE),
+    FindingKind.NO_VOTE: Rule(Level.FAILURE, Topic.VOTE),
+    FindingKind.TIER_DOWN: Rule(Level.FAILURE, Topic.TIER),
+    FindingKind.TIER_FAILING: Rule(Level.FAILURE, Topic.TIER),
+    FindingKind.CUT_OFF: Rule(Level.WARNING, Topic.QUORUM_AT_NODE),
+    FindingKind.TOO_FAR: Rule(Level.WARNING, Topic.DISTANCE, is_awaited=False),
+    FindingKind.NOT_JOINED: Rule(Level.WARNING, Topic.NODE),
+    FindingKind.NOT_SERVING: Rule(Level.WARNING, Topic.NODE),
+    FindingKind.HANDOFF: Rule(Level.WARNING, Topic.NODE),
+    FindingKind.NO_TIER: Rule(Level.WARNING, Topic.NODE),
+    FindingKind.SYNCING: Rule(Level.WARNING, Topic.NODE),
+    FindingKind.OTHER_VERSION: Rule(Level.WARNING, Topic.MAP_VERSION),
+    FindingKind.TIER_RECOVERING: Rule(Level.WARNING, Topic.TIER),
+    FindingKind.TIER_ERRORS: Rule(Level.WARNING, Topic.TIER, is_awaited=False),
+    FindingKind.TIER_SLOW: Rule(Level.WARNING, Topic.TIER, is_awaited=False),
+    FindingKind.TIER_LIMITED: Rule(Level.WARNING, Topic.TIER, is_awaited=False),
+    FindingKind.UNSAFE_STOP: Rule(Level.WARNING, Topic.STOP, is_awaited=False),
+    FindingKind.UNSAFE_RESTART: Rule(Level.WARNING, Topic.STOP, is_awaited=False),
+    FindingKind.LACKS_COPIES: Rule(Level.WARNING, Topic.REPLICAS),
+    FindingKind.AT_RISK: Rule(Level.WARNING, Topic.VALUES),
+    FindingKind.UNREACHABLE: Rule(Level.WARNING, Topic.VALUES, is_awaited=False),
+    FindingKind.NO_ROOM: Rule(Level.WARNING, Topic.REPLICAS),
+    FindingKind.OUT_OF_SYNC: Rule(Level.WARNING, Topic.REPLICAS),
+    FindingKind.MOVING: Rule(Level.WARNING, Topic.OWNERS),
+    FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, Topic.VOTE),
+    FindingKind.VOTERS_GROWING: Rule(Level.WARNING, Topic.VOTERS),
+    FindingKind.INDEX_TOO_LARGE: Rule(Level.WARNING, Topic.MEMORY, is_awaited=False),
+    FindingKind.MEMORY_LIMIT: Rule(Level.WARNING, Topic.MEMORY, is_awaited=False),
     # A rolling restart is one way to reload them.
-    FindingKind.OLD_CREDENTIALS: Rule(Level.WARNING, "credentials of {}", is_awaited=False),
-    FindingKind.STOPPING: Rule(Level.NOTE, "node {}"),
-    FindingKind.DRAINING: Rule(Level.NOTE, "drain of {}"),
-    FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}"),
-    FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", is_awaited=False),
-    FindingKind.UNPLACED: Rule(Level.NOTE, "copies of {}", is_awaited=False),
-    FindingKind.SATURATED: Rule(Level.NOTE, "disk of {}", is_awaited=False),
-    FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", is_awaited=False),
-    FindingKind.TOO_LARGE: Rule(Level.NOTE, "sizes of {}", is_awaited=False),
-    FindingKind.LOST: Rule(Level.NOTE, "losses at {}", is_awaited=False),
-    FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", is_awaited=False),
-    FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", is_awaited=False),
-    FindingKind.FEW_VOTERS: Rule(Level.NOTE, "voters", is_awaited=False),
-    FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", is_awaited=False),
+    FindingKind.OLD_CREDENTIALS: Rule(Level.WARNING, Topic.CREDENTIALS, is_awaited=False),
+    FindingKind.STOPPING: Rule(Level.NOTE, Topic.NODE),
+    FindingKind.DRAINING: Rule(Level.NOTE, Topic.DRAIN),
+    FindingKind.NODE_DRAINED: Rule(Level.NOTE, Topic.NODE),
+    FindingKind.TIER_DRAINED: Rule(Level.NOTE, Topic.TIER, is_awaited=False),
+    FindingKind.UNPLACED: Rule(Level.NOTE, Topic.COPIES, is_awaited=False),
+    FindingKind.SATURATED: Rule(Level.NOTE, Topic.DISK, is_awaited=False),
+    FindingKind.DROPPED: Rule(Level.NOTE, Topic.DISK, is_awaited=False),
+    FindingKind.TOO_LARGE: Rule(Level.NOTE, Topic.SIZES, is_awaited=False),
+    FindingKind.LOST: Rule(Level.NOTE, Topic.LOSSES, is_awaited=False),
+    FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, Topic.DOMAINS, is_awaited=False),
+    FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, Topic.DOMAINS, is_awaited=False),
+    FindingKind.FEW_VOTERS: Rule(Level.NOTE, Topic.VOTERS, is_awaited=False),
+    FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, Topic.DOMAINS, is_awaited=False),
 }
 # The loss of one host or zone would end the quorum, or lose values.
 SINGLE_POINTS = (FindingKind.COPIES_TOGETHER, FindingKind.VOTERS_TOGETHER, FindingKind.FEW_VOTERS)
-# They follow from where the nodes were started, and hold for every cluster on one machine.
+# These follow from where the nodes were started, and apply to every cluster on a single machine.
 OF_LAYOUT = (*SINGLE_POINTS, FindingKind.UNEVEN_DOMAINS)
-# The node answers for no keys.
+# The node serves no keys.
 IDLE = frozenset(
     {FindingKind.NOT_SERVING, FindingKind.NO_TIER, FindingKind.SYNCING, FindingKind.NODE_DRAINED}
 )
-# The tier holds nothing that can be read, and no operator wants it so.
+# The tier is out of service, although no operator has drained it.
 TIER_OUT = frozenset({FindingKind.TIER_DOWN, FindingKind.TIER_FAILING, FindingKind.TIER_RECOVERING})
 _TIER_FAILED = TIER_OUT - {FindingKind.TIER_RECOVERING}
+
+# What a finding is about: a node (by its id), or one tier of a node.
+Target: TypeAlias = str | TierRef
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,30 +244,47 @@ class Finding:
 
     Attributes:
         kind: The kind of problem.
-        subject: A node's id, a tier's ref, or empty for the whole cluster. A merged finding has the
-            machine's name in place of a node's id.
-        text: A sentence that describes the problem and names the subject.
+        target: The node or tier that has the problem, or None for the whole cluster. A merged
+            finding has the machine's name in place of a node's id.
+        text: A sentence that describes the problem and names the target. Details follow a colon.
         advice: What the operator should do.
-        of: The subjects of the findings that were merged.
-        share: How many of the machine's members are affected, such as ``2 of 4 shards``; empty if
-            all are.
+        merged_targets: The targets of the findings that were merged into this one.
+        share: How many of the machine's members are affected, such as ``2 of 4 shards``. None if
+            all are, or if the finding is not a merged one.
     """
 
     kind: FindingKind
-    subject: str
+    target: Target | None
     text: str
     advice: str
-    of: tuple[str, ...] = ()
-    share: str = ""
+    merged_targets: tuple[Target, ...] = ()
+    share: str | None = None
+
+    @property
+    def subject(self) -> str:
+        """The target as shown in messages, metrics and JSON; empty for the whole cluster."""
+        return "" if self.target is None else str(self.target)
 
     @property
     def subjects(self) -> tuple[str, ...]:
-        """The members or tiers that the finding is about."""
-        return self.of or (self.subject,)
+        """The names of the individual members or tiers that the finding is about."""
+        if not self.merged_targets:
+            return (self.subject,)
+        return tuple(str(target) for target in self.merged_targets)
 
     @property
     def nodes(self) -> set[str]:
-        return {subject.partition("/")[0] for subject in self.subjects if subject}
+        """The ids of the members that have the problem, themselves or in one of their tiers."""
+        if self.merged_targets:
+            return {_node_of(target) for target in self.merged_targets}
+        if self.target is None:
+            return set()
+        return {_node_of(self.target)}
+
+    @property
+    def tier(self) -> Tier | None:
+        """The tier that has the problem; None if the finding is about a node or the cluster."""
+        return self.target.tier if isinstance(self.target, TierRef) else None
 
     @property
     def who(self) -> str:
@@ -242,19 +295,35 @@ class Finding:
     def level(self) -> Level:
         return RULES[self.kind].level
 
+    @property
+    def topic(self) -> Topic:
+        return RULES[self.kind].topic
+
+
+def _node_of(target: Target) -> str:
+    return target.node if isinstance(target, TierRef) else target
+
 
 def findings(view: View) -> list[Finding]:
     """Return all health problems of the cluster, the most severe first."""
-    found = [*_of_cluster(view), *_of_votes(view), *_of_raft_members(view), *_of_digests(view)]
-    found += _of_strangers(view)
-    found += _of_domains(view.map)
-    found += _of_few_voters(view)
+    problems = [
+        *_check_cluster(view),
+        *_check_votes(view),
+        *_check_raft_configuration(view),
+        *_check_map_digests(view),
+        *_check_foreign_nodes(view),
+        *_check_failure_domains(view.map),
+        *_check_voter_count(view),
+    ]
     for member in view.map.present:
-        found += _of_member(view, member)
-    members = {member.id: member for member in view.map.members}
+        problems += _check_member(view, member)
+
+    members_by_id = {member.id: member for member in view.map.members}
     for node, status in view.statuses.items():
-        found += _of_status(view, members.get(node), node, status)
-    return sorted(_by_machine(view, found), key=lambda finding: -finding.level)
+        problems += _check_node_status(view, members_by_id.get(node), node, status)
+
+    merged_problems = _merge_by_machine(view, problems)
+    return sorted(merged_problems, key=lambda finding: finding.level, reverse=True)
 
 
 def awaited(view: View) -> list[Finding]:
@@ -263,148 +332,244 @@ def awaited(view: View) -> list[Finding]:
     A failed disk is not among them once other members store its data instead. Any copying that
     those members still have to do is among them.
     """
-    unplaced = {str(TierRef(node, Tier.COLD)) for node in view.map.unplaced}
-    return [
-        finding
-        for finding in findings(view)
-        if RULES[finding.kind].is_awaited
-        if not (finding.kind in _TIER_FAILED and unplaced.issuperset(finding.subjects))
-    ]
+    substituted_disks = {str(TierRef(node, Tier.COLD)) for node in view.map.unplaced}
+
+    blocking_problems = []
+    for finding in findings(view):
+        is_failed_tier = finding.kind in _TIER_FAILED
+        has_substitute = is_failed_tier and substituted_disks.issuperset(finding.subjects)
+        if RULES[finding.kind].is_awaited and not has_substitute:
+            blocking_problems.append(finding)
+    return blocking_problems
 
 
-def causes(found: list[Finding]) -> list[Finding]:
+def causes(problems: list[Finding]) -> list[Finding]:
     """Return the health problems without those that merely follow from a stopped cluster."""
-    implied = (FindingKind.NO_QUORUM, FindingKind.NODE_DOWN, FindingKind.NOT_SERVING)
-    is_stopped = any(finding.kind is FindingKind.STOPPED for finding in found)
-    return [finding for finding in found if not (is_stopped and finding.kind in implied)]
+    is_stopped = any(finding.kind is FindingKind.STOPPED for finding in problems)
+    if not is_stopped:
+        return list(problems)
+
+    consequences = (FindingKind.NO_QUORUM, FindingKind.NODE_DOWN, FindingKind.NOT_SERVING)
+    return [finding for finding in problems if finding.kind not in consequences]
 
 
 def new_voter_for(tier_map: TierMap, node: str) -> str:
     """Return the advice on how to replace a voter that will not come back."""
-    best = domains.best_new_voter(tier_map, node)
-    first, new = ("", best.id) if best else ("add a node and ", "NODE")
-    return (
-        f"{first}run `tiercluster node replace {node} {new}`, "
-        f"or give up the vote with `voter remove {node}`"
-    )
+    successor = domains.best_new_voter(tier_map, node)
+    if successor is None:
+        replacement = f"add a node and run `tiercluster node replace {node} NODE`"
+    else:
+        replacement = f"run `tiercluster node replace {node} {successor.id}`"
+    return f"{replacement}, or give up the vote with `voter remove {node}`"
 
 
 # --- one finding for a machine --------------------------------------------------------------------
 
 
-def _by_machine(view: View, found: list[Finding]) -> Iterator[Finding]:
-    places = {
-        m.id: (machine, at)
-        for machine in machines(view.map)
-        for at, m in enumerate(machine.members)
-    }
-    groups: dict[object, list[tuple[int, Finding]]] = {}
-    for number, finding in enumerate(found):
-        node, _, tier = finding.subject.partition("/")
-        machine, at = places.get(node, (None, 0))
-        # One disk of a machine may be full, and another broken.
-        remedy = finding.advice.replace(finding.subject, "") if tier else ""
-        key = (finding.kind, machine.members[0].id, tier, remedy) if machine else number
-        groups.setdefault(key, []).append((at, finding))
-    for group in groups.values():
-        alike = [finding for _, finding in sorted(group, key=lambda placed: placed[0])]
-        node = alike[0].subject.partition("/")[0]
-        machine, _ = places.get(node, (None, 0))
-        if machine and len({finding.subject for finding in alike}) > 1:
-            yield _merged(machine, alike)
-        elif machine and machine.name == node and machine.members[1:]:
-            # "n1 is drained", said of its first member alone, would be taken for the machine.
-            yield from (_merged(machine, [finding]) for finding in alike)
+class _MergeKey(NamedTuple):
+    """What findings must have in common to be merged.
+
+    Attributes:
+        advice: For a tier, the advice without the tier's name. This keeps problems with different
+            remedies apart: one disk of a machine may be full, and another broken.
+    """
+
+    kind: FindingKind
+    first_member: str
+    tier: Tier | None
+    advice: str | None
+
+
+@dataclass(slots=True)
+class _Group:
+    """Findings that are shown as one. ``machine`` is None if they are not about a known member."""
+
+    machine: Machine | None
+    findings: list[Finding]
+
+
+def _merge_by_machine(view: View, problems: list[Finding]) -> Iterator[Finding]:
+    """Yield the findings, merging those that report the same problem for one machine's members."""
+    for group in _group_by_machine(view, problems):
+        machine = group.machine
+        if machine is None:
+            yield from group.findings
+            continue
+
+        affected_nodes = {node for finding in group.findings for node in finding.nodes}
+        if len(affected_nodes) > 1:
+            yield _merge(machine, group.findings)
+        elif machine.name in affected_nodes and len(machine.members) > 1:
+            # The machine is named after its first member, so "n1 is drained" would seem to be
+            # about the whole machine. A merged finding says how many members are affected.
+            for finding in group.findings:
+                yield _merge(machine, [finding])
         else:
-            yield from alike
+            yield from group.findings
 
 
-def _merged(machine: Machine, alike: list[Finding]) -> Finding:
+def _group_by_machine(view: View, problems: list[Finding]) -> list[_Group]:
+    """Group the findings that report the same problem on the same machine, in their order."""
+    machine_by_node = {
+        member.id: machine for machine in machines(view.map) for member in machine.members
+    }
+
+    groups: list[_Group] = []
+    groups_by_key: dict[_MergeKey, _Group] = {}
+    for finding in problems:
+        if finding.target is None or _node_of(finding.target) not in machine_by_node:
+            groups.append(_Group(machine=None, findings=[finding]))
+            continue
+
+        machine = machine_by_node[_node_of(finding.target)]
+        key = _merge_key(machine, finding)
+        if key not in groups_by_key:
+            groups_by_key[key] = _Group(machine, findings=[])
+            groups.append(groups_by_key[key])
+        groups_by_key[key].findings.append(finding)
+    return groups
+
+
+def _merge_key(machine: Machine, finding: Finding) -> _MergeKey:
+    advice = None if finding.tier is None else finding.advice.replace(finding.subject, "")
+    return _MergeKey(finding.kind, machine.members[0].id, finding.tier, advice)
+
+
+def _merge(machine: Machine, similar: list[Finding]) -> Finding:
     """Merge findings of one kind about a machine's members into one finding about the machine.
 
-    The first finding supplies the text. If the texts differ, it is presented as an example.
+    The finding of the first affected member supplies the text and the advice.
     """
-    first = alike[0]
-    subjects = tuple(dict.fromkeys(finding.subject for finding in alike))
-    _, slash, tier = first.subject.partition("/")
-    subject = machine.name + slash + tier
-    count = f"{len(machine.members)} {machine.member_noun}"
-    share = "" if len(subjects) == len(machine.members) else f"{len(subjects)} of {count}"
-    which = listed(name.partition("/")[0] for name in subjects)
-    who = f"{subject} ({share}: {which})" if share else f"{subject} (all {count})"
-    claims = {finding.text.replace(finding.subject, "").partition(":")[0] for finding in alike}
-    is_same = len(claims) == 1
-    text = (
-        first.text.replace(first.subject, who, 1)
-        if is_same
-        else f"{who}, for example: {first.text}"
+    ordered = [
+        finding for member in machine.members for finding in similar if member.id in finding.nodes
+    ]
+    first = ordered[0]
+    targets = tuple(dict.fromkeys(finding.target for finding in ordered if finding.target))
+    machine_target = machine.name if first.tier is None else TierRef(machine.name, first.tier)
+
+    all_members = f"{len(machine.members)} {machine.member_noun}"  # such as "4 shards"
+    affects_all = len(targets) == len(machine.members)
+    if affects_all:
+        share = None
+        label = f"{machine_target} (all {all_members})"
+    else:
+        share = f"{len(targets)} of {all_members}"
+        label = f"{machine_target} ({share}: {listed(_node_of(target) for target in targets)})"
+
+    return replace(
+        first,
+        target=machine_target,
+        text=_merged_text(ordered, label),
+        advice=_merged_advice(machine, ordered, affects_all=affects_all),
+        merged_targets=targets,
+        share=share,
     )
-    advice = first.advice
-    if first.kind is FindingKind.NODE_DRAINED and not share:
-        advice = advice.replace(f"restore {first.subject}", f"restore {subject}")
-    elif alike[1:] and all(finding.subject in finding.advice for finding in alike):
-        advice += "; likewise for the others"
-    return replace(first, subject=subject, text=text, advice=advice, of=subjects, share=share)
 
 
-# --- the cluster --------------------------------------------------------------------------------
+def _merged_text(similar: Sequence[Finding], label: str) -> str:
+    """Describe the problem of several members, which ``label`` names together, in one sentence.
 
-_NEVER = "this should never happen: keep the data directories and report a bug"
-_HOLD_ON = "wait before you stop or drain anything else"
+    If the findings differ in more than their subjects and details, the first serves as an example.
+    """
+    statements = set()
+    for finding in similar:
+        statement, _, _details = finding.text.replace(finding.subject, "").partition(":")
+        statements.add(statement)
+
+    first = similar[0]
+    if len(statements) == 1:
+        return first.text.replace(first.subject, label, 1)
+    return f"{label}, for example: {first.text}"
 
 
-def _of_stop(view: View) -> Finding:
-    """Build the health report for a stopped cluster, which says what its restart is waiting for."""
-    disks = [
+def _merged_advice(machine: Machine, similar: Sequence[Finding], *, affects_all: bool) -> str:
+    """Return the advice for several members of a machine that have the same problem."""
+    first = similar[0]
+    if first.kind is FindingKind.NODE_DRAINED and affects_all:
+        return _advice_to_restore(machine.name)  # One command restores the whole machine.
+
+    names_each_member = all(finding.subject in finding.advice for finding in similar)
+    if len(similar) > 1 and names_each_member:
+        return f"{first.advice}; likewise for the others"
+    return first.advice
+
+
+# --- the cluster ----------------------------------------------------------------------------------
+
+_ADVICE_TO_REPORT_BUG = "this should never happen: keep the data directories and report a bug"
+_ADVICE_TO_WAIT = "wait before you stop or drain anything else"
+
+
+def _check_cluster(view: View) -> Iterator[Finding]:
+    """Check that the cluster has a quorum, serves keys, has all its voters, and moves no keys."""
+    if not view.has_quorum:
+        advice = _advice_to_regain_quorum(view)
+        yield Finding(FindingKind.NO_QUORUM, None, "there is no quorum", advice)
+
+    if view.map.is_stopped:
+        yield _describe_stopped_cluster(view)
+    elif view.has_quorum and _is_no_member_serving(view):
+        advice = "if this persists, check the reason that each node gives, and the voters' logs"
+        yield Finding(FindingKind.OUTAGE, None, "no node is serving keys", advice)
+
+    for node in view.absent:
+        yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
+
+    if view.map.old_ring:
+        yield Finding(FindingKind.MOVING, None, "keys are moving to other owners", _ADVICE_TO_WAIT)
+
+
+def _describe_stopped_cluster(view: View) -> Finding:
+    """Build the finding for a stopped cluster, which says what its restart is waiting for."""
+    disk_problems = [
         f"{node} is {status.serving_reason}"
         for node, status in view.statuses.items()
         if status.awaits_disk
     ]
-    needs = [] if view.has_quorum else ["it needs a quorum to start"]
-    advice = (
-        "start all nodes. Once half of those with data are back, the cluster starts without "
-        "the rest after start_wait_s"
-    )
-    if disks:
+    clauses = [view.map.why_stopped, *disk_problems]
+    if not view.has_quorum:
+        clauses.append("it needs a quorum to start")
+
+    if disk_problems:
         advice = (
             "mount or repair the disk, and start any node that is not running. After start_wait_s "
             "the cluster starts without the disk"
         )
-    text = "; ".join([view.map.why_stopped, *disks, *needs])
-    return Finding(FindingKind.STOPPED, "", text, advice)
+    else:
+        advice = (
+            "start all nodes. Once half of those with data are back, the cluster starts without "
+            "the rest after start_wait_s"
+        )
+    return Finding(FindingKind.STOPPED, None, "; ".join(clauses), advice)
 
 
-def _of_cluster(view: View) -> Iterator[Finding]:
-    if not view.has_quorum:
-        yield Finding(FindingKind.NO_QUORUM, "", "there is no quorum", _way_to_a_quorum(view))
-    if view.map.is_stopped:
-        yield _of_stop(view)
-    elif view.has_quorum and _is_none_serving(view):
-        advice = "if this persists, check the reason that each node gives, and the voters' logs"
-        yield Finding(FindingKind.OUTAGE, "", "no node is serving keys", advice)
-    for node in view.absent:
-        yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
-    if view.map.old_ring:
-        yield Finding(FindingKind.MOVING, "", "keys are moving to other owners", _HOLD_ON)
+def _is_no_member_serving(view: View) -> bool:
+    """Return whether every member that is UP reports that it is not serving keys.
 
-
-def _is_none_serving(view: View) -> bool:
-    """Whether every member that is UP says that it does not serve. A silent one may be serving."""
+    A member that has not answered may well be serving, so it makes the result False.
+    """
     statuses = [view.statuses.get(member.id) for member in view.map.up]
-    return bool(statuses) and all(status is not None and not status.serving for status in statuses)
+    if not statuses:
+        return False
+    return all(status is not None and not status.serving for status in statuses)
 
 
-def _way_to_a_quorum(view: View) -> str:
+def _advice_to_regain_quorum(view: View) -> str:
+    """Tell the operator what to repair so that the cluster has a quorum again."""
     if view.map.is_on_etcd:
         return "bring etcd back, or fix the network to it"
 
-    silent = [m.id for m in view.map.present if m.votes and m.id not in view.statuses]
+    silent_voters = [
+        member.id for member in view.map.present if member.votes and member.id not in view.statuses
+    ]
     if view.stuck_voters:
         advice = f"get the disk of {listed(view.stuck_voters)} working again"
-        return f"{advice}, and check on {listed(silent)}" if silent else advice
+        if silent_voters:
+            advice += f", and check on {listed(silent_voters)}"
+        return advice
 
-    if silent:
-        advice = f"start {', '.join(silent)}, or fix the network to them"
+    if silent_voters:
+        advice = f"start {', '.join(silent_voters)}, or fix the network to them"
     else:
         advice = "all voters are running: fix the network between them"
     return (
@@ -413,99 +578,144 @@ def _way_to_a_quorum(view: View) -> str:
     )
 
 
-def _of_votes(view: View) -> Iterator[Finding]:
-    if (change := view.map.voter_change).since and not change.is_automatic:
-        verb, undo = ("get", "remove") if change.raft else ("lose", "add")
+def _check_votes(view: View) -> Iterator[Finding]:
+    """Report an operator's unfinished change of the voters, and each voter that is not voting."""
+    change = view.map.voter_change
+    if change.since and not change.is_automatic:
+        is_adding_voter = bool(change.raft)
+        verb = "get" if is_adding_voter else "lose"
+        undo_command = "remove" if is_adding_voter else "add"
         text = f"{change.node} will {verb} its vote once the resulting voters are ready"
-        advice = f"if this persists, cancel it with `tiercluster voter {undo} {change.node}`"
-        yield Finding(FindingKind.VOTERS_CHANGING, change.node, text, advice)
-    for member in view.map.members:
-        node = member.id
-        status = view.statuses.get(member.id)
-        if member.votes and member.state is NodeState.LEFT:
-            text = f"{node} was removed but is still a voter: the cluster is one vote short"
-            yield Finding(FindingKind.NO_VOTE, node, text, new_voter_for(view.map, node))
-        elif status is None or status.voting or status.is_log_stuck:
-            continue  # `_of_stuck_disks` reports a stuck log
-        elif member.raft == ON_ETCD:
-            advice = "fix the cause; until then it learns of changes only from other members"
-            yield Finding(FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice)
-        elif member.votes:
-            advice = "fix the cause; until then the cluster is one vote short"
-            yield Finding(FindingKind.NO_VOTE, node, f"{node} is not voting: {status.note}", advice)
-
-
-def _of_domains(tier_map: TierMap) -> Iterator[Finding]:
-    if crowded := domains.slots_in_one_domain(tier_map):
-        domain, slots = crowded[0]
-        more = sum(slots for _, slots in crowded[1:])
-        text = f"all replicas of {slots:,} slots are {domains.where(domain)}"
-        text += (
-            f", and {more:,} more slots are each confined to another failure domain" if more else ""
+        advice = (
+            f"if this persists, cancel it with `tiercluster voter {undo_command} {change.node}`"
         )
+        yield Finding(FindingKind.VOTERS_CHANGING, change.node, text, advice)
+
+    for member in view.map.members:
+        yield from _check_vote_of_member(view, member)
+
+
+def _check_vote_of_member(view: View, member: Member) -> Iterator[Finding]:
+    """Report a member that should take part in consensus, through Raft or etcd, but does not."""
+    node = member.id
+    if member.votes and member.state is NodeState.LEFT:
+        text = f"{node} was removed but is still a voter: the cluster is one vote short"
+        yield Finding(FindingKind.NO_VOTE, node, text, new_voter_for(view.map, node))
+        return
+
+    status = view.statuses.get(node)
+    if status is None or status.voting:
+        return
+    if status.is_log_stuck:
+        return  # `_check_stuck_disks` reports this.
+
+    if member.raft == ON_ETCD:
+        advice = "fix the cause; until then it learns of changes only from other members"
+        yield Finding(FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice)
+    elif member.votes:
+        advice = "fix the cause; until then the cluster is one vote short"
+        yield Finding(FindingKind.NO_VOTE, node, f"{node} is not voting: {status.note}", advice)
+
+
+def _check_failure_domains(tier_map: TierMap) -> Iterator[Finding]:
+    """Check that replicas and voters are spread well over the cluster's hosts and zones."""
+    concentrations = domains.slots_in_one_domain(tier_map)
+    if concentrations:
+        worst, *others = concentrations
+        text = f"all replicas of {worst.slots:,} slots are {worst.domain.location}"
+        if others:
+            other_slots = sum(other.slots for other in others)
+            text += f", and {other_slots:,} more slots are each confined to another failure domain"
         advice = "losing it loses their values: also run nodes elsewhere (--host, --zone)"
-        yield Finding(FindingKind.COPIES_TOGETHER, "", text, advice)
-    yield from of_voters_together(tier_map)
-    if burden := domains.overloaded(tier_map):
+        yield Finding(FindingKind.COPIES_TOGETHER, None, text, advice)
+
+    yield from check_voter_spread(tier_map)
+
+    overload = domains.most_overloaded_machine(tier_map)
+    if overload is not None:
         text = (
-            f"{burden[0]} holds {burden[1]:.1f} times its share of the replicas, so it will fill "
-            "up first"
+            f"{overload.machine} holds {overload.factor:.1f} times its share of the replicas, so "
+            "it will fill up first"
         )
         advice = "give the zones, or the hosts, about the same weight"
-        yield Finding(FindingKind.UNEVEN_DOMAINS, "", text, advice)
+        yield Finding(FindingKind.UNEVEN_DOMAINS, None, text, advice)
 
 
-def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
+def check_voter_spread(tier_map: TierMap) -> Iterator[Finding]:
     """Yield a finding if the quorum depends on one host or zone that has several votes."""
     shared = domains.shared_votes(tier_map)
-    if shared and tier_map.is_on_etcd:
+    if shared is None:
+        return
+
+    if tier_map.is_on_etcd:
         share = f"{len(shared.voters)} of {len(tier_map.grantors)} lease grantors"
-        text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
         advice = "run nodes in at least three zones, or on three hosts"
-        yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)
-    elif shared:
-        share = f"{len(shared.voters)} of {len(tier_map.raft_voters or tier_map.voters)} voters"
-        text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
-        advice = "spread three or five voters over at least three zones, or hosts"
-        if shared.instead is not None:
-            advice = f"`tiercluster voter replace {shared.voters[-1].id} {shared.instead.id}`"
-        yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)
+    else:
+        all_voters = tier_map.raft_voters or tier_map.voters
+        share = f"{len(shared.voters)} of {len(all_voters)} voters"
+        if shared.replacement is None:
+            advice = "spread three or five voters over at least three zones, or hosts"
+        else:
+            advice = f"`tiercluster voter replace {shared.voters[-1].id} {shared.replacement.id}`"
+
+    text = f"{share} are {shared.domain.location}: without it there is no quorum"
+    yield Finding(FindingKind.VOTERS_TOGETHER, None, text, advice)
 
 
-def _of_few_voters(view: View) -> Iterator[Finding]:
-    """Yield a health problem if there are under three Raft voters, so that none may fail."""
-    tier_map = view.map
+def _check_voter_count(view: View) -> Iterator[Finding]:
+    """Yield a finding if there are fewer than three Raft voters, so that none of them may fail."""
     voters = [node for node, _ in view.map.raft_voters]
-    if not 0 < len(voters) < growth.ENOUGH_VOTERS:
+    if not voters or len(voters) >= growth.ENOUGH_VOTERS:
         return
-    text = f"{voters[0]} is the only voter, so its machine is a single point of failure"
-    if len(voters) > 1:
+
+    if len(voters) == 1:
+        text = f"{voters[0]} is the only voter, so its machine is a single point of failure"
+    else:
         text = f"{' and '.join(voters)} are the only voters, so each is a single point of failure"
-    candidates = growth.candidates(tier_map)
-    if candidates or growth.unfinished_since(tier_map):
-        # The candidate that is being tested reports obstacles briefly even if all is well.
-        tried = (m.id for m in candidates if m.id != tier_map.voter_change.learner)
-        statuses = ((node, view.statuses.get(node, NodeStatus())) for node in tried)
-        stuck = [f"{node} {status.note}" for node, status in statuses if status.cannot_vote_yet]
-        text += f"; {stuck[0]}" if stuck else "; more voters are being added"
-        advice = (
-            "if this persists, open the nodes' Raft ports to each other, or keep a node from "
-            "voting with `tiercluster voter remove NODE`"
-        )
-        yield Finding(FindingKind.VOTERS_GROWING, "", text, advice)
+
+    candidates = growth.candidates(view.map)
+    is_adding_voters = bool(candidates or growth.unfinished_since(view.map))
+    if not is_adding_voters:
+        yield Finding(FindingKind.FEW_VOTERS, None, text, _advice_on_few_voters(view.map))
         return
+
+    text += f"; {_describe_voter_growth(view, candidates)}"
+    advice = (
+        "if this persists, open the nodes' Raft ports to each other, or keep a node from "
+        "voting with `tiercluster voter remove NODE`"
+    )
+    yield Finding(FindingKind.VOTERS_GROWING, None, text, advice)
+
+
+def _describe_voter_growth(view: View, candidates: Sequence[Member]) -> str:
+    """Say why a candidate cannot become a voter, or else that voters are being added."""
+    for candidate in candidates:
+        # The candidate that is being tested reports obstacles briefly even if all is well.
+        if candidate.id == view.map.voter_change.learner:
+            continue
+
+        status = view.status_of(candidate.id)
+        if status.cannot_vote_yet:
+            return f"{candidate.id} {status.note}"
+    return "more voters are being added"
+
+
+def _advice_on_few_voters(tier_map: TierMap) -> str:
+    """Tell the operator how to get three voters, when the cluster will not add any by itself."""
     advice = "to survive a failure, run nodes on three machines"
     if tier_map.autopilot.is_off or any(member.declines_vote for member in tier_map.present):
         advice += ", and make three voters with `tiercluster voter add NODE`"
-    if host := domains.shared_host(tier_map):
+
+    host = domains.shared_host(tier_map)
+    if host is not None:
         advice += (
             f"; several nodes report the host name {host}: if they are on different machines, "
+            "give each its own --host"
         )
-        advice += "give each its own --host"
-    yield Finding(FindingKind.FEW_VOTERS, "", text, advice)
+    return advice
 
 
-def _of_raft_members(view: View) -> Iterator[Finding]:
+def _check_raft_configuration(view: View) -> Iterator[Finding]:
     """Yield a finding for each node whose Raft voters or Raft address differ from the map's."""
     for node, status in view.statuses.items():
         if status.other_voters:
@@ -515,18 +725,23 @@ def _of_raft_members(view: View) -> Iterator[Finding]:
             )
             advice = f"stop {node}, remove its DATA/raft*, and start it again"
             yield Finding(FindingKind.OTHER_VOTERS, node, text, advice)
+
     for member in view.map.voters:
-        status = view.statuses.get(member.id, NodeStatus())
-        if status.raft and status.incarnation == member.process and status.raft != member.raft:
+        status = view.status_of(member.id)
+        is_same_process = status.incarnation == member.process
+        if is_same_process and status.raft and status.raft != member.raft:
             text = f"{member.id} has the Raft address {status.raft}, but the map says {member.raft}"
             advice = f"restart {member.id}: it announces its address when it joins"
             yield Finding(FindingKind.OTHER_VOTERS, member.id, text, advice)
 
 
-def _of_strangers(view: View) -> Iterator[Finding]:
-    reported = {node for status in view.statuses.values() for node in status.strangers}
+def _check_foreign_nodes(view: View) -> Iterator[Finding]:
+    """Yield a finding for each member at whose address a node of another cluster has answered."""
+    displaced_nodes = {node for status in view.statuses.values() for node in status.strangers}
+
     for member in view.map.present:
-        if (node := member.id) in reported:
+        node = member.id
+        if node in displaced_nodes:
             text = f"a node of another cluster has answered at {member.address}, in place of {node}"
             advice = (
                 f"if that is {node}, empty its --data and start it with --join; otherwise run "
@@ -535,111 +750,148 @@ def _of_strangers(view: View) -> Iterator[Finding]:
             yield Finding(FindingKind.STRANGER, node, text, advice)
 
 
-def _of_digests(view: View) -> Iterator[Finding]:
-    seen: dict[int, dict[str, list[str]]] = {}
+def _check_map_digests(view: View) -> Iterator[Finding]:
+    """Check that all nodes with the same version of the tier map have the same contents in it."""
+    digests_by_version: dict[int, dict[str, list[str]]] = {}
     for node, status in sorted(view.statuses.items()):
-        seen.setdefault(status.version, {}).setdefault(status.digest, []).append(node)
-    for version, digests in seen.items():
-        if len(digests) > 1:
-            parties = " against ".join(listed(nodes, 7) for nodes in digests.values())
-            text = f"the map digest differs at version {version}: {parties}"
-            yield Finding(FindingKind.DISAGREE, "", text, _NEVER)
+        nodes_by_digest = digests_by_version.setdefault(status.version, {})
+        nodes_by_digest.setdefault(status.digest, []).append(node)
+
+    for version, nodes_by_digest in digests_by_version.items():
+        if len(nodes_by_digest) > 1:
+            sides = [listed(nodes, MAX_NODES_PER_DIGEST) for nodes in nodes_by_digest.values()]
+            text = f"the map digest differs at version {version}: {' against '.join(sides)}"
+            yield Finding(FindingKind.DISAGREE, None, text, _ADVICE_TO_REPORT_BUG)
 
 
-# --- a member, by the map -----------------------------------------------------------------------
+# --- a member, according to the tier map ----------------------------------------------------------
 
 
-def _of_member(view: View, member: Member) -> Iterator[Finding]:
+def _check_member(view: View, member: Member) -> Iterator[Finding]:
+    """Run all checks of one member of the tier map, including those of its tiers and replicas."""
     node = member.id
     if member.state is NodeState.DOWN:
-        if node in view.statuses and node in view.map.awaited:
-            return  # it runs again, and `_of_stop` says what it waits for
-        advice = "check its log, and start it again with the same --id"
-        if member.votes:
-            advice += f"; if it will not come back: {new_voter_for(view.map, node)}"
-        yield Finding(
-            FindingKind.NODE_DOWN, node, f"{node} is DOWN{_because(member.reason)}", advice
-        )
+        yield from _check_down_member(view, member)
         return
-    if node not in view.statuses and node not in view.unasked:
+
+    is_silent = node not in view.statuses and node not in view.unasked
+    if is_silent:
         text = f"{node} is not responding at {member.address}, although it is UP in the map"
         yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member))
-    yield from _of_role(view, member)
+
+    yield from _check_member_has_keys(view, member)
     if member.stopping and member.has_tier and not view.map.is_stopped:
         text = f"{node} is stopping, and is still handing its keys over"
-        yield Finding(FindingKind.STOPPING, node, text, _HOLD_ON)
-    yield from _of_drains(member)
+        yield Finding(FindingKind.STOPPING, node, text, _ADVICE_TO_WAIT)
+
+    yield from _check_drains(member)
     for record in member.tiers:
-        yield from _of_tier(str(TierRef(node, record.tier)), record, view.tier(node, record.tier))
+        yield from _check_tier(TierRef(node, record.tier), record, view.tier(node, record.tier))
+
     if member.has_tier:
-        yield from _of_copies(view, member)
-        yield from _of_small_disk(view, member)
-        yield from _of_stopping(view, member)
+        yield from _check_replicas(view, member)
+        yield from _check_disk_size(view, member)
+        yield from _check_safe_to_stop(view, member)
 
 
-def _of_stopping(view: View, member: Member) -> Iterator[Finding]:
-    """Yield a finding if a stop may give up the last copies on a member's failed disk."""
+def _check_down_member(view: View, member: Member) -> Iterator[Finding]:
+    """Report a member that is DOWN, unless it is only waiting for a stopped cluster to start."""
     node = member.id
-    status = view.statuses.get(node, NodeStatus())
-    cold = member.tier(Tier.COLD)
-    has_failed = cold.admin is AdminState.IN and not _has_disk(view, member)
-    if not (has_failed and status.count("persistent_entries") and view.map.relies_on_disk(node)):
+    is_running_again = node in view.statuses
+    if is_running_again and node in view.map.awaited:
+        return  # `_describe_stopped_cluster` says what the member is waiting for.
+
+    text = _with_reason(f"{node} is DOWN", member.reason)
+    advice = "check its log, and start it again with the same --id"
+    if member.votes:
+        advice += f"; if it will not come back: {new_voter_for(view.map, node)}"
+    yield Finding(FindingKind.NODE_DOWN, node, text, advice)
+
+
+def _check_safe_to_stop(view: View, member: Member) -> Iterator[Finding]:
+    """Yield a finding if stopping a member may lose the last copies on its failed disk."""
+    node = member.id
+    status = view.status_of(node)
+    cold_tier = member.tier(Tier.COLD)
+
+    has_disk_failed = cold_tier.admin is AdminState.IN and not _has_usable_disk(view, member)
+    has_persistent_entries = bool(status.count("persistent_entries"))
+    if not (has_disk_failed and has_persistent_entries and view.map.relies_on_disk(node)):
         return
+
     text = f"stopping {node} may give up the values on its failed disk, even if that is intact"
     advice = "keep it running, and bring the disk back first: that needs no restart"
+    has_lost_vote = member.votes and not status.voting
+    is_disk_full = _failure_kind(cold_tier) == "no_space"
+
     if not view.map.keeps_missed_changes:
-        why = "the disks with their replicas may be out, too"
-        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {why}", advice)
-    elif (member.votes and not status.voting) or _failure_kind(cold) == "no_space":
-        why = "its --data may not take the changes that the disk has missed"
-        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {why}", advice)
+        reason = "the disks with their replicas may be out, too"
+        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice)
+    elif has_lost_vote or is_disk_full:
+        reason = "its --data may not take the changes that the disk has missed"
+        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice)
     elif len(machines(view.map)) > 1:
         advice += "; or stop all nodes together, with `tiercluster stop`"
         yield Finding(FindingKind.UNSAFE_RESTART, node, text, advice)
 
 
 def _advice_on_silence(view: View, member: Member) -> str:
+    """Tell the operator what to do about a member that is UP but does not respond."""
     advice = "check its process, its log and the network path to it"
-    if not member.unreachable_by:
-        return advice
+
+    # Marking a member DOWN takes reports from enough of the members that grant leases.
     grantors = view.map.grantors
-    if 2 * sum(node in view.statuses for node in grantors) < len(grantors) and view.has_quorum:
-        way_out = f"`tiercluster node remove {member.id} --force`"
-        return f"{advice}; too few nodes are left to mark it DOWN, so if it is dead, run {way_out}"
+    responding_grantors = [node for node in grantors if node in view.statuses]
+    are_too_few_left = len(responding_grantors) < len(grantors) / 2
+
+    if member.unreachable_by and are_too_few_left and view.has_quorum:
+        command = f"`tiercluster node remove {member.id} --force`"
+        advice += f"; too few nodes are left to mark it DOWN, so if it is dead, run {command}"
     return advice
 
 
-def _of_role(view: View, member: Member) -> Iterator[Finding]:
-    """Yield a finding that explains why the tier map gives this member no keys, if that is so."""
+def _check_member_has_keys(view: View, member: Member) -> Iterator[Finding]:
+    """If the tier map assigns no keys to a member, yield a finding that explains why."""
     node = member.id
     if member.is_backfilling:
-        text = f"{node} is syncing{_progress(view, node)} and is not serving keys yet"
-        yield Finding(FindingKind.SYNCING, node, text, _HOLD_ON)
-    elif not member.has_tier and _is_drained_whole(member):
+        text = f"{node} is syncing{_backfill_progress(view, node)} and is not serving keys yet"
+        yield Finding(FindingKind.SYNCING, node, text, _ADVICE_TO_WAIT)
+        return
+    if member.has_tier:
+        return
+
+    if _are_all_tiers_drained(member):
         text = f"{node} is drained and is not serving keys"
-        advice = f"run `tiercluster node restore {node}` to return it to service"
-        yield Finding(FindingKind.NODE_DRAINED, node, text, advice)
-    elif not member.has_tier:
-        why = "it has handed them over" if member.handed_over else "none of its tiers is in service"
-        advice = "wait a moment; if this persists, check the state of its tiers"
-        yield Finding(FindingKind.NO_TIER, node, f"{node} is not serving keys: {why}", advice)
+        yield Finding(FindingKind.NODE_DRAINED, node, text, _advice_to_restore(node))
+        return
+
+    reason = "it has handed them over" if member.handed_over else "none of its tiers is in service"
+    advice = "wait a moment; if this persists, check the state of its tiers"
+    yield Finding(FindingKind.NO_TIER, node, f"{node} is not serving keys: {reason}", advice)
 
 
-def _is_drained_whole(member: Member) -> bool:
+def _advice_to_restore(node: str) -> str:
+    return f"run `tiercluster node restore {node}` to return it to service"
+
+
+def _are_all_tiers_drained(member: Member) -> bool:
+    """Return whether each of a member's tiers is drained, or is being drained."""
     return all(record.admin is not AdminState.IN for record in member.tiers)
 
 
-def _of_drains(member: Member) -> Iterator[Finding]:
+def _check_drains(member: Member) -> Iterator[Finding]:
     """Yield findings for draining and drained tiers; at most one if the whole node is drained."""
-    wait = "wait until the other nodes have all their replicas"
-    if _is_drained_whole(member):
+    advice_while_draining = "wait until the other nodes have all their replicas"
+    if _are_all_tiers_drained(member):
         if any(record.admin is AdminState.DRAINING for record in member.tiers):
-            yield Finding(FindingKind.DRAINING, member.id, f"{member.id} is DRAINING", wait)
+            text = f"{member.id} is DRAINING"
+            yield Finding(FindingKind.DRAINING, member.id, text, advice_while_draining)
         return
+
     for record in member.tiers:
-        ref = str(TierRef(member.id, record.tier))
+        ref = TierRef(member.id, record.tier)
         if record.admin is AdminState.DRAINING:
-            yield Finding(FindingKind.DRAINING, ref, f"{ref} is DRAINING", wait)
+            yield Finding(FindingKind.DRAINING, ref, f"{ref} is DRAINING", advice_while_draining)
         elif record.admin is AdminState.OUT:
             advice = (
                 f"run `tiercluster tier restore {ref}` to return it to service; `tier why` shows "
@@ -648,143 +900,201 @@ def _of_drains(member: Member) -> Iterator[Finding]:
             yield Finding(FindingKind.TIER_DRAINED, ref, f"{ref} is DRAINED", advice)
 
 
-def _of_copies(view: View, member: Member) -> Iterator[Finding]:
+def _check_replicas(view: View, member: Member) -> Iterator[Finding]:
+    """Check that a member has all the replicas it should, and that its values are replicated."""
     node = member.id
-    backfill = view.backfill(member.id)
-    if not member.is_placed:
-        yield from _of_unplaced(view, member)
-    elif backfill.waits_for == "room" and not _has_disk(view, member):
-        advice = "wait until other nodes take over for its disk, or bring the disk back"
-        yield Finding(FindingKind.NO_ROOM, node, f"{node} {backfill.text}", advice)
-    elif backfill.slots:
-        progress = "" if backfill.waits_for or member.backfilling else _progress(view, node)
-        yield Finding(FindingKind.LACKS_COPIES, node, f"{node} {backfill.text}{progress}", _HOLD_ON)
-    elif (status := view.statuses.get(node)) and (parts := status.count("parts_to_copy")):
-        text = f"{node} is checking or making the replicas of {parts:,} parts of large values"
-        yield Finding(FindingKind.LACKS_COPIES, node, text, _HOLD_ON)
-    elif status and status.count("rows_to_copy"):
-        text = f"{node} is checking or making the replicas of its costly and much-read values"
-        yield Finding(FindingKind.LACKS_COPIES, node, text, _HOLD_ON)
-    elif status and status.count("scrub_hurries"):
-        text = f"{node} is searching its disk for missing or damaged copies"
-        yield Finding(FindingKind.LACKS_COPIES, node, text, _HOLD_ON)
-    if at_risk := view.values_at_risk(node):
-        yield _at_risk(view, node, at_risk)
+    if member.is_placed:
+        yield from _check_unfinished_copying(view, member)
+    else:
+        yield from _check_unplaced_disk(view, member)
+
+    values_at_risk = view.values_at_risk(node)
+    if values_at_risk:
+        yield _describe_values_at_risk(view, node, values_at_risk)
+
     if member.out_of_sync:
         text = f"{node} is not replicating the keys of {listed(member.out_of_sync)} yet"
-        yield Finding(
-            FindingKind.OUT_OF_SYNC, node, text, "it retries automatically within a minute"
+        advice = "it retries automatically within a minute"
+        yield Finding(FindingKind.OUT_OF_SYNC, node, text, advice)
+
+
+def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
+    """Yield at most one finding, about the replicas that a member has yet to copy or check."""
+    node = member.id
+    backfill = view.backfill(node)
+    if backfill.waits_for is WaitReason.ROOM and not _has_usable_disk(view, member):
+        advice = "wait until other nodes take over for its disk, or bring the disk back"
+        yield Finding(FindingKind.NO_ROOM, node, f"{node} {backfill.text}", advice)
+        return
+
+    status = view.status_of(node)
+    parts_to_copy = status.count("parts_to_copy")
+    if backfill.slots:
+        text = f"{node} {backfill.text}"
+        if backfill.waits_for is None and not member.backfilling:
+            text += _backfill_progress(view, node)
+    elif parts_to_copy:
+        text = (
+            f"{node} is checking or making the replicas of {parts_to_copy:,} parts of large values"
         )
+    elif status.count("rows_to_copy"):
+        text = f"{node} is checking or making the replicas of its costly and much-read values"
+    elif status.count("scrub_hurries"):
+        text = f"{node} is searching its disk for missing or damaged copies"
+    else:
+        return
+    yield Finding(FindingKind.LACKS_COPIES, node, text, _ADVICE_TO_WAIT)
 
 
-def _of_small_disk(view: View, member: Member) -> Iterator[Finding]:
+def _check_disk_size(view: View, member: Member) -> Iterator[Finding]:
     """Yield a finding if a member's disk has no room for values that larger disks keep.
 
-    Such a member counts as complete, and nobody counts the cheap values that it has declined. So
-    its need is estimated from what the larger disks hold for each slot. Similar disks evict
-    together, so that a value has all its copies or none.
+    No counter shows how many cheap values such a member has declined to store. So the space that
+    it needs is estimated from how much the larger disks hold for each slot.
     """
-    own = view.statuses.get(member.id)
-    is_said = view.tier(member.id, Tier.COLD).note is TierNote.SHRUNK
-    if own is None or view.map.copies == 1 or is_said or not _has_disk(view, member):
+    status = view.statuses.get(member.id)
+    if status is None or view.map.copies == 1 or not _has_usable_disk(view, member):
         return
-    need_bytes = max(_need_bytes(own, other) for other in view.statuses.values())
-    room_bytes = own.count("valuable_bytes") + own.count("spare_bytes")
-    if need_bytes > room_bytes:
-        ref = str(TierRef(member.id, Tier.COLD))
+    if view.tier(member.id, Tier.COLD).note is TierNote.SHRUNK:
+        return  # `_check_working_tier` already reports the lack of space.
+
+    needed_bytes = max(_estimate_needed_bytes(status, other) for other in view.statuses.values())
+    room_bytes = status.count("valuable_bytes") + status.count("spare_bytes")
+    if needed_bytes > room_bytes:
+        ref = TierRef(member.id, Tier.COLD)
         text = (
             f"{ref} is UP, but too small for its copies: it has room for {short_size(room_bytes)} "
-            f"of about {short_size(need_bytes)}, so some persistent values lack one"
+            f"of about {short_size(needed_bytes)}, so some persistent values lack one"
         )
         advice = "give it a larger disk or --cold, or a lower --weight"
         yield Finding(FindingKind.TIER_LIMITED, ref, text, advice)
 
 
-def _need_bytes(own: NodeStatus, other: NodeStatus) -> int:
-    """Estimate a node's persistent values from another's; 0 unless the other's disk fills later."""
-    share = own.count("slots_kept") / max(other.count("slots_kept"), 1)
-    least_bytes = other.count("disk_limit_bytes") * min(share, 1) / SIMILAR_SIZE
-    is_smaller = 0 < own.count("disk_limit_bytes") < least_bytes and other.count("slots_kept")
-    return int(other.count("persistent_bytes") * share) if is_smaller else 0
+def _estimate_needed_bytes(node: NodeStatus, reference: NodeStatus) -> int:
+    """Estimate the disk space for a node's persistent values, from what another node stores.
+
+    The result is 0 unless the node's disk is clearly smaller than that of ``reference``. Disks of
+    similar size evict together, so that a value has either all its copies or none.
+    """
+    reference_slots = reference.count("slots_kept")
+    if not reference_slots:
+        return 0
+
+    slot_ratio = node.count("slots_kept") / reference_slots
+    comparable_bytes = reference.count("disk_limit_bytes") * min(slot_ratio, 1)
+    is_clearly_smaller = 0 < node.count("disk_limit_bytes") < comparable_bytes / SIMILAR_SIZE
+    if not is_clearly_smaller:
+        return 0
+
+    return int(reference.count("persistent_bytes") * slot_ratio)
 
 
-def _at_risk(view: View, node: str, count: int) -> Finding:
-    """Build the warning that a node's expensive or often read values have too few replicas.
+def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
+    """Build the warning that a node's expensive or frequently read values have too few replicas.
 
     `status --wait` and `check` show no advice, so the text itself says what to do.
     """
-    out = [m for m in view.map.present if not (m.has_tier and _has_disk(view, m))]
-    if (disks := len(view.map.present) - len(out)) < view.map.copies:
-        why = f"only {disks} of the disks can take copies (repair or restore one, or add a node)"
-    elif placed := [member.id for member in out if member.is_placed]:
-        why = f"the disk of {listed(placed)} is out (bring it back, or wait for others to stand in)"
-    elif _others_have_room(view, node):
-        why = "the other nodes have room, so wait for the copies"
+    members = view.map.present
+    diskless_members = [
+        member for member in members if not (member.has_tier and _has_usable_disk(view, member))
+    ]
+    usable_disks = len(members) - len(diskless_members)
+    awaiting_substitute = [member.id for member in diskless_members if member.is_placed]
+
+    if usable_disks < view.map.copies:
+        reason = (
+            f"only {usable_disks} of the disks can take copies "
+            "(repair or restore one, or add a node)"
+        )
+    elif awaiting_substitute:
+        reason = (
+            f"the disk of {listed(awaiting_substitute)} is out "
+            "(bring it back, or wait for others to stand in)"
+        )
+    elif _do_other_nodes_have_room(view, node):
+        reason = "the other nodes have room, so wait for the copies"
     else:
-        why = "if that lasts, the other nodes have no room (add a node, or increase --cold)"
-    text = f"{node} has {costly_values(count)} with too few copies: {why}"
+        reason = "if that lasts, the other nodes have no room (add a node, or increase --cold)"
+
+    text = f"{node} has {costly_values(count)} with too few copies: {reason}"
     advice = f"keep {node} running: if it fails or is drained by force, these values may be lost"
     return Finding(FindingKind.AT_RISK, node, text, advice)
 
 
-def _others_have_room(view: View, node: str) -> bool:
-    """Return whether each other node has room for this node's expensive or often read values."""
-    own = view.statuses[node]
-    if own.count("rows_too_large") or own.count("parts_without_room"):
+def _do_other_nodes_have_room(view: View, node: str) -> bool:
+    """Return whether each other node could store this node's costly or frequently read values."""
+    status = view.statuses[node]
+    has_been_refused = status.count("rows_too_large") or status.count("parts_without_room")
+    if has_been_refused:
         return False
-    others = (view.statuses.get(member.id) for member in view.map.present if member.id != node)
-    needed_bytes = own.count("valuable_bytes")
-    return all(status and status.count("spare_bytes") > needed_bytes for status in others)
+
+    needed_bytes = status.count("valuable_bytes")
+    other_nodes = [member.id for member in view.map.present if member.id != node]
+    return all(view.status_of(other).count("spare_bytes") > needed_bytes for other in other_nodes)
 
 
-def _of_unplaced(view: View, member: Member) -> Iterator[Finding]:
-    """Yield the health problem of a member whose failed or drained disk counts as no replica.
+def _check_unplaced_disk(view: View, member: Member) -> Iterator[Finding]:
+    """Report a member whose disk does not count as a replica, because it failed or was drained.
 
-    While the disk has failed, the text says that other nodes store its values. Once it works again,
-    the text says that the member is copying the entries that it lacks.
+    While the disk is broken, the finding says that other nodes store its values. Once the disk
+    works again, the finding says that the member is copying the entries that it has missed.
     """
     node = member.id
-    ref = str(TierRef(member.id, Tier.COLD))
-    if _has_disk(view, member):
+    if _has_usable_disk(view, member):
         text = f"{node} has its disk back, and is getting the replicas that it lacks"
-        yield Finding(FindingKind.LACKS_COPIES, node, text + _progress(view, node), _HOLD_ON)
-    elif member.tier(Tier.COLD).admin is AdminState.IN:  # of a drained one, it goes without saying
+        text += _backfill_progress(view, node)
+        yield Finding(FindingKind.LACKS_COPIES, node, text, _ADVICE_TO_WAIT)
+        return
+
+    is_drained = member.tier(Tier.COLD).admin is not AdminState.IN
+    if not is_drained:  # An operator who drained the disk expects its values to move.
+        ref = TierRef(node, Tier.COLD)
         text = f"{ref} is out of service, so other nodes store its values instead"
         advice = "repair or replace the disk; the values then move back automatically"
         yield Finding(FindingKind.UNPLACED, ref, text, advice)
 
 
-def _has_disk(view: View, member: Member) -> bool:
+def _has_usable_disk(view: View, member: Member) -> bool:
+    """Return whether both the tier map and the member itself say that its disk takes writes."""
     report = view.tier(member.id, Tier.COLD)
-    return has_working_disk(member) and not (report.is_tripped or report.note is TierNote.READ_ONLY)
+    reports_failure = report.is_tripped or report.note is TierNote.READ_ONLY
+    return has_working_disk(member) and not reports_failure
 
 
-def _progress(view: View, node: str) -> str:
+def _backfill_progress(view: View, node: str) -> str:
+    """Return a suffix for a message, such as `` (40% done)``; empty if the node did not answer."""
     status = view.statuses.get(node)
     if status is None:
         return ""
-    to_come = BackfillStatus.of(status.counters).slots
-    kept = max(status.counters.get("slots_kept", SLOTS), to_come, 1)
-    return f" ({min(100 * (kept - to_come) // kept, 99)}% done)"  # the last step is the map's
+
+    remaining_slots = BackfillStatus.of(status.counters).slots
+    total_slots = max(status.counters.get("slots_kept", SLOTS), remaining_slots, 1)
+    percent = 100 * (total_slots - remaining_slots) // total_slots
+    # Never show 100%: the backfill is finished only when the tier map says so.
+    return f" ({min(percent, 99)}% done)"
 
 
-def _because(reason: str) -> str:
-    return f": {reason}" if reason else ""
+def _with_reason(text: str, reason: str) -> str:
+    return f"{text}: {reason}" if reason else text
 
 
-# --- a tier -------------------------------------------------------------------------------------
+# --- a tier ---------------------------------------------------------------------------------------
 
 
 class _Cause(NamedTuple):
+    """Why a tier has failed, and what the operator should do about it."""
+
     text: str
     advice: str
 
 
-_BUSY_DISK = "check what else is using the disk (`iostat -x 1`)"
-_SLOW_DISK = (
+_ADVICE_ON_BUSY_DISK = "check what else is using the disk (`iostat -x 1`)"
+_ADVICE_ON_SLOW_DISK = (
     "check `iostat -x 1` and `dmesg`; the disk may be failing, or a cloud volume may be throttled"
 )
-_DENIED = _Cause("the node may not write to DATA/cold", "`chown` it to the user who runs the node")
+_PERMISSION_DENIED = _Cause(
+    "the node may not write to DATA/cold", "`chown` it to the user who runs the node"
+)
 # The meaning of each kind of failure that a node reports.
 _CAUSES = {
     "io_error": _Cause("I/O errors", "check `dmesg`, and replace the disk if it has failed"),
@@ -795,50 +1105,62 @@ _CAUSES = {
         "remount its disk, or create the directory and remove DATA/cold.mounted",
     ),
     "corrupt": _Cause("it returns corrupt data", "replace the faulty disk or memory"),
-    "timeout": _Cause("its operations time out", _BUSY_DISK),
+    "timeout": _Cause("its operations time out", _ADVICE_ON_BUSY_DISK),
     "dead": _Cause("its process died", "search the node's log for cold_process_died"),
-    "slow": _Cause("it is much slower than its peers", _SLOW_DISK),
+    "slow": _Cause("it is much slower than its peers", _ADVICE_ON_SLOW_DISK),
 }
 
 
-def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Finding]:
-    cause, advice = _cause(record)
-    match record.state:
-        case TierState.DRAINED:
-            pass
-        case _ if _is_read_only(record, report):
-            text = f"{ref} takes no copies: its disk is read-only; what it holds is still read"
-            yield Finding(FindingKind.TIER_FAILING, ref, text, _CAUSES["read_only"].advice)
-        case TierState.DOWN if report.latched:
-            text = f"{ref} is DOWN: {cause}; it failed so often that it is no longer probed"
-            advice = f"{advice}, then run `tiercluster tier restore {ref}`"
-            yield Finding(FindingKind.TIER_DOWN, ref, text, advice)
-        case TierState.DOWN:
-            text = f"{ref} is DOWN: {cause}; it returns to service automatically once it works"
-            yield Finding(FindingKind.TIER_DOWN, ref, text, advice)
-        case TierState.RECOVERING:
-            text = f"{ref} is RECOVERING: it is being probed"
-            yield Finding(FindingKind.TIER_RECOVERING, ref, text, "wait a few seconds")
-        case _ if record.suspect:
-            text = (
-                f"{ref} is suspect: it is failing ({cause}), but too many tiers are out of "
-                "service to mark it DOWN"
-            )
-            yield Finding(
-                FindingKind.TIER_FAILING, ref, text, f"{advice}; bring the other tiers back"
-            )
-        case _ if report.is_tripped:
-            text = (
-                f"{ref} is failing: its node has stopped using it, although the map says "
-                f"{record.state}"
-            )
-            advice = f"run `tiercluster tier probe {ref}` to see the error"
-            yield Finding(FindingKind.TIER_FAILING, ref, text, advice)
-        case _:
-            yield from _of_working_tier(ref, report)
+def _check_tier(ref: TierRef, record: TierRecord, report: TierReport) -> Iterator[Finding]:
+    """Check one tier, given its ``record`` in the tier map and the ``report`` from its node."""
+    if record.state is TierState.DRAINED:
+        return  # `_check_drains` reports this.
+
+    if _is_merely_read_only(record, report):
+        text = f"{ref} takes no copies: its disk is read-only; what it holds is still read"
+        yield Finding(FindingKind.TIER_FAILING, ref, text, _CAUSES["read_only"].advice)
+    elif record.state is TierState.DOWN:
+        yield _describe_down_tier(ref, record, report)
+    elif record.state is TierState.RECOVERING:
+        text = f"{ref} is RECOVERING: it is being probed"
+        yield Finding(FindingKind.TIER_RECOVERING, ref, text, "wait a few seconds")
+    elif record.suspect or report.is_tripped:
+        yield _describe_failing_tier(ref, record)
+    else:
+        yield from _check_working_tier(ref, report)
 
 
-def _of_working_tier(ref: str, report: TierReport) -> Iterator[Finding]:
+def _describe_down_tier(ref: TierRef, record: TierRecord, report: TierReport) -> Finding:
+    """Build the finding for a tier that is DOWN, which says whether it will return by itself."""
+    cause = _failure_cause(record)
+    if report.latched:
+        text = f"{ref} is DOWN: {cause.text}; it failed so often that it is no longer probed"
+        advice = f"{cause.advice}, then run `tiercluster tier restore {ref}`"
+    else:
+        text = f"{ref} is DOWN: {cause.text}; it returns to service automatically once it works"
+        advice = cause.advice
+    return Finding(FindingKind.TIER_DOWN, ref, text, advice)
+
+
+def _describe_failing_tier(ref: TierRef, record: TierRecord) -> Finding:
+    """Build the finding for a tier that is failing, but is not marked DOWN in the tier map."""
+    if record.suspect:
+        cause = _failure_cause(record)
+        text = (
+            f"{ref} is suspect: it is failing ({cause.text}), but too many tiers are out of "
+            "service to mark it DOWN"
+        )
+        advice = f"{cause.advice}; bring the other tiers back"
+    else:
+        text = (
+            f"{ref} is failing: its node has stopped using it, although the map says {record.state}"
+        )
+        advice = f"run `tiercluster tier probe {ref}` to see the error"
+    return Finding(FindingKind.TIER_FAILING, ref, text, advice)
+
+
+def _check_working_tier(ref: TierRef, report: TierReport) -> Iterator[Finding]:
+    """Check a tier that is in service for errors, slowness and a lack of space."""
     if report.errors >= MIN_ERRORS:
         text = (
             f"{ref} is UP, but {report.errors:,} of its recent operations have failed with I/O "
@@ -846,78 +1168,91 @@ def _of_working_tier(ref: str, report: TierReport) -> Iterator[Finding]:
         )
         advice = "check `dmesg`, and replace the faulty disk or memory"
         yield Finding(FindingKind.TIER_ERRORS, ref, text, advice)
+
     if report.is_slow:
         text = f"{ref} is UP, but its disk is slow: calls keep waiting although it gets little done"
-        yield Finding(FindingKind.TIER_SLOW, ref, text, _SLOW_DISK)
+        yield Finding(FindingKind.TIER_SLOW, ref, text, _ADVICE_ON_SLOW_DISK)
+
     if report.note is TierNote.SHRUNK:
         size = short_size(report.capacity_bytes)
         text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"
         yield Finding(FindingKind.TIER_LIMITED, ref, text, _CAUSES["no_space"].advice)
 
 
-def _is_read_only(record: TierRecord, report: TierReport) -> bool:
+def _is_merely_read_only(record: TierRecord, report: TierReport) -> bool:
     """Return whether the map or the node calls the tier read-only, and it has no worse failure."""
-    is_read = record.is_readable and not (record.suspect or report.is_tripped)
-    return is_read and (record.is_read_only or report.note is TierNote.READ_ONLY)
+    is_failing = record.suspect or report.is_tripped
+    is_read_only = record.is_read_only or report.note is TierNote.READ_ONLY
+    return is_read_only and record.is_readable and not is_failing
 
 
-def _failure_kind(record: TierRecord) -> str:
-    """Return the kind of a tier's failure, such as ``no_space``.
+def _failure_cause(record: TierRecord) -> _Cause:
+    """Look up the explanation and the operator's advice for a tier's failure."""
+    if _was_permission_denied(record):
+        return _PERMISSION_DENIED
 
-    The evidence has the value of a `FailureKind`: under ``kind`` if the tier's circuit breaker has
-    opened, or at the start of ``probe`` if a probe has failed. The result is empty without either.
+    kind = _failure_kind(record)
+    if kind in _CAUSES:
+        cause = _CAUSES[kind]
+    else:
+        cause = _Cause(text=record.reason or "no reason given", advice="check its log")
+
+    detail = dict(record.evidence).get("detail")
+    if detail:
+        return _Cause(f"{cause.text}, {detail}", cause.advice)
+    return cause
+
+
+def _failure_kind(record: TierRecord) -> str | None:
+    """Return the kind of a tier's failure, such as ``no_space``, or None if none is recorded.
+
+    The kind is ``slow``, or the value of a `FailureKind` from the evidence in the tier map.
     """
     if record.reason_code is ReasonCode.SLOW:
         return "slow"
+
     evidence = dict(record.evidence)
-    return str(evidence.get("kind") or evidence.get("probe") or "").partition(":")[0]
+    if evidence.get("kind"):  # The tier's circuit breaker has opened.
+        return str(evidence["kind"])
+    if evidence.get("probe"):  # A probe has failed. The format is "KIND: detail".
+        kind, _, _detail = str(evidence["probe"]).partition(":")
+        return kind
+    return None
 
 
-def _cause(record: TierRecord) -> _Cause:
-    """Look up the explanation and the operator's advice for a tier's failure."""
-    evidence = dict(record.evidence)
-    if any(f"[Errno {EACCES}]" in str(fact) for fact in evidence.values()):
-        return _DENIED
-    kind = _failure_kind(record)
-    cause = _CAUSES.get(kind, _Cause(record.reason or "no reason given", "check its log"))
-    detail = evidence.get("detail")
-    return cause._replace(text=f"{cause.text}, {detail}") if detail else cause
+def _was_permission_denied(record: TierRecord) -> bool:
+    """Return whether the evidence of a tier's failure quotes an OSError with the code EACCES."""
+    # The evidence has no field for the error code, but Python puts it into every OSError's text.
+    error_code = f"[Errno {EACCES}]"
+    return any(error_code in str(value) for _, value in record.evidence)
 
 
-# --- a node, by its own status ------------------------------------------------------------------
+# --- a node, according to its own status ----------------------------------------------------------
 
 
-def _of_status(
+def _check_node_status(
     view: View, member: Member | None, node: str, status: NodeStatus
 ) -> Iterator[Finding]:
-    yield from _of_stuck_disks(member, node, status)
-    yield from _of_serving(member, node, status)
-    # A stuck Raft log explains why its own node sees no quorum, and why the cluster has none.
-    is_explained = status.is_log_stuck or (bool(view.stuck_voters) and not view.has_quorum)
-    if status.is_in_minority or not (status.hears_quorum or is_explained):
-        advice = "if this persists, fix the network between it and the other members"
-        yield Finding(FindingKind.CUT_OFF, node, _cut_off(view.map, node, status), advice)
-    if status.version != view.map.version and node not in view.unasked:
-        has = f"has version {status.version} of the map"
-        ours = f"version {view.map.version}"
-        if status.version < view.map.version:
-            text = f"{node} {has} and has not caught up with {ours}"
-        else:
-            text = f"{node} already {has}, while this report uses {ours}"
-        advice = (
-            "this is normal just after a change; if it persists, a member is partitioned from the "
-            "others"
-        )
-        yield Finding(FindingKind.OTHER_VERSION, node, text, advice)
-    yield from _of_distances(node, status)
-    yield from _of_credentials(node, status)
-    yield from _of_counts(node, status)
+    """Run all checks on what a node reports about itself.
+
+    ``member`` is the node's entry in the tier map, or None if it has none.
+    """
+    yield from _check_stuck_disks(member, node, status)
+    yield from _check_serving(member, node, status)
+    yield from _check_connectivity(view, node, status)
+    yield from _check_map_version(view, node, status)
+    yield from _check_round_trip_times(node, status)
+    yield from _check_credentials(node, status)
+    yield from _check_consistency(node, status)
+    yield from _check_resources(node, status)
+    yield from _check_dropped_entries(node, status)
+    yield from _check_losses(node, status)
 
 
-def _of_stuck_disks(member: Member | None, node: str, status: NodeStatus) -> Iterator[Finding]:
+def _check_stuck_disks(member: Member | None, node: str, status: NodeStatus) -> Iterator[Finding]:
     """Yield a finding for a stuck Raft log, and one for a stuck cold tier that is still in service.
 
-    The two may be on different disks.
+    The log and the tier may be on different disks.
     """
     advice = (
         "check `dmesg` and `iostat -x 1` on that machine, and whether the file system is frozen "
@@ -927,31 +1262,33 @@ def _of_stuck_disks(member: Member | None, node: str, status: NodeStatus) -> Ite
         text = f"{node} cannot write its Raft log, so it is not voting: the disk of --data is stuck"
         yield Finding(FindingKind.DISK_STUCK, node, text, advice)
 
-    is_readable = member is not None and member.tier(Tier.COLD).is_readable
-    if status.count("disk_stuck") and is_readable and not status.tier(Tier.COLD).is_tripped:
-        ref = str(TierRef(node, Tier.COLD))
+    is_readable_in_map = member is not None and member.tier(Tier.COLD).is_readable
+    is_in_service = is_readable_in_map and not status.tier(Tier.COLD).is_tripped
+    if is_in_service and status.count("disk_stuck"):
+        ref = TierRef(node, Tier.COLD)
         text = f"{ref} is still in service, but its disk is stuck: calls that need it wait or fail"
         yield Finding(FindingKind.DISK_STUCK, ref, text, advice)
 
 
-def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterator[Finding]:
-    if member is not None and member.state is NodeState.UP and not member.serves:
-        return  # `_of_role` says why
+def _check_serving(member: Member | None, node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Yield a finding if a node reports that it refuses some or all of its keys."""
+    has_no_keys = member is not None and member.state is NodeState.UP and not member.serves
+    if has_no_keys:
+        return  # `_check_member_has_keys` reports this.
+
     if not status.serving:
-        why = status.serving_reason
+        text = _with_reason(f"{node} is not serving keys", status.serving_reason)
         advice = "wait a moment; if this persists, check its log"
-        yield Finding(
-            FindingKind.NOT_SERVING, node, f"{node} is not serving keys{_because(why)}", advice
-        )
+        yield Finding(FindingKind.NOT_SERVING, node, text, advice)
     elif status.handoff_s is not None:
-        yield _of_handoff(node, status.handoff_s)
+        yield _describe_handoff(node, status.handoff_s)
 
 
-def _of_handoff(node: str, handoff_s: float) -> Finding:
-    """Build the finding of a node that refuses the keys which it is taking over."""
+def _describe_handoff(node: str, handoff_s: float) -> Finding:
+    """Build the finding for a node that has spent ``handoff_s`` taking over another node's keys."""
     if handoff_s < HANDOFF_STUCK_S:
         text = f"{node} is taking over keys, and is not serving them yet"
-        return Finding(FindingKind.HANDOFF, node, text, _HOLD_ON)
+        return Finding(FindingKind.HANDOFF, node, text, _ADVICE_TO_WAIT)
 
     text = (
         f"{node} is stuck taking over keys, so calls for them fail: the voters have not confirmed "
@@ -964,13 +1301,31 @@ def _of_handoff(node: str, handoff_s: float) -> Finding:
     return Finding(FindingKind.HANDOFF_STUCK, node, text, advice)
 
 
-def _cut_off(tier_map: TierMap, node: str, status: NodeStatus) -> str:
+def _check_connectivity(view: View, node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Yield a finding if the network seems to cut a node off from most of the cluster."""
+    # A stuck Raft log explains why its own node sees no quorum, and why the cluster has none.
+    do_stuck_logs_prevent_quorum = bool(view.stuck_voters) and not view.has_quorum
+    is_disk_to_blame = status.is_log_stuck or do_stuck_logs_prevent_quorum
+    is_cut_off_from_quorum = not status.hears_quorum and not is_disk_to_blame
+
+    if status.is_in_minority or is_cut_off_from_quorum:
+        text = _describe_isolation(view.map, node, status)
+        advice = "if this persists, fix the network between it and the other members"
+        yield Finding(FindingKind.CUT_OFF, node, text, advice)
+
+
+def _describe_isolation(tier_map: TierMap, node: str, status: NodeStatus) -> str:
+    """Say in what way a node is cut off from the cluster, and whether it still serves requests."""
     are_voters_new = tier_map.voter_change.since or 0 < status.version <= tier_map.voters_since
-    if are_voters_new and not status.is_in_minority and status.map_age_s < ELECTION_S:
+    may_be_electing = are_voters_new and status.map_age_s < ELECTION_S
+    if may_be_electing and not status.is_in_minority:
         return f"{node} is waiting to hear from the new voters"
-    clauses = [f"{node} {'can reach too few members' if status.hears_quorum else 'sees no quorum'}"]
+
+    symptom = "can reach too few members" if status.hears_quorum else "sees no quorum"
+    clauses = [f"{node} {symptom}"]
     if status.map_age_s:
         clauses.append(f"its map is {short_time(status.map_age_s)} old")
+
     if status.is_in_minority:
         clauses.append("it refuses all requests until quorum is restored")
     elif status.serving:
@@ -978,15 +1333,39 @@ def _cut_off(tier_map: TierMap, node: str, status: NodeStatus) -> str:
     return "; ".join(clauses)
 
 
-def _of_distances(node: str, status: NodeStatus) -> Iterator[Finding]:
-    if not status.too_far:
+def _check_map_version(view: View, node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Yield a finding if a node has an older or newer tier map than the one in ``view``."""
+    is_status_outdated = node in view.unasked
+    if is_status_outdated or status.version == view.map.version:
         return
-    longest_ms = max(status.too_far.values())
+
+    node_version = f"version {status.version} of the map"
+    if status.version < view.map.version:
+        text = f"{node} has {node_version} and has not caught up with version {view.map.version}"
+    else:
+        text = (
+            f"{node} already has {node_version}, while this report uses version {view.map.version}"
+        )
+    advice = (
+        "this is normal just after a change; if it persists, a member is partitioned from the "
+        "others"
+    )
+    yield Finding(FindingKind.OTHER_VERSION, node, text, advice)
+
+
+def _check_round_trip_times(node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Yield a finding if a node's round trips to other members take too long for its lease."""
+    round_trip_ms_by_peer = status.too_far
+    if not round_trip_ms_by_peer:
+        return
+
+    longest_ms = max(round_trip_ms_by_peer.values())
     text = (
-        f"a round trip from {node} to {listed(sorted(status.too_far))} takes up to "
+        f"a round trip from {node} to {listed(sorted(round_trip_ms_by_peer))} takes up to "
         f"{longest_ms} ms, which is too long for its lease"
     )
-    lease_s = math.ceil(longest_ms / 200)  # five round trips
+
+    lease_s = math.ceil(ROUND_TRIPS_PER_LEASE * longest_ms / 1000)
     advice = (
         "check whether these machines are overloaded; if the network is the cause, "
         "keep the nodes in one region (clients may be anywhere), or set detector.lease_s to "
@@ -995,7 +1374,8 @@ def _of_distances(node: str, status: NodeStatus) -> Iterator[Finding]:
     yield Finding(FindingKind.TOO_FAR, node, text, advice)
 
 
-def _of_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:
+def _check_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Yield a finding if a node still uses or accepts credentials that have been replaced."""
     if status.count("credentials_not_reloaded"):
         text = f"{node} could not reload its credentials, and still uses the previous ones"
         advice = "search its log for keys_not_renewed, fix the cause, and send it SIGHUP"
@@ -1009,60 +1389,89 @@ def _of_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:
         yield Finding(FindingKind.OLD_CREDENTIALS, node, text, advice)
 
 
-def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
-    if times := status.digest_mismatches:
-        text = f"{node} found {times} mismatches with another member's state"
-        yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
-    if frames := status.failed_frames:
-        yield Finding(
-            FindingKind.DISAGREE, node, f"{node} could not apply {frames} decisions", _NEVER
-        )
-    if stale := status.count("copies_stale"):
-        text = f"{node} found {stale} replicas older than the owner's entry; this is a bug"
-        yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
-    if shortage := MemoryShortage.from_counters(status.counters):
+def _check_consistency(node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Report any disagreement with other members that a node has noticed. Each is a bug."""
+    if status.digest_mismatches:
+        text = f"{node} found {status.digest_mismatches} mismatches with another member's state"
+        yield Finding(FindingKind.DISAGREE, node, text, _ADVICE_TO_REPORT_BUG)
+
+    if status.failed_frames:
+        text = f"{node} could not apply {status.failed_frames} decisions"
+        yield Finding(FindingKind.DISAGREE, node, text, _ADVICE_TO_REPORT_BUG)
+
+    stale_copies = status.count("copies_stale")
+    if stale_copies:
+        text = f"{node} found {stale_copies} replicas older than the owner's entry; this is a bug"
+        yield Finding(FindingKind.DISAGREE, node, text, _ADVICE_TO_REPORT_BUG)
+
+
+def _check_resources(node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Check that a node has enough memory, and that its disk keeps up with the load."""
+    shortage = MemoryShortage.from_counters(status.counters)
+    if shortage:
         yield Finding(FindingKind.MEMORY_LIMIT, node, shortage.describe(node), shortage.advice)
-    if excess := status.count("index_excess_bytes"):
+
+    excess_bytes = status.count("index_excess_bytes")
+    if excess_bytes:
         text = (
-            f"the disk index of {node} needs {short_size(excess)} more memory than hot and warm "
-            "provide"
+            f"the disk index of {node} needs {short_size(excess_bytes)} more memory than hot and "
+            "warm provide"
         )
         yield Finding(FindingKind.INDEX_TOO_LARGE, node, text, "increase --warm, or reduce --cold")
+
     if status.count("disk_saturated"):
         rate = short_size(status.count("disk_bytes_per_second"))
         text = f"the disk of {node} is saturated at {rate}/s, so calls wait for it"
         advice = "nothing is broken; if this lasts, use a faster disk, or add disks or nodes"
         yield Finding(FindingKind.SATURATED, node, text, advice)
-    if dropped := status.count("dropped_disk_too_slow"):
+
+
+def _check_dropped_entries(node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Report the entries that a node could not store, because it was too slow or too small."""
+    dropped_by_slow_disk = status.count("dropped_disk_too_slow")
+    if dropped_by_slow_disk:
         text = (
-            f"{node} has dropped {dropped:,} entries since it started, because its disk was too "
-            "slow"
+            f"{node} has dropped {dropped_by_slow_disk:,} entries since it started, because its "
+            "disk was too slow"
         )
         advice = "if the number grows, check `df` and `iostat -x 1` on that machine"
         yield Finding(FindingKind.DROPPED, node, text, advice)
-    if dropped := status.count("dropped_too_large"):
+
+    dropped_for_size = status.count("dropped_too_large")
+    if dropped_for_size:
         text = (
-            f"{node} has dropped {dropped:,} entries since it started, because they were too large "
-            "for its tiers"
+            f"{node} has dropped {dropped_for_size:,} entries since it started, because they were "
+            "too large for its tiers"
         )
         advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
+
     if status.replicas == 1 and status.count("not_persisted"):
         text = f"{node} has had no room to persist some values, which have no replica"
         advice = "a crash or cheaper values may evict them; increase --cold, or reduce --shards"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
-    if unreachable := status.count("values_unreachable"):
-        text = f"{node} has lost its copy of {costly_values(unreachable)}, and finds no other"
+
+
+def _check_losses(node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Report the values and slots that a node knows to be lost, or can no longer reach."""
+    unreachable_values = status.count("values_unreachable")
+    if unreachable_values:
+        values = costly_values(unreachable_values)
+        text = f"{node} has lost its copy of {values}, and finds no other"
         advice = "bring back the nodes and disks that are out: only they may still have one"
         yield Finding(FindingKind.UNREACHABLE, node, text, advice)
-    if lost := status.count("slots_lost"):
-        text = f"{lost:,} slots have lost their last complete replica since {node} started"
+
+    lost_slots = status.count("slots_lost")
+    if lost_slots:
+        text = f"{lost_slots:,} slots have lost their last complete replica since {node} started"
         advice = (
             "nothing needs repair, but their keys miss until they are written again; "
             "`tiercluster events` shows the cause"
         )
         yield Finding(FindingKind.LOST, node, text, advice)
-    if lost := status.count("costly_values_lost"):
-        text = f"{node} has found at least {costly_values(lost)} lost since it started"
+
+    lost_values = status.count("costly_values_lost")
+    if lost_values:
+        text = f"{node} has found at least {costly_values(lost_values)} lost since it started"
         advice = "their keys miss until they are written again; see `tiercluster events` for why"
         yield Finding(FindingKind.LOST, node, text, advice)

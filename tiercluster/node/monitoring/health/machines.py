@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 from tiercluster.tiermap import Member, NodeState, TierMap
 
-FEW_MEMBERS = 8  # with more, only the tiers that are not well are listed below their machines
-MANY_MACHINES = 16  # with more, each gets one line, even if it has one member
+FEW_MEMBERS = 8  # with more members, only unhealthy tiers are listed below their machines
+MANY_MACHINES = 16  # with more machines, each gets a single line, even if it has one member
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,44 +43,58 @@ class Machine:
 def machines(tier_map: TierMap) -> list[Machine]:
     """Group the members that have not LEFT by machine.
 
-    If all members share one host, as with `dev`, each node counts as a machine, because a single
-    group would tell the reader nothing.
+    If all members share one host, as with `tiercluster dev`, each node counts as a machine, because
+    a single group would tell the reader nothing.
     """
-    present = tier_map.present
-    node_of = tier_map.started_as()
-    is_one_host = len({m.host for m in present}) == 1
+    node_by_member = tier_map.started_as()
+    is_single_host = len({member.host for member in tier_map.present}) == 1
+
     groups: dict[str, list[Member]] = {}
-    for member in sorted(present, key=_order):
-        key = node_of[member.id] if is_one_host else member.machine
-        groups.setdefault(key, []).append(member)
-    return [Machine(_name(members, node_of), tuple(members)) for members in groups.values()]
+    for member in sorted(tier_map.present, key=_display_order):
+        group_key = node_by_member[member.id] if is_single_host else member.machine
+        groups.setdefault(group_key, []).append(member)
+
+    return [
+        Machine(name=_machine_name(members, node_by_member), members=tuple(members))
+        for members in groups.values()
+    ]
 
 
-def is_grouped(found: Sequence[Machine]) -> bool:
+def is_grouped(all_machines: Sequence[Machine]) -> bool:
     """Return whether to display members by machine: with zones, shards, or many machines."""
-    return len(found) > MANY_MACHINES or any(
-        machine.zone or machine.members[1:] for machine in found
-    )
+    if len(all_machines) > MANY_MACHINES:
+        return True
+    return any(machine.zone or len(machine.members) > 1 for machine in all_machines)
 
 
 def members_named(tier_map: TierMap, name: str) -> list[Member]:
     """Resolve a name from an operator to a node with all its shards, or else to a host's members.
 
-    Removed (LEFT) members are returned only if all matches were removed, and then only those that
-    were removed last: a machine may once have had more shards.
+    Removed (LEFT) members are returned only if all matching members were removed.
     """
-    node_of = tier_map.started_as()
-    named = [m for m in tier_map.members if name in (m.id, node_of[m.id])]
-    named = named or [m for m in tier_map.members if name and m.host == name]
-    last = max((m.since_version for m in named), default=0)
-    present = [m for m in named if m.state is not NodeState.LEFT]
-    return sorted(present or [m for m in named if m.since_version == last], key=_order)
+    node_by_member = tier_map.started_as()
+    matches = [
+        member for member in tier_map.members if name in (member.id, node_by_member[member.id])
+    ]
+    if name and not matches:
+        matches = [member for member in tier_map.members if member.host == name]
+
+    present_matches = [member for member in matches if member.state is not NodeState.LEFT]
+    if present_matches:
+        return sorted(present_matches, key=_display_order)
+
+    # A machine may once have had more shards, so take only those that were removed last.
+    last_removal = max((member.since_version for member in matches), default=0)
+    removed_last = [member for member in matches if member.since_version == last_removal]
+    return sorted(removed_last, key=_display_order)
 
 
-def _name(members: list[Member], node_of: dict[str, str]) -> str:
-    nodes = {node_of[member.id] for member in members}
+def _machine_name(members: list[Member], node_by_member: dict[str, str]) -> str:
+    """Name a machine after its only node, or after its host if it runs several nodes."""
+    nodes = {node_by_member[member.id] for member in members}
     return nodes.pop() if len(nodes) == 1 else members[0].host
 
 
-def _order(member: Member) -> tuple[str, int, str]:
+def _display_order(member: Member) -> tuple[str, int, str]:
+    """Return a sort key that orders members by node, and a node's shards by their number."""
     return member.first_member, len(member.id), member.id

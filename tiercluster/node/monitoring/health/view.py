@@ -1,9 +1,10 @@
-"""What health is judged from: the status that each node gives of itself, beside the tier map."""
+"""The input of the health checks: the tier map, and the status that each node reports."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
@@ -12,12 +13,26 @@ from tiercluster.node.common.messages import ConsensusReport, ServingChanged, Sh
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierMap, has_working_disk
 
-MIN_TIMED_BYTES = 2**20  # less takes as long as its round trips, whatever its size
-_SILENCE = NodeStatus()
-# Why a backfill waits, by the end of its counter's name; the first that applies is reported.
-WAITS = {
-    "room": "has no room until its disk is back",
-    "restart": "is waiting up to 90 s for a stopped node to return",
+MIN_TIMED_BYTES = 2**20  # the time to copy less depends on round trips, not on the size
+_EMPTY_STATUS = NodeStatus()
+
+
+class WaitReason(StrEnum):
+    """Why a backfill is paused. If several reasons apply, the first is reported."""
+
+    ROOM = "room"
+    RESTART = "restart"
+
+    @property
+    def counter_name(self) -> str:
+        """The name of the counter through which a node reports this reason."""
+        return f"backfill_waits_for_{self}"
+
+
+_BACKFILL_ACTIVITIES = {
+    None: "is copying them",
+    WaitReason.ROOM: "has no room until its disk is back",
+    WaitReason.RESTART: "is waiting up to 90 s for a stopped node to return",
 }
 
 
@@ -43,26 +58,31 @@ class View:
 
     @property
     def has_quorum(self) -> bool:
-        return bool(self._witnesses())
+        return bool(self._statuses_with_quorum())
 
     @property
     def leader(self) -> str | None:
         """The Raft leader's id; None without a quorum, even if a member remembers a leader."""
-        knowing = [status for status in self._witnesses() if status.leader]
-        return max(knowing, key=lambda status: status.version).leader if knowing else None
+        statuses_with_leader = [status for status in self._statuses_with_quorum() if status.leader]
+        if not statuses_with_leader:
+            return None
 
-    def _witnesses(self) -> list[NodeStatus]:
+        newest_status = max(statuses_with_leader, key=lambda status: status.version)
+        return newest_status.leader
+
+    def _statuses_with_quorum(self) -> list[NodeStatus]:
         """Return the statuses that credibly report a quorum.
 
-        A non-voter only repeats what it was told a moment ago, so its report counts only if some
-        voter did not answer.
+        A non-voter only repeats what it was told a moment ago (``hears_quorum``), so its report
+        counts only if some voter did not answer.
         """
-        is_any_unheard = any(m.raft and m.id not in self.statuses for m in self.map.present)
-        statuses = self.statuses.values()
+        is_any_voter_silent = any(
+            member.raft and member.id not in self.statuses for member in self.map.present
+        )
         return [
             status
-            for status in statuses
-            if status.quorum or (status.hears_quorum and is_any_unheard)
+            for status in self.statuses.values()
+            if status.quorum or (status.hears_quorum and is_any_voter_silent)
         ]
 
     @property
@@ -75,32 +95,50 @@ class View:
         """The ids of the nodes that cannot vote because the disk of their Raft log is stuck."""
         return sorted(node for node, status in self.statuses.items() if status.is_log_stuck)
 
+    def status_of(self, node: str) -> NodeStatus:
+        """Return a node's status, or an empty status if the node did not answer."""
+        return self.statuses.get(node, _EMPTY_STATUS)
+
     def tier(self, node: str, tier: Tier) -> TierReport:
         """Return the node's report on one of its tiers; all zeros if the node did not answer."""
-        return self.statuses.get(node, _SILENCE).tier(tier)
+        return self.status_of(node).tier(tier)
 
     def values_at_risk(self, node: str) -> int:
-        """Return how many of the node's expensive or often read values have too few replicas."""
-        return self.statuses.get(node, _SILENCE).count("values_at_risk")
+        """Return how many of the node's costly or frequently read values have too few replicas."""
+        return self.status_of(node).count("values_at_risk")
 
     def backfill(self, node: str) -> BackfillStatus:
-        return BackfillStatus.of(self.statuses.get(node, _SILENCE).counters)
+        return BackfillStatus.of(self.status_of(node).counters)
 
     @property
     def repair(self) -> RepairStatus | None:
-        """An estimate of the data left to copy to replicas (`store/slot_sizes.py`), or None."""
+        """An estimate of the data that is left to copy to replicas; None if there is none."""
         statuses = self.statuses.values()
-        measured = [status for status in statuses if status.count("complete_slot_bytes")]
-        slots = sum(s.count("slots_kept") - s.count("slots_to_backfill") for s in measured)
-        slot_bytes = sum(s.count("complete_slot_bytes") for s in measured) // max(slots, 1)
-        left_bytes = sum(status.count("part_bytes_to_copy") for status in statuses)
+        remaining_bytes = sum(status.count("part_bytes_to_copy") for status in statuses)
+
+        # Assume that each incomplete slot will grow to the average size of the complete slots.
+        average_slot_bytes = self._average_slot_bytes()
         for member in self.map.present:
             backfill = self.backfill(member.id)
-            if backfill.slots and not backfill.waits_for and has_working_disk(member):
-                held_bytes = self.statuses[member.id].count("incomplete_slot_bytes")
-                left_bytes += max(backfill.slots * slot_bytes - held_bytes, 0)
-        rate = sum(status.count("copied_bytes_per_second") for status in statuses)
-        return RepairStatus(left_bytes, rate) if left_bytes else None
+            is_copying = backfill.slots > 0 and backfill.waits_for is None
+            if is_copying and has_working_disk(member):
+                copied_bytes = self.statuses[member.id].count("incomplete_slot_bytes")
+                remaining_bytes += max(backfill.slots * average_slot_bytes - copied_bytes, 0)
+
+        if not remaining_bytes:
+            return None
+        bytes_per_s = sum(status.count("copied_bytes_per_second") for status in statuses)
+        return RepairStatus(remaining_bytes, bytes_per_s)
+
+    def _average_slot_bytes(self) -> int:
+        """Return the average size of a complete slot, as measured by `store/slot_sizes.py`."""
+        total_bytes = 0
+        complete_slots = 0
+        for status in self.statuses.values():
+            if status.count("complete_slot_bytes"):
+                total_bytes += status.count("complete_slot_bytes")
+                complete_slots += status.count("slots_kept") - status.count("slots_to_backfill")
+        return total_bytes // max(complete_slots, 1)
 
 
 class RepairStatus(NamedTuple):
@@ -111,17 +149,17 @@ class RepairStatus(NamedTuple):
 
     @property
     def seconds_left(self) -> int | None:
-        """The estimated time until the copying ends; None if the speed says nothing."""
+        """The estimated time until the copying ends; None if it cannot be estimated."""
         if self.bytes_left < MIN_TIMED_BYTES or not self.bytes_per_s:
             return None
         return self.bytes_left // self.bytes_per_s + 1
 
     @property
     def text(self) -> str:
-        left = f"about {short_size(self.bytes_left)} left to copy"
+        amount = f"about {short_size(self.bytes_left)} left to copy"
         if self.seconds_left is None:
-            return left
-        return f"{left}, {short_time(self.seconds_left)} at {short_size(self.bytes_per_s)}/s"
+            return amount
+        return f"{amount}, {short_time(self.seconds_left)} at {short_size(self.bytes_per_s)}/s"
 
     def document(self) -> dict[str, object]:
         """Return the fields for `status --json` and the dashboard."""
@@ -129,22 +167,25 @@ class RepairStatus(NamedTuple):
 
 
 class BackfillStatus(NamedTuple):
-    """A node's progress in copying the entries that it lacks.
+    """A node's progress in copying the entries that it is missing.
 
     Attributes:
         slots: The number of incomplete slots, owned or replicated.
-        waits_for: Why the copying is paused, as a key of WAITS; empty while the node copies, or has
-            nothing to copy.
+        waits_for: Why the copying is paused; None while the node copies, or has nothing to copy.
     """
 
     slots: int
-    waits_for: str
+    waits_for: WaitReason | None
 
     @classmethod
     def of(cls, counters: Mapping[str, int]) -> BackfillStatus:
+        """Read the progress from the counters in a node's status."""
         slots = counters.get("slots_to_backfill", 0)
-        reasons = (reason for reason in WAITS if counters.get(f"backfill_waits_for_{reason}"))
-        return cls(slots, next(reasons, "") if slots else "")
+        if slots:
+            for reason in WaitReason:
+                if counters.get(reason.counter_name):
+                    return cls(slots, waits_for=reason)
+        return cls(slots, waits_for=None)
 
     @property
     def text(self) -> str:
@@ -152,7 +193,7 @@ class BackfillStatus(NamedTuple):
         if not self.slots:
             return ""
         slots = "1 slot" if self.slots == 1 else f"{self.slots} slots"
-        return f"is missing replicas of {slots}, and {WAITS.get(self.waits_for, 'is copying them')}"
+        return f"is missing replicas of {slots}, and {_BACKFILL_ACTIVITIES[self.waits_for]}"
 
 
 def node_status(
@@ -191,13 +232,17 @@ def node_status(
         awaits_disk=serving.awaits_disk,
         is_in_minority=serving.is_in_minority,
         handoff_s=serving.handoff_s,
-        tiers=_tiers(stats, consensus.latched) if stats else (),
+        tiers=_tier_reports(stats, consensus.latched) if stats else (),
         counters=dict(stats.counters) if stats else {},
         allows_faults=settings.allow_faults,
     )
 
 
-def _tiers(stats: ShardStats, latched: tuple[Tier, ...]) -> tuple[TierReport, ...]:
+def _tier_reports(stats: ShardStats, latched: tuple[Tier, ...]) -> tuple[TierReport, ...]:
+    """Build a report on each tier from the shard's statistics.
+
+    ``latched`` lists the tiers that stay out of service until an operator restores them.
+    """
     return tuple(
         TierReport(
             tier=str(tier),

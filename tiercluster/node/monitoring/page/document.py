@@ -21,9 +21,9 @@ from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.node.monitoring.usage import namespaces_document, summarize
 from tiercluster.tiermap import MAX_EVENTS, Event, Member, TierRecord, event_to_json
 
-FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses", "waiting_share", "is_slow")
+TIER_FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses", "waiting_share", "is_slow")
 MAX_VERSION_CHARS = 18
-MAX_NAMESPACES = 20  # that the page names
+MAX_NAMESPACES = 20  # how many the dashboard lists by name
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,13 +37,22 @@ class Changes:
         """Return the `Changes` for these events, encoding only the events that are new."""
         if events is self.events:
             return self
-        known = {id(event): text for event, text in zip(self.events, self.encoded, strict=True)}
-        encoded = (known.get(id(event)) or _json(event_to_json(event)) for event in events)
+
+        json_by_event_id = {
+            id(event): text for event, text in zip(self.events, self.encoded, strict=True)
+        }
+        encoded = []
+        for event in events:
+            text = json_by_event_id.get(id(event))
+            if text is None:
+                text = _json(event_to_json(event))
+            encoded.append(text)
         return Changes(events, tuple(encoded))
 
     def after(self, version: int) -> Sequence[str]:
         """Return the JSON of each event that is newer than this tier map version."""
-        return self.encoded[bisect_right(self.events, version, key=lambda e: e.version) :]
+        first_newer = bisect_right(self.events, version, key=lambda event: event.version)
+        return self.encoded[first_newer:]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +65,8 @@ class PageState:
     def body(self, since: int) -> bytes:
         """Return the JSON document, with the events after map version ``since``."""
         events = ",".join(self.changes.after(since))
-        return f'{self.head[:-1]},"events":[{events}]}}'.encode()
+        unclosed_head = self.head.removesuffix("}")
+        return f'{unclosed_head},"events":[{events}]}}'.encode()
 
 
 def since_version(query: str) -> int:
@@ -83,7 +93,7 @@ def snapshot(
         has_keys: Whether the node uses credentials.
         unasked: The members that were not queried this time.
     """
-    head = _head(view, view.beside(others, unasked), wall, has_keys)
+    head = _cluster_fields(view, view.beside(others, unasked), wall, has_keys)
     return PageState(_json(head), changes.use(view.events))
 
 
@@ -101,55 +111,74 @@ def usage_document(
         unasked: The members that were not queried this time.
         hides_names: Whether to leave out the names of namespaces.
     """
-    own = {view.node: view.stats.usage} if view.stats and view.stats.usage else {}
-    reports = {**others, **own}
+    reports = dict(others)
+    if view.stats and view.stats.usage:
+        reports[view.node] = view.stats.usage
     if hides_names:
         reports = {node: usage.without_names() for node, usage in reports.items()}
-    document = namespaces_document(summarize(view.map, reports, MAX_NAMESPACES, unasked))
+
+    summary = summarize(view.map, reports, limit=MAX_NAMESPACES, unasked=unasked)
+    document = namespaces_document(summary)
     if hides_names:
         document["names_hidden"] = True
-    return json.dumps(document).encode()  # in ASCII: a name may not be UTF-8
+
+    # Unlike `_json`, this escapes all but ASCII, because a namespace's name may not be valid UTF-8.
+    return json.dumps(document).encode()
 
 
-def _head(own: NodeView, view: View, wall: float, has_keys: bool) -> dict[str, Any]:
-    found = machines(view.map)
+def _cluster_fields(
+    this_node: NodeView, view: View, unix_time: float, has_keys: bool
+) -> dict[str, Any]:
+    """Return all fields of the dashboard's JSON document, except for the events."""
+    all_machines = machines(view.map)
+    shown_machines = all_machines if is_grouped(all_machines) else []
+    repair = view.repair
+
     return {
-        "node": own.node,
-        "time": wall,
+        "node": this_node.node,
+        "time": unix_time,
         "program": __version__,
         "cluster": view.map.cluster,
         "founded": view.map.founded,
         "version": view.map.version,
         "leader": view.leader,
         "quorum": view.has_quorum,
-        "note": own.leader_status.note,
+        "note": this_node.leader_status.note,
         "has_keys": has_keys,
         "max_events": MAX_EVENTS,
-        "findings": [_finding(finding) for finding in findings(view)],
-        "repair": repair.document() if (repair := view.repair) else None,
-        "machines": list(map(_machine, found)) if is_grouped(found) else [],
-        "nodes": [_node(view, member) for member in view.map.present],
+        "findings": [_finding_fields(finding) for finding in findings(view)],
+        "repair": repair.document() if repair else None,
+        "machines": [_machine_fields(machine) for machine in shown_machines],
+        "nodes": [_node_fields(view, member) for member in view.map.present],
     }
 
 
-def _finding(finding: Finding) -> dict[str, Any]:
-    about = {"subject": finding.subject, "subjects": finding.subjects, "who": finding.who}
+def _finding_fields(finding: Finding) -> dict[str, Any]:
+    """Return the JSON fields for one health problem."""
     return {
         "kind": finding.kind,
         "level": finding.level.name.lower(),
-        **about,
+        "subject": finding.subject,
+        "subjects": finding.subjects,
+        "who": finding.who,
         "text": finding.text,
     }
 
 
-def _machine(machine: Machine) -> dict[str, Any]:
+def _machine_fields(machine: Machine) -> dict[str, Any]:
     nodes = [member.id for member in machine.members]
     return {"name": machine.name, "host": machine.host, "zone": machine.zone, "nodes": nodes}
 
 
-def _node(view: View, member: Member) -> dict[str, Any]:
+def _node_fields(view: View, member: Member) -> dict[str, Any]:
+    """Return the JSON fields for one member, from the tier map and from the member's status."""
     status = view.statuses.get(member.id)
     backfill = view.backfill(member.id)
+
+    has_answered: bool | None = status is not None
+    if status is None and member.id in view.unasked:
+        has_answered = None  # Unknown, because the member has not been polled yet.
+
     return {
         "id": member.id,
         "address": member.address,
@@ -157,25 +186,32 @@ def _node(view: View, member: Member) -> dict[str, Any]:
         "zone": member.zone,
         "state": str(member.state),
         "reason": member.reason,
-        "answers": None if status is None and member.id in view.unasked else status is not None,
+        "answers": has_answered,
         "serving": status is not None and status.serving,
         "serving_reason": status.serving_reason if status else "",
         "slots_to_backfill": backfill.slots if status else None,
         "backfill": backfill.text,
-        "tiers": [_tier(record, view.tier(member.id, record.tier)) for record in member.tiers],
+        "tiers": [
+            _tier_fields(record, view.tier(member.id, record.tier)) for record in member.tiers
+        ],
     }
 
 
-def _tier(record: TierRecord, report: TierReport) -> dict[str, Any]:
-    return {
+def _tier_fields(record: TierRecord, report: TierReport) -> dict[str, Any]:
+    """Return the JSON fields for one tier. Its figures are None if its node has not reported it."""
+    fields: dict[str, Any] = {
         "tier": str(record.tier),
         "state": str(record.state),
         "generation": record.generation,
         "suspect": record.suspect,
         "reason": record.why,
         "note": report.note,
-        **{name: getattr(report, name) if report.tier else None for name in FIGURES},
     }
+
+    is_reported = bool(report.tier)
+    for name in TIER_FIGURES:
+        fields[name] = getattr(report, name) if is_reported else None
+    return fields
 
 
 def _json(document: object) -> str:

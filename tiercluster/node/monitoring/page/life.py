@@ -33,6 +33,7 @@ class Life:
         """
         state = "serving" if view.serving else f"not serving keys: {view.serving_reason}"
         status = f"{state} (map version {view.map.version})"
+
         if is_stopping:
             return cls(control_at, f"stopping: {status}")
         return cls(min(control_at, shard_at), status)

@@ -6,11 +6,11 @@ import re
 from collections.abc import Iterator, Mapping
 
 Answers = Mapping[str, tuple[int, bytes] | None]  # status and body by node; None: no answer
-# These describe the cluster and not the node that says so. They get no label, and appear once.
-OF_THE_CLUSTER = frozenset(
+# These describe the cluster, not the shard that reports them, so they get no shard label.
+CLUSTER_WIDE_METRICS = frozenset(
     ("tiercluster_finding", "tiercluster_tier_state", "tiercluster_node_state")
 )
-_HELP = "# HELP "
+_HELP_PREFIX = "# HELP "
 _SAMPLE = re.compile(r"(\w+)(?:\{(.*)\})? (\S+)")
 
 
@@ -25,12 +25,19 @@ def verdict(answers: Answers, is_possible: bool = True) -> tuple[int, bytes]:
         The status, and a body with a line for each shard. The status is 200 if any shard's is,
         because one failing shard must not take the others out of service.
     """
-    lines = (
-        node.encode() + b": " + (answer[1] if answer else b"is not responding\n")
-        for node, answer in answers.items()
-    )
-    is_well = is_possible and any(answer and answer[0] == 200 for answer in answers.values())
-    return 200 if is_well else 503, b"".join(lines)
+    lines = []
+    is_any_shard_ok = False
+    for node, answer in answers.items():
+        if answer is None:
+            body = b"is not responding\n"
+        else:
+            status, body = answer
+            if status == 200:
+                is_any_shard_ok = True
+        lines.append(node.encode() + b": " + body)
+
+    machine_status = 200 if is_possible and is_any_shard_ok else 503
+    return machine_status, b"".join(lines)
 
 
 def merged_metrics(answers: Answers, restarts: Mapping[str, int], refused: int) -> bytes:
@@ -41,38 +48,53 @@ def merged_metrics(answers: Answers, restarts: Mapping[str, int], refused: int) 
         restarts: How often each shard's process was restarted.
         refused: How many connections the machine's own HTTP port has refused.
     """
-    families: dict[str, dict[str, None]] = {}
-    family = ""
+    lines_by_family: dict[str | None, list[str]] = {}
+    family = None
     for node, answer in answers.items():
-        if not answer:
+        if answer is None:
             continue
-        for line in answer[1].decode().splitlines():
-            if line.startswith(_HELP):
-                family = line.split()[2]
-            is_plain = line.startswith("#") or family in OF_THE_CLUSTER
-            families.setdefault(family, {})[line if is_plain else _labelled(line, node)] = None
-    lines = [line for family_lines in families.values() for line in family_lines]
-    return "".join(f"{line}\n" for line in (*lines, *_own(answers, restarts, refused))).encode()
+
+        _status, body = answer
+        for line in body.decode().splitlines():
+            if line.startswith(_HELP_PREFIX):  # Each family begins with "# HELP name text".
+                family = line.removeprefix(_HELP_PREFIX).split()[0]
+            is_same_for_all_shards = line.startswith("#") or family in CLUSTER_WIDE_METRICS
+            merged_line = line if is_same_for_all_shards else _add_shard_label(line, node)
+            lines_by_family.setdefault(family, []).append(merged_line)
+
+    lines: list[str] = []
+    for family_lines in lines_by_family.values():
+        lines += dict.fromkeys(family_lines)  # Drop duplicates, but keep the order.
+    lines += _machine_metrics(answers, restarts, refused)
+    return "".join(f"{line}\n" for line in lines).encode()
 
 
-def _labelled(line: str, node: str) -> str:
+def _add_shard_label(line: str, node: str) -> str:
+    """Add a ``shard`` label to a Prometheus sample. Any other line becomes an empty line."""
     sample = _SAMPLE.fullmatch(line)
     if sample is None:
         return ""
-    name, labels, value = sample.groups()
-    return f'{name}{{shard="{node}"{"," if labels else ""}{labels or ""}}} {value}'
+
+    name, existing_labels, value = sample.groups()
+    labels = f'shard="{node}"'
+    if existing_labels:
+        labels += f",{existing_labels}"
+    return f"{name}{{{labels}}} {value}"
 
 
-def _own(answers: Answers, restarts: Mapping[str, int], refused: int) -> Iterator[str]:
-    yield from _head("shard_up", "gauge", "Whether this shard responded to the scrape")
+def _machine_metrics(answers: Answers, restarts: Mapping[str, int], refused: int) -> Iterator[str]:
+    """Yield the lines of the metrics that the machine's parent process adds to its shards'."""
+    yield from _family_header("shard_up", "gauge", "Whether this shard responded to the scrape")
     for node, answer in answers.items():
         yield f'tiercluster_shard_up{{shard="{node}"}} {int(answer is not None)}'
-    yield from _head(
+
+    yield from _family_header(
         "shard_restarts_total", "counter", "Number of times the shard's process was restarted"
     )
     for node in answers:
         yield f'tiercluster_shard_restarts_total{{shard="{node}"}} {restarts.get(node, 0)}'
-    yield from _head(
+
+    yield from _family_header(
         "http_clients_refused_total",
         "counter",
         "HTTP clients refused because the port was at its limits",
@@ -80,5 +102,6 @@ def _own(answers: Answers, restarts: Mapping[str, int], refused: int) -> Iterato
     yield f"tiercluster_http_clients_refused_total {refused}"
 
 
-def _head(name: str, kind: str, text: str) -> tuple[str, str]:
-    return f"{_HELP}tiercluster_{name} {text}", f"# TYPE tiercluster_{name} {kind}"
+def _family_header(name: str, kind: str, text: str) -> tuple[str, str]:
+    """Return the HELP and TYPE lines that precede the samples of a metric."""
+    return f"{_HELP_PREFIX}tiercluster_{name} {text}", f"# TYPE tiercluster_{name} {kind}"

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from tiercluster import __version__
-from tiercluster.cluster.protocol.usage import NodeUsage
+from tiercluster.cluster.protocol.usage import NodeUsage, Usage
+from tiercluster.node.common.messages import ShardStats
 from tiercluster.node.monitoring.health.findings import IDLE, FindingKind
-from tiercluster.node.monitoring.health.view import WAITS, BackfillStatus
+from tiercluster.node.monitoring.health.view import BackfillStatus, WaitReason
 from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.tiermap import TIERS, NodeState, Tier, TierRef, TierState
 from tiercluster.values.labels import label_of
@@ -35,10 +37,10 @@ def readiness(view: NodeView) -> tuple[int, bytes]:
     out of service.
     """
     for finding in view.findings():
-        if view.node in finding.subjects and (
-            finding.kind in IDLE or finding.kind is FindingKind.NODE_DOWN
-        ):
+        prevents_serving = finding.kind in IDLE or finding.kind is FindingKind.NODE_DOWN
+        if prevents_serving and view.node in finding.subjects:
             return 503, f"{finding.text}\n".encode()
+
     return 200, f"{view.serving_reason}\n".encode()
 
 
@@ -53,44 +55,58 @@ def metrics_text(view: NodeView, own: Counter[str], with_states: bool = True) ->
         own: The counters of the HTTP port itself.
         with_states: Whether to include the states of all members and their tiers.
     """
-    return generate_latest(_Scrape(view, own, with_states))
+    return generate_latest(_Scrape(view, http_counters=own, with_states=with_states))
 
 
 @dataclass(frozen=True)
 class _Scrape(Collector):
+    """The metrics for one request to /metrics, in the form that prometheus_client renders."""
+
     view: NodeView
-    own: Counter[str]
+    http_counters: Counter[str]
     with_states: bool
 
     def collect(self) -> Iterator[Metric]:
+        """Yield all metrics. Those about stored data are left out until the shard has reported."""
         view = self.view
-        yield _findings(view)
-        yield from _map_metrics(view)
+        yield _finding_metric(view)
+        yield from _node_metrics(view)
         if self.with_states:
-            yield from _states(view)
-        if view.stats is not None:
-            yield from _tier_metrics(view)
-            yield from _levels(dict(view.stats.counters))
-            yield from _counters(view, self.own)
-            yield from _namespace_metrics(view.stats.usage or NodeUsage())
+            yield _tier_state_metric(view)
+            yield _node_state_metric(view)
+
+        stats = view.stats
+        if stats is not None:
+            yield from _tier_usage_metrics(stats)
+            yield from _tier_health_metrics(stats)
+            yield from _shard_gauges(dict(stats.counters))
+            yield _event_metric([*stats.counters, *view.counters, *self.http_counters.items()])
+            yield from _namespace_metrics(stats.usage or NodeUsage())
+            yield from _extreme_key_metrics(stats.usage or NodeUsage())
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(f"tiercluster_{name}", text, value=value)
 
 
-def _findings(view: NodeView) -> Metric:
-    found = GaugeMetricFamily(
+def _finding_metric(view: NodeView) -> Metric:
+    """Build a gauge with a sample for each health problem that this node can detect by itself."""
+    gauge = GaugeMetricFamily(
         "tiercluster_finding",
         "1 for each health problem that this node knows of",
         labels=("kind", "subject", "level"),
     )
-    for labels in dict.fromkeys((f.kind, f.subject, f.level.name.lower()) for f in view.findings()):
-        found.add_metric(labels, 1)
-    return found
+
+    all_labels = [
+        (finding.kind, finding.subject, finding.level.name.lower()) for finding in view.findings()
+    ]
+    for labels in dict.fromkeys(all_labels):  # Several findings may have the same labels.
+        gauge.add_metric(labels, 1)
+    return gauge
 
 
-def _map_metrics(view: NodeView) -> Iterator[Metric]:
+def _node_metrics(view: NodeView) -> Iterator[Metric]:
+    """Yield the metrics that identify this node and describe its role in the cluster."""
     info = GaugeMetricFamily(
         "tiercluster_info",
         "Node ID, cluster and software version, as labels; always 1",
@@ -98,6 +114,7 @@ def _map_metrics(view: NodeView) -> Iterator[Metric]:
     )
     info.add_metric((view.node, view.map.cluster, __version__), 1)
     yield info
+
     yield _gauge("map_version", "Version of the tier map this node has applied", view.map.version)
     yield _gauge("quorum", "Whether this node sees a quorum of voters", view.leader_status.quorum)
     yield _gauge(
@@ -106,26 +123,32 @@ def _map_metrics(view: NodeView) -> Iterator[Metric]:
     yield _gauge("serving", "Whether this node is serving data requests", view.serving)
 
 
-def _states(view: NodeView) -> Iterator[Metric]:
-    state = GaugeMetricFamily(
+def _tier_state_metric(view: NodeView) -> Metric:
+    """Build a gauge that shows the state of every member's tiers, according to the tier map."""
+    gauge = GaugeMetricFamily(
         "tiercluster_tier_state",
         "1 for the current state of each tier, otherwise 0",
         labels=("ref", "state"),
     )
-    for member, record in ((m, record) for m in view.map.present for record in m.tiers):
-        for tier_state in TierState:
-            ref = str(TierRef(member.id, record.tier))
-            state.add_metric((ref, str(tier_state)), record.state is tier_state)
-    yield state
-    nodes = GaugeMetricFamily(
+    for member in view.map.present:
+        for record in member.tiers:
+            ref = TierRef(member.id, record.tier)
+            for state in TierState:
+                gauge.add_metric((str(ref), str(state)), record.state is state)
+    return gauge
+
+
+def _node_state_metric(view: NodeView) -> Metric:
+    """Build a gauge that shows the state of every member, according to the tier map."""
+    gauge = GaugeMetricFamily(
         "tiercluster_node_state",
         "1 for the current state of each node, otherwise 0",
         labels=("node", "state"),
     )
     for member in view.map.present:
-        for node_state in NodeState:
-            nodes.add_metric((member.id, str(node_state)), member.state is node_state)
-    yield nodes
+        for state in NodeState:
+            gauge.add_metric((member.id, str(state)), member.state is state)
+    return gauge
 
 
 _TIER_GAUGES = (
@@ -136,87 +159,126 @@ _TIER_GAUGES = (
 _TIER_COUNTERS = (("hits", "Reads served by this tier"), ("misses", "Reads that missed this tier"))
 
 
-def _tier_metrics(view: NodeView) -> Iterator[Metric]:
-    assert view.stats is not None
-    rows = list(zip(TIERS, view.stats.tiers, strict=True))
-    for name, text in _TIER_GAUGES:
-        gauge = GaugeMetricFamily(f"tiercluster_tier_{name}", text, labels=("tier",))
-        for tier, stats in rows:
-            gauge.add_metric((str(tier),), getattr(stats, name))
+def _tier_usage_metrics(stats: ShardStats) -> Iterator[Metric]:
+    """Yield the size, capacity, hits and misses of each of this node's tiers."""
+    stats_by_tier = dict(zip(TIERS, stats.tiers, strict=True))
+
+    for name, help_text in _TIER_GAUGES:
+        gauge = GaugeMetricFamily(f"tiercluster_tier_{name}", help_text, labels=("tier",))
+        for tier, tier_stats in stats_by_tier.items():
+            gauge.add_metric((str(tier),), getattr(tier_stats, name))
         yield gauge
-    for name, text in _TIER_COUNTERS:
-        counter = CounterMetricFamily(f"tiercluster_tier_{name}", text, labels=("tier",))
-        for tier, stats in rows:
-            counter.add_metric((str(tier),), getattr(stats, name))
+
+    for name, help_text in _TIER_COUNTERS:
+        counter = CounterMetricFamily(f"tiercluster_tier_{name}", help_text, labels=("tier",))
+        for tier, tier_stats in stats_by_tier.items():
+            counter.add_metric((str(tier),), getattr(tier_stats, name))
         yield counter
+
+
+def _tier_health_metrics(stats: ShardStats) -> Iterator[Metric]:
+    """Yield the metrics that show whether this node's tiers are slow, restricted or failing."""
+    stats_by_tier = dict(zip(TIERS, stats.tiers, strict=True))
     yield _gauge(
         "disk_waiting_ratio",
         "Share of the last few seconds in which the disk has kept work waiting",
-        view.stats.tiers[TIERS.index(Tier.COLD)].waiting_share or 0.0,
+        stats_by_tier[Tier.COLD].waiting_share or 0.0,
     )
     yield _gauge(
         "disk_slow",
         "1 while the disk is in service and slow, although it has little to do",
-        view.stats.slow_disk is not None,
+        stats.slow_disk is not None,
     )
-    note = GaugeMetricFamily(
+
+    restrictions = GaugeMetricFamily(
         "tiercluster_tier_remedied",
         "1 while a tier is read-only or shrunk",
         labels=("tier", "note"),
     )
-    for tier, stats in rows:
-        if stats.note:
-            note.add_metric((str(tier), stats.note), 1)
-    yield note
-    breaker = GaugeMetricFamily(
+    for tier, tier_stats in stats_by_tier.items():
+        if tier_stats.note:
+            restrictions.add_metric((str(tier), tier_stats.note), 1)
+    yield restrictions
+
+    breakers = GaugeMetricFamily(
         "tiercluster_breaker",
         "1 for the current state of each tier's circuit breaker",
         labels=("tier", "state"),
     )
-    for tier, state in zip(TIERS, view.stats.breakers, strict=True):
-        breaker.add_metric((str(tier), state), 1)
-    yield breaker
+    for tier, state in zip(TIERS, stats.breakers, strict=True):
+        breakers.add_metric((str(tier), state), 1)
+    yield breakers
+
+
+class _NamespaceMetric(NamedTuple):
+    """A metric with one sample for each namespace, taken from the attribute ``field`` of `Usage`."""
+
+    family_type: type[GaugeMetricFamily | CounterMetricFamily]
+    name: str
+    field: str
+    help_text: str
+
+    def build(self, usages: Sequence[Usage]) -> Metric:
+        # The label is "name", because Prometheus sets "namespace" itself on Kubernetes.
+        full_name = f"tiercluster_namespace_{self.name}"
+        family = self.family_type(full_name, self.help_text, labels=("name",))
+        for usage in usages:
+            family.add_metric((label_of(usage.namespace),), getattr(usage, self.field))
+        return family
+
+
+_STORAGE_METRICS = (
+    _NamespaceMetric(GaugeMetricFamily, "entries", "entries", "Entries that this node owns"),
+    _NamespaceMetric(
+        GaugeMetricFamily,
+        "bytes",
+        "size_bytes",
+        "Uncompressed size of the keys and values that this node owns",
+    ),
+)
+_READ_METRICS = (
+    _NamespaceMetric(CounterMetricFamily, "hits", "hits", "Reads that found an entry"),
+    _NamespaceMetric(CounterMetricFamily, "misses", "misses", "Reads that found no entry"),
+)
+_DENIAL_METRIC = _NamespaceMetric(
+    CounterMetricFamily, "denied", "denied", "Requests that lacked the right"
+)
+_QUOTA_METRICS = (
+    _NamespaceMetric(GaugeMetricFamily, "limit_bytes", "limit_bytes", "The quota in the cluster"),
+    _NamespaceMetric(GaugeMetricFamily, "charged_bytes", "charged_bytes", "Use of the quota here"),
+    _NamespaceMetric(CounterMetricFamily, "quota_evictions", "evicted", "Evictions by the quota"),
+    _NamespaceMetric(
+        CounterMetricFamily, "quota_refusals", "refused", "Writes refused by the quota"
+    ),
+)
 
 
 def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
-    """Yield the usage and quota metrics of each namespace.
+    """Yield the usage and quota metrics of each namespace."""
+    for metric in _STORAGE_METRICS:
+        yield metric.build(usage.held)
+    for metric in _READ_METRICS:
+        yield metric.build(usage.read)
+    yield _DENIAL_METRIC.build(usage.denied)
+    for metric in _QUOTA_METRICS:
+        yield metric.build(usage.limited)
 
-    The label is ``name``, because Prometheus sets ``namespace`` itself on Kubernetes.
-    """
-    limited = usage.limited
-    for kind, name, field, usages, text in (
-        (GaugeMetricFamily, "entries", "entries", usage.held, "Entries that this node owns"),
-        (
-            GaugeMetricFamily,
-            "bytes",
-            "size_bytes",
-            usage.held,
-            "Uncompressed size of the keys and values that this node owns",
-        ),
-        (CounterMetricFamily, "hits", "hits", usage.read, "Reads that found an entry"),
-        (CounterMetricFamily, "misses", "misses", usage.read, "Reads that found no entry"),
-        (CounterMetricFamily, "denied", "denied", usage.denied, "Requests that lacked the right"),
-        (GaugeMetricFamily, "limit_bytes", "limit_bytes", limited, "The quota in the cluster"),
-        (GaugeMetricFamily, "charged_bytes", "charged_bytes", limited, "Use of the quota here"),
-        (CounterMetricFamily, "quota_evictions", "evicted", limited, "Evictions by the quota"),
-        (CounterMetricFamily, "quota_refusals", "refused", limited, "Writes refused by the quota"),
-    ):
-        family = kind(f"tiercluster_namespace_{name}", text, labels=("name",))
-        for figures in usages:
-            family.add_metric((label_of(figures.namespace),), getattr(figures, field))
-        yield family
-    largest = max((figures.largest_bytes for figures in usage.held), default=0)
+
+def _extreme_key_metrics(usage: NodeUsage) -> Iterator[Metric]:
+    """Yield the size of this node's largest entry, and the read rate of its hottest key."""
+    largest_bytes = max((namespace.largest_bytes for namespace in usage.held), default=0)
     yield _gauge(
-        "largest_entry_bytes", "Size of the largest entry, including all its parts", largest
+        "largest_entry_bytes", "Size of the largest entry, including all its parts", largest_bytes
     )
-    hottest = max((figures.hottest_per_s for figures in usage.read), default=0.0)
+
+    highest_rate = max((namespace.hottest_per_s for namespace in usage.read), default=0.0)
     yield _gauge(
-        "hottest_key_reads_per_second", "Recent reads per second of the hottest key", hottest
+        "hottest_key_reads_per_second", "Recent reads per second of the hottest key", highest_rate
     )
 
 
-# Among a shard's counters, but they fall as well as rise.
-_DISK_LEVELS = {
+# A shard reports these among its counters, but they are gauges: they fall as well as rise.
+_DISK_GAUGES = {
     "disk_saturated": "1 while work keeps waiting for a disk that is working at its limit",
     "disk_bytes_per_second": "Recent rate of the disk's reads and writes, while this node uses it",
     "disk_stuck": "1 while work waits for a disk that does not answer",
@@ -241,35 +303,39 @@ _DISK_LEVELS = {
     "ledger_bytes": "Size of the ledger",
     "ledger_void": "1 while a crash of all nodes would lose the persistent entries of this one",
 }
-_LEVELS = {"slots_to_backfill", "prefix_marks", *_DISK_LEVELS}
-_LEVELS |= {"complete_slot_bytes", "incomplete_slot_bytes"}  # only for `View.repair`
-_LEVELS |= {"old_credentials", "credentials_not_reloaded"}  # shown as findings
-_LEVELS |= {f"backfill_waits_for_{reason}" for reason in WAITS}
+_GAUGE_NAMES = {"slots_to_backfill", "prefix_marks", *_DISK_GAUGES}
+_GAUGE_NAMES |= {"complete_slot_bytes", "incomplete_slot_bytes"}  # only for `View.repair`
+_GAUGE_NAMES |= {"old_credentials", "credentials_not_reloaded"}  # shown as findings
+_GAUGE_NAMES |= {reason.counter_name for reason in WaitReason}
 
 
-def _levels(counters: dict[str, int]) -> Iterator[Metric]:
+def _shard_gauges(counters: dict[str, int]) -> Iterator[Metric]:
+    """Yield a gauge for each of the shard's counters that can fall as well as rise."""
     backfill = BackfillStatus.of(counters)
     yield _gauge("slots_to_backfill", "Slots that are missing entries on this node", backfill.slots)
-    waits = GaugeMetricFamily(
+
+    wait_reasons = GaugeMetricFamily(
         "tiercluster_backfill_waits",
         "1 for the reason why copying replicas is waiting, otherwise 0",
         labels=("reason",),
     )
-    for reason in WAITS:
-        waits.add_metric((reason,), backfill.waits_for == reason)
-    yield waits
-    marks = counters.get("prefix_marks", 0)
-    yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)
-    for name, text in _DISK_LEVELS.items():
-        yield _gauge(name, text, counters.get(name, 0))
+    for reason in WaitReason:
+        wait_reasons.add_metric((str(reason),), backfill.waits_for is reason)
+    yield wait_reasons
+
+    tombstones = counters.get("prefix_marks", 0)
+    yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", tombstones)
+
+    for name, help_text in _DISK_GAUGES.items():
+        yield _gauge(name, help_text, counters.get(name, 0))
 
 
-def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:
-    assert view.stats is not None
+def _event_metric(counters: Sequence[tuple[str, int]]) -> Metric:
+    """Combine named counters into one metric, leaving out those that are really gauges."""
     events = CounterMetricFamily(
         "tiercluster_node_events", "Events on this node, by kind", labels=("kind",)
     )
-    for name, value in (*view.stats.counters, *view.counters, *own.items()):
-        if name not in _LEVELS:
+    for name, value in counters:
+        if name not in _GAUGE_NAMES:
             events.add_metric((name,), value)
-    yield events
+    return events

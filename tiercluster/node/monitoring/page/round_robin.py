@@ -25,25 +25,32 @@ class RoundRobin(Generic[T]):
 
     def __init__(self, node: str, most: int) -> None:
         self._node = node
-        self._most = most
-        self._next = 0
-        self._silent: set[str] = set()  # in their last turn
+        self._batch_size = most
+        self._next_index = 0
+        self._silent: set[str] = set()  # the members that did not answer when last polled
         self.statuses: dict[str, T] = {}
         self.unasked: frozenset[str] = frozenset()
 
     def due(self, tier_map: TierMap) -> TierMap:
-        """Advance to the next group of members to poll, and return a map with only those."""
-        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
-        first = self._next if self._next < len(others) else 0
-        self._next = first + self._most
-        due = others[first : self._next]
-        rest = {m.id for m in others} - {m.id for m in due}
-        self._silent &= rest
-        self.statuses = {node: said for node, said in self.statuses.items() if node in rest}
-        self.unasked = frozenset(rest - self._silent)
-        return replace(tier_map, members=tuple(due))
+        """Advance to the next batch of members to poll, and return a map with only those."""
+        peers = [
+            member
+            for member in tier_map.members
+            if member.state is NodeState.UP and member.id != self._node
+        ]
+        start = self._next_index if self._next_index < len(peers) else 0
+        self._next_index = start + self._batch_size
+        batch = peers[start : self._next_index]
+
+        # Earlier results are kept only for the members that are skipped this time.
+        skipped = {member.id for member in peers} - {member.id for member in batch}
+        self._silent &= skipped
+        self.statuses = {node: status for node, status in self.statuses.items() if node in skipped}
+        self.unasked = frozenset(skipped - self._silent)
+
+        return replace(tier_map, members=tuple(batch))
 
     def answered(self, asked: TierMap, statuses: Mapping[str, T]) -> None:
         """Store the answers of the members that were just polled, and note which did not answer."""
         self.statuses |= statuses
-        self._silent |= {m.id for m in asked.members} - statuses.keys()
+        self._silent |= {member.id for member in asked.members} - statuses.keys()
