@@ -46,7 +46,7 @@ class Client(client.Client):
     def _execute_step(self, step: Step) -> Any:
         if not isinstance(step, Operation):
             return super()._execute_step(step)
-        with _reported(step, self.namespace):
+        with _record_request(step, self.namespace):
             return super()._execute_step(step)
 
 
@@ -56,38 +56,41 @@ class AsyncClient(async_client.AsyncClient):
     async def _execute_step(self, step: Step) -> Any:
         if not isinstance(step, Operation):
             return await super()._execute_step(step)
-        with _reported(step, self.namespace):
+        with _record_request(step, self.namespace):
             return await super()._execute_step(step)
 
 
 @contextmanager
-def _reported(operation: Operation, namespace: str) -> Iterator[None]:
+def _record_request(operation: Operation, namespace: str) -> Iterator[None]:
+    """Create a span around a request to the cluster, and record the request's duration."""
     name = operation.name or type(operation).__name__
-    began = perf_counter()
+    started_at = perf_counter()
     attributes: dict[str, str | bool] = {
         "db.system.name": "tiercluster",
         "db.operation.name": name,
         "db.namespace": namespace,
     }
     if type(operation) is GetOp and len(operation.keys) == 1:
-        operation.meta = True  # makes the node report the tier
+        operation.meta = True  # Ask the node to report which tier had the value.
+
     with _tracer.start_as_current_span(name, kind=trace.SpanKind.CLIENT) as span:
         try:
             yield
         except BaseException as error:
-            attributes["error.type"] = (
-                public_name(error) if isinstance(error, TierclusterError) else type(error).__name__
-            )
+            if isinstance(error, TierclusterError):
+                attributes["error.type"] = public_name(error)
+            else:
+                attributes["error.type"] = type(error).__name__
             raise
         finally:
-            attributes |= _answer_of(operation)
+            attributes |= _responder_attributes(operation)
             span.set_attributes(attributes)
             if len(operation.keys) > 1:
                 span.set_attribute("db.operation.batch.size", len(operation.keys))
-            _duration.record(perf_counter() - began, attributes)
+            _duration.record(perf_counter() - started_at, attributes)
 
 
-def _answer_of(operation: Operation) -> dict[str, str | bool]:
+def _responder_attributes(operation: Operation) -> dict[str, str | bool]:
     """Return the span attributes that describe who answered a request.
 
     They are the node (if only one was asked), the tier of a hit, and whether a substitute answered
@@ -97,21 +100,29 @@ def _answer_of(operation: Operation) -> dict[str, str | bool]:
     router = router_of(operation)
     if not operation.answered_by or router is None:
         return attributes
+
     if len(operation.keys) == 1 or router.sole_owner(operation.keys):
         attributes["tiercluster.node"] = operation.answered_by
-    found = operation.found(0) if type(operation) is GetOp and operation.meta else None
-    if found is not None:
-        attributes["tiercluster.tier"] = TIER_NAMES.get(found.found_in, "")
-    is_remote = found is not None and found.found_in == FoundIn.REMOTE
-    attributes["tiercluster.degraded"] = is_remote or _has_substitute(router, operation)
+
+    hit = None
+    if type(operation) is GetOp and operation.meta:
+        hit = operation.found(0)
+    if hit is not None:
+        attributes["tiercluster.tier"] = TIER_NAMES.get(hit.found_in, "")
+
+    is_from_replica = hit is not None and hit.found_in == FoundIn.REMOTE
+    attributes["tiercluster.degraded"] = is_from_replica or _has_substitute(router, operation)
     return attributes
 
 
 def _has_substitute(router: Router, operation: Operation) -> bool:
-    """Whether any key is owned by a node other than its preferred one."""
+    """Return whether any key of a request is owned by a node other than its preferred one."""
     if operation.node or isinstance(operation, MapOp):
-        return False  # addressed to a member, not routed by key
-    if len(router.tier_map.serving) == len(router.members):
+        return False  # The request is addressed to a member, not routed by key.
+
+    are_all_members_serving = len(router.tier_map.serving) == len(router.members)
+    if are_all_members_serving:
         return False
+
     slots = set(slots_of(operation.keys))
     return any(router.owner(slot) != router.ring.preference(slot)[0] for slot in slots)

@@ -33,15 +33,21 @@ def split(text: str, default_port: int = 0) -> tuple[str, int]:
         raise ValueError("an address cannot contain a user or password: expected HOST:PORT")
     if _is_ipv6(text) or _is_ipv6(text.rpartition(":")[0]):
         raise ValueError(f"{text!r}: an IPv6 address needs brackets: expected [HOST]:PORT")
+
     match = _ADDRESS.fullmatch(text)
-    port = int(match["port"] or default_port) if match is not None else 0
     if match is None or not (match["port"] or default_port):
         raise ValueError(f"{text!r} is not an address: expected HOST:PORT")
+
+    port = int(match["port"] or default_port)
     if not 0 < port < 65536:
         raise ValueError(f"{text!r}: the port must be 1 to 65535: expected HOST:PORT")
-    if match["literal"] and not _is_ipv6(match["literal"]):
+
+    bracketed_host = match["literal"]
+    if bracketed_host is None:
+        return match["name"], port
+    if not _is_ipv6(bracketed_host):
         raise ValueError(f"{text!r}: brackets are for IPv6 addresses: expected HOST:PORT")
-    return match["literal"] or match["name"], port
+    return bracketed_host, port
 
 
 def is_loopback(host: str) -> bool:
@@ -77,8 +83,10 @@ def versions(address: str) -> tuple[int, ...]:
     """
     if address.startswith("["):
         return (6,)
-    host = address.rpartition(":")[0]
-    return (4,) if host == "*" or host.replace(".", "").isdigit() else (4, 6)
+
+    host, _, _port = address.rpartition(":")
+    is_ipv4 = host == "*" or host.replace(".", "").isdigit()
+    return (4,) if is_ipv4 else (4, 6)
 
 
 def is_name(address: str) -> bool:
@@ -94,19 +102,26 @@ def resolve(address: str) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
     """
     host, _, port = address.rpartition(":")
     name = None if host == "*" else host.strip("[]")
-    found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    family, _, _, _, where = min(found, key=lambda info: info[0] != socket.AF_INET)
-    return family, where
+    candidates = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+
+    for family, *_, socket_address in candidates:
+        if family == socket.AF_INET:
+            return family, socket_address
+
+    family, *_, socket_address = candidates[0]
+    return family, socket_address
 
 
-def port_problem(where: str) -> str:
+def port_problem(address: str) -> str:
     """Return why this address cannot be bound now, or an empty string if it is free."""
     try:
-        family, name = resolve(where)
+        family, socket_address = resolve(address)
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(name)
+            probe.bind(socket_address)
     except OSError as error:
-        hint = "; is another node running?" if error.errno == errno.EADDRINUSE else ""
-        return (error.strerror or str(error)).lower() + hint
+        problem = (error.strerror or str(error)).lower()
+        if error.errno == errno.EADDRINUSE:
+            problem += "; is another node running?"
+        return problem
     return ""

@@ -1,4 +1,7 @@
-"""One codec for all messages: a class's annotations say how it is encoded, and what is refused.
+"""The codec for all messages: it converts typed objects to CBOR, and validates what it decodes.
+
+A class's annotations say how it is encoded. From each annotation the codec derives a `Form`: a pair
+of functions that pack a value into a "plain" one, which CBOR can encode, and unpack it again.
 
     @dataclass
     class Vote:
@@ -125,10 +128,19 @@ def form_of(annotation: Any) -> Form:
     Raises:
         TypeError: The type is unsupported. The module's docstring lists the supported types.
     """
-    kind, *notes = get_args(annotation) if get_origin(annotation) is Annotated else (annotation,)
-    limit = notes.pop(0) if notes and not callable(notes[0]) else None
-    form = limit if isinstance(limit, Form) else _derived(kind, limit)
-    for check in notes:
+    if get_origin(annotation) is not Annotated:
+        return _derive_form(annotation, limit=None)
+
+    # The layout is Annotated[type, an optional Range, Size or Form, *validation functions].
+    value_type, *extras = get_args(annotation)
+    if callable(extras[0]):
+        form = _derive_form(value_type, limit=None)
+        checks = extras
+    else:
+        modifier, *checks = extras
+        form = modifier if isinstance(modifier, Form) else _derive_form(value_type, limit=modifier)
+
+    for check in checks:
         form = _with_check(form, check)
     return form
 
@@ -146,34 +158,51 @@ def from_plain(cls: type[T], plain: Any) -> T:
     return value
 
 
-def _derived(kind: Any, limit: Range | Size | None) -> Form:
-    origin = get_origin(kind)
-    inner = get_args(kind)
+def _derive_form(value_type: Any, limit: Range | Size | None) -> Form:
+    """Build the converters for a type, which enforce ``limit``; TypeError if it is unsupported."""
+    origin = get_origin(value_type)
+    type_arguments = get_args(value_type)
+    is_variable_tuple = origin is tuple and type_arguments[-1] is ...
+
     match limit:
-        case Range(least, most) if kind is int:
-            return _integer(least, most)
-        case Range(least, most) if kind is float:
-            return _float(least, most)
-        case Size() if kind in (str, bytes):
-            return _string(kind, limit)
-        case Size() | None if origin is tuple and inner[-1] is ...:
-            return _any_number_of(inner[0], limit or Size(MAX_ITEMS))
-        case None if origin is tuple:
-            return _one_of_each(list(map(form_of, inner)))
-        case None if origin in (Union, UnionType):
-            return _one_of(inner)
-        case None if origin is Mapping:
-            return _mapping(*map(form_of, inner))
-        case None if kind in _PLAIN:
-            return _PLAIN[kind]
-        case None if is_dataclass(kind) or is_typeddict(kind):
-            return record(kind)
-        case None if isinstance(kind, type) and issubclass(kind, StrEnum):
-            return Form(kind, str.__str__)
-    raise TypeError(f"there is no form for {kind} with {limit or 'no limit'}")
+        case Range(least, most) if value_type is int:
+            return _integer_form(least, most)
+        case Range(least, most) if value_type is float:
+            return _float_form(least, most)
+        case Size() if value_type in (str, bytes):
+            return _string_form(value_type, limit)
+        case Size() | None if is_variable_tuple:
+            return _variable_tuple_form(type_arguments[0], limit or Size(MAX_ITEMS))
+        case None:
+            return _derive_unlimited_form(value_type)
+    raise TypeError(f"there is no form for {value_type} with {limit}")
+
+
+def _derive_unlimited_form(value_type: Any) -> Form:
+    """Build the converters for a type that has no range or size; TypeError if it is unsupported."""
+    origin = get_origin(value_type)
+    type_arguments = get_args(value_type)
+
+    if origin is tuple:
+        return _fixed_tuple_form([form_of(item_type) for item_type in type_arguments])
+    if origin in (Union, UnionType):
+        return _union_form(type_arguments)
+    if origin is Mapping:
+        key_type, item_type = type_arguments
+        return _mapping_form(form_of(key_type), form_of(item_type))
+
+    if value_type in _PRIMITIVE_FORMS:
+        return _PRIMITIVE_FORMS[value_type]
+    if is_dataclass(value_type) or is_typeddict(value_type):
+        return record(value_type)
+    if isinstance(value_type, type) and issubclass(value_type, StrEnum):
+        return Form(unpack=value_type, pack=str.__str__)
+    raise TypeError(f"there is no form for {value_type} with no limit")
 
 
 def _with_check(form: Form, check: Callable[[Any], object]) -> Form:
+    """Extend a form so that it passes each decoded value to ``check``, which may raise."""
+
     def unpack(plain: Any) -> Any:
         value = form.unpack(plain)
         check(value)
@@ -185,13 +214,15 @@ def _with_check(form: Form, check: Callable[[Any], object]) -> Form:
 # --- Single values --------------------------------------------------------------------------------
 
 
-def _boolean(plain: Any) -> bool:
+def _check_boolean(plain: Any) -> bool:
     if type(plain) is not bool:
         raise ValueError(f"true or false was expected, not {type(plain).__name__}")
     return plain
 
 
-def _integer(least: float, most: float) -> Form:
+def _integer_form(least: float, most: float) -> Form:
+    """Return a form that accepts only integers within these inclusive limits."""
+
     def unpack(plain: Any) -> int:
         if type(plain) is not int or not least <= plain <= most:
             raise ValueError(f"a whole number from {least} to {most} was expected")
@@ -200,52 +231,58 @@ def _integer(least: float, most: float) -> Form:
     return Form(unpack)
 
 
-def _finite(plain: Any) -> Any:
+def _check_finite(plain: Any) -> Any:
     if type(plain) not in (float, int) or not -inf < plain < inf:
         raise ValueError("a finite number was expected")
     return plain
 
 
-def _float(least: float, most: float) -> Form:
+def _float_form(least: float, most: float) -> Form:
+    """Return a form that accepts only numbers within these limits, and converts them to floats."""
+
     def convert(number: Any) -> float:
-        if not least <= _finite(number) <= most:
+        if not least <= _check_finite(number) <= most:
             raise ValueError(f"a number from {least} to {most} was expected, not {number}")
         return float(number)
 
     return Form(convert, convert)
 
 
-def _string(kind: type, limit: Size) -> Form:
-    of_kind = _PLAIN[kind].unpack
-    least = limit.least
-    most = limit.most
+def _string_form(string_type: type, limit: Size) -> Form:
+    """Return a form that accepts only a ``str`` or ``bytes`` whose size in bytes is in range."""
+    check_type = _PRIMITIVE_FORMS[string_type].unpack
+    min_bytes = limit.least
+    max_bytes = limit.most
 
     def unpack(plain: Any) -> Any:
-        string = of_kind(plain)
-        size = len(string.encode() if kind is str else string)
-        if not least <= size <= most:
-            raise ValueError(f"{least} to {most} bytes were expected, not {size}")
+        string = check_type(plain)
+        size = len(string.encode() if string_type is str else string)
+        if not min_bytes <= size <= max_bytes:
+            raise ValueError(f"{min_bytes} to {max_bytes} bytes were expected, not {size}")
         return string
 
     return Form(unpack)
 
 
-_PLAIN: dict[Any, Form] = {
-    bool: Form(_boolean),
-    int: _integer(-(2**63), 2**63 - 1),
-    float: Form(_finite),
+_PRIMITIVE_FORMS: dict[Any, Form] = {
+    bool: Form(_check_boolean),
+    int: _integer_form(-(2**63), 2**63 - 1),
+    float: Form(_check_finite),
     # These return their argument, and raise TypeError for any other type.
     str: Form(str.__str__),
     bytes: Form(bytes.__bytes__),
 }
 
 
-def _one_of(choices: Sequence[Any]) -> Form:
-    others = [form_of(choice) for choice in choices if choice is not NoneType]
-    form = others[0] if len(others) == 1 else _first_that_fits(others)
-    if NoneType not in choices:
+def _union_form(member_types: Sequence[Any]) -> Form:
+    """Return the converters for a union of types, which may include None."""
+    forms = [form_of(member_type) for member_type in member_types if member_type is not NoneType]
+    form = forms[0] if len(forms) == 1 else _first_that_fits(forms)
+    if NoneType not in member_types:
         return form
-    return Form(_unless_none(form.unpack), _unless_none(form.pack) if form.pack else None)
+
+    pack = None if form.pack is None else _unless_none(form.pack)
+    return Form(unpack=_unless_none(form.unpack), pack=pack)
 
 
 def _unless_none(convert: Convert) -> Convert:
@@ -253,6 +290,7 @@ def _unless_none(convert: Convert) -> Convert:
 
 
 def _first_that_fits(forms: Sequence[Form]) -> Form:
+    """Return a form that decodes a value with the first of ``forms`` that accepts it."""
     if any(form.pack for form in forms):
         raise TypeError("a union may consist only of plain values, or of one type and None")
 
@@ -269,86 +307,112 @@ def _first_that_fits(forms: Sequence[Form]) -> Form:
 
 # --- Collections ----------------------------------------------------------------------------------
 
-_ARRAYS = frozenset((tuple, list))
+_ARRAY_TYPES = frozenset((tuple, list))
 
 
-def _any_number_of(item: Any, limit: Size) -> Form:
-    form = form_of(item)
-    least = limit.least
-    most = limit.most
-    unpack_item = form.unpack
-    is_optional = NoneType in get_args(item)
+def _variable_tuple_form(item_type: Any, limit: Size) -> Form:
+    """Return the converters for ``tuple[item_type, ...]``, with a length within ``limit``."""
+    item_form = form_of(item_type)
+    unpack_item = item_form.unpack
+    min_items = limit.least
+    max_items = limit.most
+    allows_none = NoneType in get_args(item_type)
 
     def unpack(plain: Any) -> tuple[Any, ...]:
-        if type(plain) not in _ARRAYS or not least <= len(plain) <= most:
-            raise ValueError(f"a list of {least} to {most} items was expected")
-        if is_optional and plain.count(None) == len(plain):  # a fast path for lists of TTLs
+        if type(plain) not in _ARRAY_TYPES or not min_items <= len(plain) <= max_items:
+            raise ValueError(f"a list of {min_items} to {max_items} items was expected")
+        if allows_none and plain.count(None) == len(plain):  # a fast path for lists of TTLs
             return tuple(plain)
         return tuple(map(unpack_item, plain))
 
-    return Form(unpack, (lambda items: list(map(form.plain, items))) if form.pack else None)
+    def pack(items: Sequence[Any]) -> list[Any]:
+        return list(map(item_form.plain, items))
+
+    if item_form.pack is None:  # CBOR can encode the tuple as it is.
+        return Form(unpack)
+    return Form(unpack, pack)
 
 
-def _one_of_each(forms: Sequence[Form]) -> Form:
-    row = _row("a tuple", forms, lambda *items: items, tuple)
-    return row if any(form.pack for form in forms) else Form(row.unpack)
+def _fixed_tuple_form(item_forms: Sequence[Form]) -> Form:
+    """Return the converters for a tuple of fixed length, given the form of each item."""
+    form = _array_form("a tuple", item_forms, construct=lambda *items: items, get_values=tuple)
+    needs_packing = any(item_form.pack for item_form in item_forms)
+    return form if needs_packing else Form(form.unpack)
 
 
 def packed(code: str, most: int) -> Form:
     """Return a form that encodes integers as one byte string, at a fifth of an array's cost.
 
-    A `Form` is a pair of functions that convert a type to and from values that CBOR can encode.
-
     Args:
         code: The `struct` format of one integer, which is written little-endian.
         most: The maximum number of integers.
     """
-    single = struct.Struct(f"<{code}")
-    width = single.size
+    # Most messages have a single number, so both functions have a fast path for that.
+    one_number = struct.Struct(f"<{code}")
+    number_bytes = one_number.size
 
     def pack(numbers: Sequence[int]) -> bytes:
         if len(numbers) == 1:
-            return single.pack(numbers[0])
-        return struct.pack(f"<{len(numbers)}{code}", *numbers) if numbers else b""
+            return one_number.pack(numbers[0])
+        if not numbers:
+            return b""
+        return struct.pack(f"<{len(numbers)}{code}", *numbers)
 
     def unpack(plain: Any) -> tuple[int, ...]:
-        if type(plain) is bytes and len(plain) == width:
-            return single.unpack(plain)
-        if type(plain) is not bytes or len(plain) % width or len(plain) > most * width:
+        if type(plain) is bytes and len(plain) == number_bytes:
+            return one_number.unpack(plain)
+        if (
+            type(plain) is not bytes
+            or len(plain) % number_bytes
+            or len(plain) > most * number_bytes
+        ):
             raise ValueError(f"up to {most} packed numbers were expected")
-        return struct.unpack(f"<{len(plain) // width}{code}", plain) if plain else ()
+        if not plain:
+            return ()
+        return struct.unpack(f"<{len(plain) // number_bytes}{code}", plain)
 
     return Form(unpack, pack)
 
 
 def nested(item: Any, max_bytes: int, max_items: int) -> Form:
-    """Return a `Form` that encodes a list separately, and embeds the CBOR as a byte string.
+    """Return a form that encodes a list separately, and embeds the CBOR as a byte string.
 
-    A `Form` is a pair of functions that convert a type to and from values that CBOR can encode. The
-    embedded list does not count towards the nesting limit of the enclosing message.
+    The embedded list does not count towards the nesting limit of the enclosing message.
 
-    ``item`` is the annotation of the elements. The limits are those of `loads`.
+    Args:
+        item: The annotation of the list's elements.
+        max_bytes: The maximum size of the embedded CBOR.
+        max_items: The maximum number of CBOR items in it, at any depth.
     """
-    inner = _any_number_of(item, Size(max_items))
+    list_form = _variable_tuple_form(item, Size(max_items))
 
     def pack(items: Sequence[Any]) -> bytes:
-        return cbor2.dumps(inner.plain(items), encoders=ENCODERS) if items else b""
+        if not items:
+            return b""
+        return cbor2.dumps(list_form.plain(items), encoders=ENCODERS)
 
     def unpack(plain: Any) -> Any:
         if type(plain) is not bytes:
             raise ValueError(f"bytes were expected, not {type(plain).__name__}")
-        return inner.unpack(loads(plain, max_bytes, max_items)) if plain else ()
+        if not plain:
+            return ()
+        return list_form.unpack(loads(plain, max_bytes, max_items))
 
     return Form(unpack, pack)
 
 
-def _mapping(keys: Form, values: Form) -> Form:
+def _mapping_form(key_form: Form, value_form: Form) -> Form:
+    """Return the converters for a mapping, given those for its keys and its values."""
+
     def unpack(plain: Any) -> dict[Any, Any]:
         if type(plain) is not dict:
             raise ValueError(f"a map was expected, not {type(plain).__name__}")
-        return {keys.unpack(key): values.unpack(value) for key, value in plain.items()}
+        return {key_form.unpack(key): value_form.unpack(value) for key, value in plain.items()}
 
-    return Form(unpack, lambda items: {keys.plain(k): values.plain(v) for k, v in items.items()})
+    def pack(mapping: Mapping[Any, Any]) -> dict[Any, Any]:
+        return {key_form.plain(key): value_form.plain(value) for key, value in mapping.items()}
+
+    return Form(unpack, pack)
 
 
 # --- Classes --------------------------------------------------------------------------------------
@@ -363,29 +427,34 @@ def annotations_of(cls: type[Any]) -> dict[str, Any]:
 def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
     """Return the form that encodes a dataclass or TypedDict as the array of its fields.
 
-    A `Form` is a pair of functions that convert a type to and from values that CBOR can encode.
-
     Args:
         cls: The class.
         omits_defaults: Leave out the fields that have defaults, if all of them hold their default.
-            When decoding, accept an array that lacks trailing fields with defaults.
+            When decoding, accept an array that is missing trailing fields with defaults.
     """
     annotations = annotations_of(cls)
     names = tuple(annotations)
-    forms = list(map(form_of, annotations.values()))
+    field_forms = [form_of(annotation) for annotation in annotations.values()]
 
-    def make_by_names(*values: Any) -> Any:
+    def construct_with_keywords(*values: Any) -> Any:
         return cls(**dict(zip(names, values, strict=False)))
 
+    def get_dict_values(typed_dict: Mapping[str, Any]) -> list[Any]:
+        return [typed_dict[name] for name in names]
+
     if is_typeddict(cls):
-        return _row(cls.__name__, forms, make_by_names, lambda item: [item[n] for n in names])
-    make = make_by_names if any(field.kw_only for field in fields(cls)) else cls
-    optional = fields(cls) if omits_defaults else ()
-    defaults = [f.default for f in optional if f.default is not MISSING]
-    return _row(cls.__name__, forms, make, _getter(names), tuple(defaults))
+        return _array_form(cls.__name__, field_forms, construct_with_keywords, get_dict_values)
+
+    defaults: tuple[Any, ...] = ()
+    if omits_defaults:
+        defaults = tuple(field.default for field in fields(cls) if field.default is not MISSING)
+
+    needs_keywords = any(field.kw_only for field in fields(cls))
+    construct = construct_with_keywords if needs_keywords else cls
+    return _array_form(cls.__name__, field_forms, construct, _tuple_getter(names), defaults)
 
 
-def _getter(names: tuple[str, ...]) -> Convert:
+def _tuple_getter(names: tuple[str, ...]) -> Convert:
     """Return a function like `attrgetter` whose result is always a tuple."""
     if len(names) > 1:
         return attrgetter(*names)
@@ -395,39 +464,42 @@ def _getter(names: tuple[str, ...]) -> Convert:
     return lambda value: (get(value),)
 
 
-def _row(
+def _array_form(
     name: str,
-    forms: Sequence[Form],
-    make: Callable[..., Any],
-    values_of: Convert,
+    field_forms: Sequence[Form],
+    construct: Callable[..., Any],
+    get_values: Convert,
     defaults: tuple[Any, ...] = (),
 ) -> Form:
     """Return the converters between an object and an array with one item for each field.
 
-    The trailing fields that have ``defaults`` may be missing from the array.
+    ``construct`` builds the object from its field values, and ``get_values`` does the reverse.
+    ``defaults`` are those of the last fields, which may then be left out of the array.
     """
-    required = len(forms) - len(defaults)
-    lengths = frozenset(range(required, len(forms) + 1))
-    unpackers = tuple(form.unpack for form in forms)
-    packers = [(at, form.pack) for at, form in enumerate(forms) if form.pack]
-    required_packers = [(at, packer) for at, packer in packers if at < required]
+    required_count = len(field_forms) - len(defaults)
+    valid_lengths = frozenset(range(required_count, len(field_forms) + 1))
+    unpackers = tuple(form.unpack for form in field_forms)
+    all_packers = [(index, form.pack) for index, form in enumerate(field_forms) if form.pack]
+    required_packers = [(index, packer) for index, packer in all_packers if index < required_count]
 
-    def pack(value: Any) -> list[Any]:
-        values = values_of(value)
-        needed = packers
-        if defaults and values[required:] == defaults:
-            values = values[:required]
-            needed = required_packers
+    def pack(instance: Any) -> list[Any]:
+        values = get_values(instance)
+        packers = all_packers
+        if defaults and values[required_count:] == defaults:  # Leave out the optional fields.
+            values = values[:required_count]
+            packers = required_packers
+
         plain = [*values]
-        for at, packer in needed:
-            plain[at] = packer(plain[at])
+        for index, packer in packers:
+            plain[index] = packer(plain[index])
         return plain
 
     def unpack(plain: Any) -> Any:
-        if type(plain) not in _ARRAYS or len(plain) not in lengths:
-            raise ValueError(f"{name} has {len(forms)} fields")
+        if type(plain) not in _ARRAY_TYPES or len(plain) not in valid_lengths:
+            raise ValueError(f"{name} has {len(field_forms)} fields")
         try:
-            return make(*map(call, unpackers, plain))
+            # Hot path: `map` calls each field's unpacker on its item without a loop in Python.
+            return construct(*map(call, unpackers, plain))
         except TypeError:
             raise ValueError(f"a field of {name} has the wrong type") from None
 
@@ -436,8 +508,6 @@ def _row(
 
 def by_name(cls: type[Any]) -> Form:
     """Return the form that encodes a dataclass as a map from field names to values.
-
-    A `Form` is a pair of functions that convert a type to and from values that CBOR can encode.
 
     When decoding, a missing field gets its default, and an unknown name is skipped.
     """
@@ -450,7 +520,9 @@ def by_name(cls: type[Any]) -> Form:
         if type(plain) is not dict:
             raise ValueError(f"{cls.__name__} is a map, not {type(plain).__name__}")
         try:
-            return cls(**{n: form.unpack(plain[n]) for n, form in forms.items() if n in plain})
+            return cls(
+                **{name: form.unpack(plain[name]) for name, form in forms.items() if name in plain}
+            )
         except TypeError:
             raise ValueError(f"a field of {cls.__name__} has the wrong type") from None
 
@@ -500,46 +572,55 @@ def loads(data: bytes, max_bytes: int, max_items: int = MAX_ITEMS) -> Any:
 
 
 # CBOR's major types: RFC 8949, section 3.
-_STRINGS = (2, 3)
-_ARRAY = 4
-_SIMPLE = frozenset((0xF4, 0xF5, 0xF6, 0xF9, 0xFA, 0xFB))  # false, true, null, and the floats
+_MAJOR_STRINGS = (2, 3)
+_MAJOR_ARRAY = 4  # the higher types are maps, tags and simple values
+_ALLOWED_SIMPLE_VALUES = frozenset(
+    (0xF4, 0xF5, 0xF6, 0xF9, 0xFA, 0xFB)
+)  # false, true, null, and the floats
 
 
 def scan(data: bytes, max_items: int) -> None:
-    """Validate the structure of untrusted CBOR without building any objects.
-
-    cbor2 could build a million objects for each MiB.
+    """Validate the structure of untrusted CBOR, without building up to a million objects per MiB.
 
     Raises:
         ValueError: The bytes are not exactly one item, made of at most ``max_items`` integers,
             floats, booleans, nulls, and strings and arrays of known length.
     """
-    at = 0
+    offset = 0
     end = len(data)
-    missing = 1
+    unread_items = 1
     for _ in range(max_items):
-        if at >= end:
+        if offset >= end:
             raise ValueError("frame cut short")
-        head = data[at]
-        major = head >> 5
-        size = head & 31
-        at += 1
-        if major > _ARRAY and head not in _SIMPLE:
-            raise ValueError(f"items of type {major} are not allowed")
-        if size > 27:
+
+        # An item's first byte has 3 bits for its type, and 5 for its value or length (RFC 8949).
+        first_byte = data[offset]
+        major_type = first_byte >> 5
+        argument = first_byte & 0b11111
+        offset += 1
+        if major_type > _MAJOR_ARRAY and first_byte not in _ALLOWED_SIMPLE_VALUES:
+            raise ValueError(f"items of type {major_type} are not allowed")
+        if argument > 27:
             raise ValueError("items of unknown length are not allowed")
-        if size >= 24:  # the number follows, in 1, 2, 4 or 8 bytes
-            start, at = at, at + (1 << (size - 24))
-            size = int.from_bytes(data[start:at])
-        if major in _STRINGS:
-            at += size
-        missing += size - 1 if major == _ARRAY else -1
-        if not missing:
+        if argument >= 24:  # 24 to 27 mean that the real argument follows, in 1, 2, 4 or 8 bytes.
+            argument_start = offset
+            offset += 1 << (argument - 24)
+            argument = int.from_bytes(data[argument_start:offset])
+
+        if major_type in _MAJOR_STRINGS:
+            offset += argument
+        elif major_type == _MAJOR_ARRAY:
+            unread_items += argument
+        unread_items -= 1
+        if not unread_items:
             break
     else:
         raise ValueError(f"more than {max_items} items")
-    if at != end:
-        raise ValueError("frame cut short" if at > end else f"{end - at} bytes after the end")
+
+    if offset != end:
+        raise ValueError(
+            "frame cut short" if offset > end else f"{end - offset} bytes after the end"
+        )
 
 
 def _refuse(*_: object) -> Any:

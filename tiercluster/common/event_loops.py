@@ -21,17 +21,21 @@ async def in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
 
     If no thread can be started, as after the main thread has ended, call the function directly.
     """
-    is_accepted = Future[bool]()  # an executor that cannot start a thread keeps the work queued
-    work = None
+    # An executor that cannot start a thread raises, but keeps the work in its queue. That work
+    # must do nothing if a thread picks it up later, or the function would run twice.
+    was_accepted = Future[bool]()
+
+    def call_if_accepted() -> T | None:
+        return function() if was_accepted.result() else None
+
+    future = None
     try:
-        work = threads.submit(
-            copy_context().run, lambda: function() if is_accepted.result() else None
-        )
+        future = threads.submit(copy_context().run, call_if_accepted)
     except RuntimeError:
         return function()
     finally:
-        is_accepted.set_result(work is not None)
-    return await asyncio.wrap_future(work)
+        was_accepted.set_result(future is not None)
+    return await asyncio.wrap_future(future)
 
 
 async def take_turn() -> None:

@@ -45,6 +45,8 @@ def touch(descriptor: int) -> Stamp | None:
     Raises:
         OSError: The times cannot be set.
     """
-    system.utime(descriptor, ns=(now_ns := time.time_ns(), now_ns))
+    now_ns = time.time_ns()
+    system.utime(descriptor, ns=(now_ns, now_ns))
+
     status = system.fstat(descriptor)
     return stamp_of(status) if status.st_mtime_ns == now_ns else None

@@ -65,16 +65,17 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, at: int) -> None:
 def replace_file(
     path: str | os.PathLike[str], *chunks: bytes, mode: int = 0o666, fsync: bool = True
 ) -> None:
-    """Replace the file's content with these chunks, fully or not at all; durably if ``fsync``."""
-    beside = f"{os.fspath(path)}.new"
-    at = 0
-    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
-    with open(system.open(beside, flags, mode), "wb", buffering=0) as file:
+    """Atomically replace a file's content with these chunks; with ``fsync``, also durably."""
+    temporary_path = f"{os.fspath(path)}.new"
+    descriptor = system.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
+    with open(descriptor, "wb", buffering=0) as file:
+        offset = 0
         for chunk in chunks:
-            write_all(file.fileno(), chunk, at)
-            at += len(chunk)
+            write_all(file.fileno(), chunk, offset)
+            offset += len(chunk)
         if fsync:
             sync_file(file.fileno())
-    os.replace(beside, path)
+
+    os.replace(temporary_path, path)
     if fsync:
-        sync_directory(os.path.dirname(beside) or ".")
+        sync_directory(os.path.dirname(temporary_path) or ".")

@@ -49,22 +49,23 @@ def check_formats(directory: str | os.PathLike[str]) -> Mapping[str, int]:
         UnreadableFormat: This release cannot read one of the versions.
         OSError: The disk fails.
     """
-    found = _read(os.path.join(directory, FORMATS_FILE))
-    for name, version in found.items():
+    versions = _read_versions(os.path.join(directory, FORMATS_FILE))
+    for name, version in versions.items():
         # Files of an unknown kind cannot just be ignored. They would miss this release's writes,
         # and the newer release would trust them when it returns.
         if version > FORMATS.get(name, 0):
-            ours = f"reads up to {FORMATS[name]}" if name in FORMATS else "does not know it"
+            our_support = f"reads up to {FORMATS[name]}" if name in FORMATS else "does not know it"
             raise UnreadableFormat(
                 f"it was written by a newer tiercluster (format {name!r} is at version {version}, "
-                f"and this release {ours}): upgrade tiercluster, or use another directory"
+                f"and this release {our_support}): upgrade tiercluster, or use another directory"
             )
+
         if version < OLDEST_FORMATS.get(name, 0):
             raise UnreadableFormat(
                 f"it was written by a development version of tiercluster (format {name!r} is at "
                 f"version {version}), which no release reads: empty it, or use another directory"
             )
-    return found
+    return versions
 
 
 def record_formats(directory: str | os.PathLike[str], names: Iterable[str] = OF_NODES) -> None:
@@ -73,20 +74,22 @@ def record_formats(directory: str | os.PathLike[str], names: Iterable[str] = OF_
     Call this with the directory's lock, before writing anything else there. It raises the errors of
     `check_formats`.
     """
-    ours = {name: FORMATS[name] for name in names}
-    if check_formats(directory) != ours:
-        replace_file(os.path.join(directory, FORMATS_FILE), f"{json.dumps(ours)}\n".encode())
+    our_support = {name: FORMATS[name] for name in names}
+    if check_formats(directory) != our_support:
+        replace_file(os.path.join(directory, FORMATS_FILE), f"{json.dumps(our_support)}\n".encode())
 
 
-def _read(path: str) -> Mapping[str, int]:
-    """Return the versions in a ``formats`` file, or none if it is missing or damaged.
+def _read_versions(path: str) -> Mapping[str, int]:
+    """Return the versions in a ``formats`` file, or an empty mapping if it is missing or damaged.
 
     Ignoring damage is safe, because the data files have their own magic numbers and checksums.
     """
     try:
         with open(path, "rb") as file:
-            found = json.loads(file.read(MAX_FILE_BYTES))
+            versions = json.loads(file.read(MAX_FILE_BYTES))
     except (FileNotFoundError, NotADirectoryError, ValueError, RecursionError):
         return {}
-    is_intact = isinstance(found, dict) and all(type(version) is int for version in found.values())
-    return found if is_intact else {}
+
+    if isinstance(versions, dict) and all(type(version) is int for version in versions.values()):
+        return versions
+    return {}

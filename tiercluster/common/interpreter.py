@@ -19,10 +19,10 @@ def interpreter() -> str:
 
     In a frozen program, or under uWSGI, `sys.executable` would start the program again instead.
     """
-    own = sys.executable or ""
-    is_python = os.path.basename(own).lower().startswith("python") and not hasattr(sys, "frozen")
-    if is_python and os.path.exists(own):
-        return own
+    executable = sys.executable or ""
+    is_named_python = os.path.basename(executable).lower().startswith("python")
+    if is_named_python and not hasattr(sys, "frozen") and os.path.exists(executable):
+        return executable
     return f"{sys.base_exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
 
 
@@ -32,18 +32,27 @@ def python_command(*arguments: str) -> tuple[str, ...]:
 
 
 def python_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return a copy of ``environ`` with the PYTHONPATH that a child process needs."""
-    given = "" if sys.flags.ignore_environment else environ.get("PYTHONPATH", "")
-    configured = [os.path.normpath(path) for path in given.split(os.pathsep) if os.path.isabs(path)]
-    added, installed = _split_search_path()
-    implicit = _implicit_directories([path for path in added if path not in configured], given)
+    """Return a copy of ``environ`` whose PYTHONPATH lets a child process import what we import."""
+    pythonpath = "" if sys.flags.ignore_environment else environ.get("PYTHONPATH", "")
+    configured_paths = [
+        os.path.normpath(path) for path in pythonpath.split(os.pathsep) if os.path.isabs(path)
+    ]
+    added_paths, installed_paths = _split_search_path()
+
+    # Leave out what Python has added by itself, such as the script's directory.
+    unconfigured_paths = [path for path in added_paths if path not in configured_paths]
+    implicit_paths = _implicit_directories(unconfigured_paths, pythonpath)
+    explicit_paths = [path for path in added_paths if os.path.realpath(path) not in implicit_paths]
+
+    paths = list(configured_paths)
+    if _ROOT not in configured_paths and _ROOT not in installed_paths:
+        paths.append(_ROOT)  # the directory that contains tiercluster
     # Directories that the program has added come last: they may hold a dependency, but must not
     # hide Python's own modules.
-    paths = [*configured, *installed, *(p for p in added if os.path.realpath(p) not in implicit)]
-    if _ROOT not in (*configured, *installed):
-        paths.insert(len(configured), _ROOT)
-    usable = (path for path in dict.fromkeys(paths) if os.pathsep not in path)
-    return {**environ, "PYTHONPATH": os.pathsep.join(usable)}
+    paths += installed_paths + explicit_paths
+
+    usable_paths = [path for path in dict.fromkeys(paths) if os.pathsep not in path]
+    return {**environ, "PYTHONPATH": os.pathsep.join(usable_paths)}
 
 
 def _split_search_path() -> tuple[list[str], list[str]]:
@@ -54,34 +63,54 @@ def _split_search_path() -> tuple[list[str], list[str]]:
     return paths[:at], paths[at:]
 
 
-def _implicit_directories(added: list[str], given: str) -> set[str]:
+def _implicit_directories(added_paths: list[str], pythonpath: str) -> set[str]:
     """Return the real paths of the directories that Python has put on `sys.path` implicitly.
 
     Python searches them only because -P was not given, or because PYTHONPATH has relative entries.
-    The program may have changed its working directory since it started.
 
     Args:
-        added: The entries before the standard library, except PYTHONPATH's absolute entries.
-        given: The value of PYTHONPATH.
+        added_paths: The entries before the standard library, except PYTHONPATH's absolute entries.
+        pythonpath: The value of PYTHONPATH.
     """
-    main = sys.modules.get("__main__")
-    spec = getattr(main, "__spec__", None)
-    file = getattr(main, "__file__", None)
-    scripts = [*sys.argv[:1], *([file] if file and spec is None else [])]  # only `file` is absolute
-    # Python does not record the directory in which it started. It derives entries from it: one for
-    # -m, and the relative ones of PYTHONPATH. It searched them before the program could add any, so
-    # they come first in its cache of finders.
-    is_module = spec is not None and spec.name != "__main__" and not sys.flags.safe_path
-    entries = given.split(os.pathsep) if given else []
-    count = len({os.path.normpath(path) for path in entries if not os.path.isabs(path)})
-    if is_module:
-        count += 1
-    searched = dict.fromkeys([*sys.path_importer_cache, *reversed(added)])
-    directories = [path for path in searched if path in added and not path.endswith(".zip")]
-    found = set(map(os.path.realpath, directories[:count]))
-    for script in scripts:
-        with suppress(OSError):  # the current directory was removed
-            found.add(os.path.dirname(os.path.realpath(script)))
+    # The program may have changed its working directory, and Python does not record the original
+    # one. But Python searched the entries that it derived from that directory before the program
+    # could add any, so they come first in its cache of finders.
+    search_order = dict.fromkeys([*sys.path_importer_cache, *reversed(added_paths)])
+    candidates = [
+        path for path in search_order if path in added_paths and not path.endswith(".zip")
+    ]
+    derived_paths = candidates[: _count_entries_from_start_directory(pythonpath)]
+    directories = {os.path.realpath(path) for path in derived_paths}
+
+    # Both calls below fail if the working directory was removed.
+    for script in _main_script_paths():
+        with suppress(OSError):
+            directories.add(os.path.dirname(os.path.realpath(script)))
     with suppress(OSError):
-        found.add(os.getcwd())
-    return found
+        directories.add(os.getcwd())
+    return directories
+
+
+def _count_entries_from_start_directory(pythonpath: str) -> int:
+    """Count the entries of `sys.path` that Python derived from its initial working directory.
+
+    There is one for each relative entry of PYTHONPATH, and one if Python was started with -m.
+    """
+    entries = pythonpath.split(os.pathsep) if pythonpath else []
+    count = len({os.path.normpath(path) for path in entries if not os.path.isabs(path)})
+
+    main_spec = getattr(sys.modules.get("__main__"), "__spec__", None)
+    is_run_as_module = main_spec is not None and main_spec.name != "__main__"
+    if is_run_as_module and not sys.flags.safe_path:
+        count += 1
+    return count
+
+
+def _main_script_paths() -> list[str]:
+    """Return the paths by which the main script is known. Only its ``__file__`` is absolute."""
+    paths = sys.argv[:1]
+    main_module = sys.modules.get("__main__")
+    main_file = getattr(main_module, "__file__", None)
+    if main_file and getattr(main_module, "__spec__", None) is None:
+        paths.append(main_file)
+    return paths

@@ -37,9 +37,14 @@ def _is_signal_handler(frame: FrameType) -> bool:
     """
     if is_ours(frame) or frame.f_back is None:
         return False
-    values = list(frame.f_locals.values())
-    values += [value[-1] for value in values if type(value) is tuple and value]  # ``*args``
-    return any(value is frame.f_back for value in values)
+
+    interrupted_frame = frame.f_back
+    for value in list(frame.f_locals.values()):
+        if value is interrupted_frame:
+            return True
+        if type(value) is tuple and value and value[-1] is interrupted_frame:  # in ``*args``
+            return True
+    return False
 
 
 def is_ours(frame: FrameType) -> bool:

@@ -18,7 +18,6 @@ import os
 import re
 import shutil
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -32,30 +31,39 @@ _IMMUTABLE = re.compile(r"[0-9a-f]{32}-.*")
 
 
 def ways_out(folder: Path, skipped: Collection[Path] = ()) -> Iterator[Path]:
-    """Yield the symbolic links, special files and hard-linked files at any depth in a folder."""
-    waiting = [folder]
-    while waiting:
-        for entry in _entries(waiting.pop()):
-            if not entry.is_dir(follow_symlinks=False):
-                if not _is_own_file(entry):
-                    yield Path(entry)
-            elif Path(entry) not in skipped and os.access(entry, os.X_OK):  # not lost+found
-                waiting.append(Path(entry))
+    """Yield the symbolic links, special files and hard-linked files at any depth in a folder.
+
+    The subfolders in ``skipped`` are not searched.
+    """
+    unvisited_folders = [folder]
+    while unvisited_folders:
+        for entry in _list_entries(unvisited_folders.pop()):
+            if entry.is_dir(follow_symlinks=False):
+                # Some folders cannot be entered, such as lost+found.
+                if Path(entry) not in skipped and os.access(entry, os.X_OK):
+                    unvisited_folders.append(Path(entry))
+            elif not _is_safe_file(entry):
+                yield Path(entry)
 
 
-def _entries(folder: Path) -> list[os.DirEntry[str]]:
+def _list_entries(folder: Path) -> list[os.DirEntry[str]]:
     try:
         return list(os.scandir(folder))
     except (FileNotFoundError, NotADirectoryError):
         return []
 
 
-def _is_own_file(entry: os.DirEntry[str]) -> bool:
+def _is_safe_file(entry: os.DirEntry[str]) -> bool:
+    """Return whether an entry is a regular file that is never changed, or has no hard links."""
     if not entry.is_file(follow_symlinks=False):
         return False
-    with suppress(FileNotFoundError):
-        return bool(_IMMUTABLE.fullmatch(entry.name)) or os.stat(entry).st_nlink <= 1
-    return True
+    if _IMMUTABLE.fullmatch(entry.name):
+        return True
+
+    try:
+        return os.stat(entry).st_nlink <= 1
+    except FileNotFoundError:
+        return True
 
 
 def is_hard_link(path: Path) -> bool:
@@ -75,15 +83,19 @@ def cut_off(path: Path) -> None:
 
 
 def _replace_by_copy(path: Path) -> None:
-    scratch = path.with_name(SCRATCH)
-    scratch.unlink(missing_ok=True)
+    """Atomically replace a file by a copy of itself, which shares no data with its hard links."""
+    temporary_path = path.with_name(SCRATCH)
+    temporary_path.unlink(missing_ok=True)
     try:
-        with open(os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as copy:
-            with path.open("rb") as shared:
-                shutil.copyfileobj(shared, copy)
+        descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with open(descriptor, "wb") as copy:
+            with path.open("rb") as original:
+                shutil.copyfileobj(original, copy)
             copy.flush()
             sync_file(copy.fileno())
-        scratch.replace(path)
+        temporary_path.replace(path)
     finally:
-        scratch.unlink(missing_ok=True)
-    sync_directory(path.parent)  # or a power cut could bring back the file from before our writes
+        temporary_path.unlink(missing_ok=True)
+
+    # Otherwise a power cut could undo the replacement, and with it all our later writes.
+    sync_directory(path.parent)

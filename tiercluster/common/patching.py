@@ -34,20 +34,21 @@ class Patch:
 
     def __init__(self, owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
         # gevent puts a subclass in place of `Thread`, which only inherits the function.
-        self._owner = next(
-            base for base in getattr(owner, "__mro__", [owner]) if name in vars(base)
-        )
+        # So patch the class that defines it.
+        owner_and_bases = getattr(owner, "__mro__", [owner])
+        self._owner = next(base for base in owner_and_bases if name in vars(base))
+
         self._name = name
         self._wrap = wrap
-        self._held = vars(self._owner)
-        self._first = self._held[name]
-        self._wrapper = self._wrapper_of(self._first)
+        self._namespace = vars(self._owner)
+        self._initial_value = self._namespace[name]
+        self._wrapper = self._wrapper_of(self._initial_value)
 
     def __str__(self) -> str:
         return f"{self._owner.__name__}.{self._name}"
 
     def apply(self) -> None:
-        current = self._held[self._name]
+        current = self._namespace[self._name]
         if current is not self._wrapper.__wrapped__:
             if current is self._wrapper:
                 return
@@ -55,20 +56,24 @@ class Patch:
         setattr(self._owner, self._name, self._wrapper)
 
     def remove(self) -> None:
-        if (original := _originals.get(id(self._held[self._name]))) is not None:
+        if (original := _originals.get(id(self._namespace[self._name]))) is not None:
             setattr(self._owner, self._name, original)
 
     def is_undone(self) -> bool:
         """Return whether the bare function is back, as at the end of an older `mock.patch`."""
-        return self._held[self._name] is self._first
+        return self._namespace[self._name] is self._initial_value
 
     def _wrapper_of(self, original: Any) -> Any:
-        is_plain = type(original) is FunctionType or not isinstance(self._owner, type)
-        wrapper = self._wrap(original if is_plain else _as_method(original))
+        """Create a wrapper around ``original``, and record what it wraps for as long as it lives."""
+        # A callable in a class that is not a plain function may not bind ``self`` like a method.
+        needs_binding = isinstance(self._owner, type) and type(original) is not FunctionType
+        wrapper = self._wrap(_as_method(original) if needs_binding else original)
         update_wrapper(wrapper, original, updated=())
+
         # `torch.compile` follows each call, and fails on code that looks at frames or threads.
         # This makes it follow the original instead.
         wrapper._torchdynamo_inline = original
+
         finalize(wrapper, _originals.pop, id(wrapper), None).atexit = False
         _originals[id(wrapper)] = original
         return wrapper

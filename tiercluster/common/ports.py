@@ -25,8 +25,9 @@ def reserved_ports(offsets: Collection[int]) -> Iterator[int]:
     Until the block ends, no other caller in any process is given one of these ports, even while
     nothing listens on it: before its node has started, or after it was killed.
     """
-    # Not the shared generator: test runners seed that alike in all their workers.
-    for base in random.SystemRandom().sample(range(LOWEST, HIGHEST - max(offsets)), MAX_TRIES):
+    # Avoid the global random generator, which test runners seed identically in all their workers.
+    candidates = random.SystemRandom().sample(range(LOWEST, HIGHEST - max(offsets)), MAX_TRIES)
+    for base in candidates:
         with ExitStack() as claims:
             if all(_claim(base + offset, claims) for offset in offsets):
                 yield base

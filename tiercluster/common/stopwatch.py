@@ -30,11 +30,14 @@ class Stopwatch:
         """
         cpu_s = cpu_time() - self._cpu_s
         waits = wait_count() - self._waits
-        if not waits and cpu_s >= 0:
+        if cpu_s < 0:  # The two readings of the processor time are not comparable.
+            return None
+        if waits == 0:  # The thread never blocked, so all else was waiting for a processor.
             return cpu_s
-        if self._delays is None or cpu_s < 0:
+
+        if self._delays is None:  # Without the scheduler's figures, guess from the CPU's share.
             return elapsed_s if cpu_s > elapsed_s / 2 else None
-        return _busy_s(elapsed_s, cpu_s, waits, self._delays, read_delays())
+        return _busy_s(elapsed_s, cpu_s, waits, old=self._delays, new=read_delays())
 
 
 def _busy_s(elapsed_s: float, cpu_s: float, waits: int, old: Delays, new: Delays) -> float | None:
@@ -51,14 +54,26 @@ def _busy_s(elapsed_s: float, cpu_s: float, waits: int, old: Delays, new: Delays
         new: The scheduler's statistics at the end.
     """
     blocked_s = max(elapsed_s - cpu_s - (new.queued_s - old.queued_s), 0.0)
-    spent_s = (now_s - old.rivals_s.get(rival, 0.0) for rival, now_s in new.rivals_s.items())
-    rivals = sum(1 for seconds in spent_s if seconds > 0)
-    ended = len(old.rivals_s.keys() - new.rivals_s.keys())
-    pool_s = 0.0 if ended else max(new.rest_s - old.rest_s, 0.0) / (1 + rivals)
-    # A thread that wants the GIL wakes once in each interval. One that awaits an answer sleeps on.
-    gil_s = waits * sys.getswitchinterval() if rivals or ended else 0.0
-    if blocked_s - pool_s - gil_s > cpu_s + pool_s:
+    active_rivals = sum(
+        1 for rival, total_s in new.rivals_s.items() if total_s > old.rivals_s.get(rival, 0.0)
+    )
+    has_rival_ended = bool(old.rivals_s.keys() - new.rivals_s.keys())
+
+    # Share the time of native thread pools among the active Python threads. That figure is
+    # unusable if a Python thread has ended, because it then includes that thread's time.
+    pool_s = 0.0
+    if not has_rival_ended:
+        pool_s = max(new.rest_s - old.rest_s, 0.0) / (1 + active_rivals)
+
+    # A thread that wants the GIL wakes once in each switch interval, unlike one that awaits I/O.
+    gil_wait_s = 0.0
+    if active_rivals or has_rival_ended:
+        gil_wait_s = waits * sys.getswitchinterval()
+
+    external_wait_s = blocked_s - pool_s - gil_wait_s
+    if external_wait_s > cpu_s + pool_s:
         return None
-    # More than a fair turn for each rival may hide a wait, so it counts as part of the run.
-    doubtful_s = max(min(blocked_s, gil_s) - rivals * cpu_s, 0.0)
-    return cpu_s + min(blocked_s, pool_s + doubtful_s)
+
+    # A wait for the GIL beyond a fair share for each rival may hide another wait, so it counts.
+    excess_gil_wait_s = max(min(blocked_s, gil_wait_s) - active_rivals * cpu_s, 0.0)
+    return cpu_s + min(blocked_s, pool_s + excess_gil_wait_s)

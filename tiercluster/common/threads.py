@@ -46,15 +46,15 @@ class OnDemand:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._turns: dict[tuple[int, int], threading.Lock] = {}  # by process
+        self._locks_by_process: dict[tuple[int, int], threading.Lock] = {}  # by process
         self._thread: threading.Thread | None = None  # the one that worked last
 
-    def _turn(self) -> threading.Lock:
-        return self._turns.setdefault(process(), threading.Lock())
+    def _worker_lock(self) -> threading.Lock:
+        return self._locks_by_process.setdefault(process(), threading.Lock())
 
     @property
     def is_running(self) -> bool:
-        return self._turn().locked()
+        return self._worker_lock().locked()
 
     @property
     def is_here(self) -> bool:
@@ -75,14 +75,15 @@ class OnDemand:
             self._thread.join(seconds)
 
     def _run(self, has_work: Callable[[], bool], work: Callable[[], None]) -> None:
-        # `has_work` is checked again after the turn is released. Otherwise:
+        """Call ``work`` until there is none left, unless another thread is already doing it."""
+        # `has_work` is checked again after the lock is released. Otherwise:
         # 1. `work` finds nothing left to do, and is about to return.
-        # 2. A caller adds work. It sees that the turn is held, and starts no thread.
-        # 3. This thread releases the turn and ends. Nobody does that work.
-        turn = self._turn()
-        while has_work() and turn.acquire(blocking=False):
+        # 2. A caller adds work. It sees that the lock is held, and starts no thread.
+        # 3. This thread releases the lock and ends. Nobody does that work.
+        lock = self._worker_lock()
+        while has_work() and lock.acquire(blocking=False):
             try:
                 self._thread = threading.current_thread()
                 work()
             finally:
-                turn.release()
+                lock.release()

@@ -68,9 +68,13 @@ def size_argument(name: str, size: float | str) -> int:
 
 def parse_seconds(text: str) -> float:
     """Convert ``1h30m`` to seconds; a bare number is seconds. ValueError lists the valid units."""
-    terms = [] if _TIME.sub("", text).strip() else _TIME.findall(text)
+    terms = _TIME.findall(text)
+    has_other_text = bool(_TIME.sub("", text).strip())
+    if has_other_text or not terms:  # It can only be a bare number.
+        terms = [(text, "s")]
+
     try:
-        return sum(float(number) * SECONDS[unit] for number, unit in terms or [(text, "s")])
+        return sum(float(number) * SECONDS[unit] for number, unit in terms)
     except ValueError:
         units = ", ".join(SECONDS)
         raise ValueError(

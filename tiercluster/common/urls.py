@@ -22,11 +22,13 @@ def redact(url: str) -> str:
     unescaped. Everything before the last "@" and after the first "?" or "#" is hidden.
     """
     scheme, separator, rest = url.partition("://")
-    start = rest.rfind("@") + 1
-    end = len(re.split("[?#]", rest)[0])
-    login = f"{HIDDEN}@" if start else ""
-    query = f"?{HIDDEN}" if end < len(rest) else ""
-    return scheme + separator + login + rest[start:end] + query
+    visible_start = rest.rfind("@") + 1
+    query_mark = re.search("[?#]", rest)
+    visible_end = query_mark.start() if query_mark else len(rest)
+
+    login = f"{HIDDEN}@" if "@" in rest else ""
+    query = f"?{HIDDEN}" if query_mark else ""
+    return scheme + separator + login + rest[visible_start:visible_end] + query
 
 
 def redact_all(text: str) -> str:

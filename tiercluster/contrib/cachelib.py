@@ -52,8 +52,11 @@ class TierclusterCache(BaseCache):
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
         self.key_prefix = key_prefix or ""
-        arguments = client_arguments({"nodes": nodes, **options}, self.NAMESPACE, "bytes")
+        arguments = client_arguments(
+            {"nodes": nodes, **options}, namespace=self.NAMESPACE, serializer="bytes"
+        )
         self._client = connect(arguments)
+
         if check_connection:
             try:
                 self._client.ping()
@@ -70,7 +73,8 @@ class TierclusterCache(BaseCache):
         return self._normalize_timeout(timeout) or None
 
     def _dumps(self, value: Any) -> Any:
-        if type(value) is int and MIN_INT <= value <= MAX_INT:  # a counter
+        """Serialize a value. An integer stays as it is, so that the cluster can increment it."""
+        if type(value) is int and MIN_INT <= value <= MAX_INT:
             return value
         data = self.serializer.dumps(value)
         if data is None:  # the serializer has logged why
@@ -84,9 +88,9 @@ class TierclusterCache(BaseCache):
         return self._loads(self._client.get(self._key(key)))
 
     def get_many(self, *keys: str) -> list[Any]:
-        names = [self._key(key) for key in keys]
-        found = self._client.get_many(names)
-        return [self._loads(found.get(name)) for name in names]
+        cluster_keys = [self._key(key) for key in keys]
+        hits = self._client.get_many(cluster_keys)
+        return [self._loads(hits.get(name)) for name in cluster_keys]
 
     def has(self, key: str) -> bool:
         return run(self._client, has, self._key(key))

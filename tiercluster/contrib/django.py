@@ -25,21 +25,25 @@ from .procedures import add, get_or_add, has, move, run, run_async
 from .settings import Location, client_arguments, connect, is_directory, without
 
 MAX_CLIENTS = 64  # different settings, of which most projects have one or two
-NO_EFFECT = ("MAX_ENTRIES", "CULL_FREQUENCY")  # a cluster is limited in bytes
+IGNORED_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")  # a cluster is limited in bytes
 
 
 # Django makes a backend for each thread, and for each request of an asynchronous server.
 @lru_cache(MAX_CLIENTS)
-def _clients(
+def _shared_clients(
     options: tuple[tuple[str, Any], ...], secrets: tuple[str | bytes, ...]
 ) -> tuple[Client, AsyncClient]:
     """Return the blocking and the async client that all backends with these settings share.
 
     Neither client owns the connections, so closing `.client` does not affect other threads.
     """
-    keys = [salted_hmac("tiercluster", "", key, algorithm="sha256").digest() for key in secrets]
-    owner = connect(client_arguments(dict(options), "django", framework_keys=keys))
-    client = owner.namespaced(owner.namespace)
+    signing_keys = [
+        salted_hmac("tiercluster", "", secret, algorithm="sha256").digest() for secret in secrets
+    ]
+    arguments = client_arguments(dict(options), "django", framework_keys=signing_keys)
+    connection_owner = connect(arguments)
+
+    client = connection_owner.namespaced(connection_owner.namespace)
     return client, clone_client(client, AsyncClient)
 
 
@@ -52,6 +56,7 @@ def _project_secrets() -> tuple[str | bytes, ...]:
 
 
 def _hashable(options: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
+    """Convert options to sorted pairs that `lru_cache` can use as a key."""
     return tuple(
         (name, tuple(value) if isinstance(value, list | dict) else value)
         for name, value in sorted(options.items())
@@ -87,13 +92,18 @@ class TierclusterCache(BaseCache):
 
     def __init__(self, location: Location | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(params)
-        options = {"nodes": _nodes(location), **without(params.get("OPTIONS", {}), *NO_EFFECT)}
+        options = {
+            "nodes": _nodes(location),
+            **without(params.get("OPTIONS", {}), *IGNORED_OPTIONS),
+        }
         if "IGNORE_EXCEPTIONS" in options:
             raise TypeError(
                 'IGNORE_EXCEPTIONS is an option of django-redis: use "on_error": "miss" instead'
             )
-        with fork_lock():  # or two threads make a client each, and miss each other's writes
-            self.client, self.aclient = _clients(_hashable(options), _project_secrets())
+
+        # Without the lock, two threads could each create a client, and miss each other's writes.
+        with fork_lock():
+            self.client, self.aclient = _shared_clients(_hashable(options), _project_secrets())
 
     def _key(self, key: Any, version: int | None) -> str:
         return fit(self.make_and_validate_key(key, version=version))
@@ -113,8 +123,9 @@ class TierclusterCache(BaseCache):
         return self.client.get(self._key(key, version), default)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        names = self._keys(keys, version)
-        return {names[name]: value for name, value in self.client.get_many(names).items()}
+        user_keys = self._keys(keys, version)
+        hits = self.client.get_many(user_keys)
+        return {user_keys[cluster_key]: value for cluster_key, value in hits.items()}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         return run(self.client, has, self._key(key, version))
@@ -142,10 +153,11 @@ class TierclusterCache(BaseCache):
         *,
         tags: Iterable[str] = (),
     ) -> list[Any]:
-        names = self._keys(data, version)
-        values = {name: data[key] for name, key in names.items()}
+        """Store several values, and return the keys of those that could not be stored."""
+        user_keys = self._keys(data, version)
+        values = {name: data[key] for name, key in user_keys.items()}
         failed = self.client.set_many(values, self._ttl(timeout), tags=tags)
-        return [names[name] for name in failed]
+        return [user_keys[name] for name in failed]
 
     def add(
         self,
@@ -156,6 +168,7 @@ class TierclusterCache(BaseCache):
         *,
         tags: Iterable[str] = (),
     ) -> bool:
+        """Store a value only if its key does not exist, and return whether it was stored."""
         return run(self.client, add, self._key(key, version), value, self._ttl(timeout), tags)
 
     def get_or_set(
@@ -167,6 +180,7 @@ class TierclusterCache(BaseCache):
         *,
         tags: Iterable[str] = (),
     ) -> Any:
+        """Return a key's value. If there is none, store ``default``, which may be a callable."""
         name = self._key(key, version)
         ttl = self._ttl(timeout)
         return run(self.client, get_or_add, name, default, ttl, tags)
@@ -197,17 +211,18 @@ class TierclusterCache(BaseCache):
         try:
             return self.client.incr(self._key(key, version), delta, initial=initial, ttl=None)
         except KeyError:
-            raise _missing(key) from None
+            raise _key_not_found_error(key) from None
 
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Move a value to another version, keeping its TTL and tags.
 
         Raises ValueError if the key does not exist.
         """
-        old = self.version if version is None else version
-        if not run(self.client, move, self._key(key, old), self._key(key, old + delta)):
-            raise _missing(key)
-        return int(old + delta)
+        old_version = self.version if version is None else version
+        new_version = old_version + delta
+        if not run(self.client, move, self._key(key, old_version), self._key(key, new_version)):
+            raise _key_not_found_error(key)
+        return int(new_version)
 
     def clear(self) -> None:
         """Delete the whole namespace, regardless of key prefix and version, as Django requires."""
@@ -219,8 +234,9 @@ class TierclusterCache(BaseCache):
         return await self.aclient.get(self._key(key, version), default)
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        names = self._keys(keys, version)
-        return {names[name]: value for name, value in (await self.aclient.get_many(names)).items()}
+        user_keys = self._keys(keys, version)
+        hits = await self.aclient.get_many(user_keys)
+        return {user_keys[cluster_key]: value for cluster_key, value in hits.items()}
 
     async def ahas_key(self, key: Any, version: int | None = None) -> bool:
         return await run_async(self.aclient, has, self._key(key, version))
@@ -235,6 +251,7 @@ class TierclusterCache(BaseCache):
         tags: Iterable[str] = (),
         nx: bool = False,
     ) -> bool:
+        """Like `set`, as a coroutine."""
         if nx:
             return await self.aadd(key, value, timeout, version, tags=tags)
         return await self.aclient.set(self._key(key, version), value, self._ttl(timeout), tags=tags)
@@ -247,10 +264,11 @@ class TierclusterCache(BaseCache):
         *,
         tags: Iterable[str] = (),
     ) -> list[Any]:
-        names = self._keys(data, version)
-        values = {name: data[key] for name, key in names.items()}
+        """Like `set_many`, as a coroutine."""
+        user_keys = self._keys(data, version)
+        values = {name: data[key] for name, key in user_keys.items()}
         failed = await self.aclient.set_many(values, self._ttl(timeout), tags=tags)
-        return [names[name] for name in failed]
+        return [user_keys[name] for name in failed]
 
     async def aadd(
         self,
@@ -261,6 +279,7 @@ class TierclusterCache(BaseCache):
         *,
         tags: Iterable[str] = (),
     ) -> bool:
+        """Like `add`, as a coroutine."""
         return await run_async(
             self.aclient, add, self._key(key, version), value, self._ttl(timeout), tags
         )
@@ -274,6 +293,7 @@ class TierclusterCache(BaseCache):
         *,
         tags: Iterable[str] = (),
     ) -> Any:
+        """Like `get_or_set`, as a coroutine."""
         name = self._key(key, version)
         ttl = self._ttl(timeout)
         return await run_async(self.aclient, get_or_add, name, default, ttl, tags)
@@ -297,20 +317,23 @@ class TierclusterCache(BaseCache):
         *,
         ignore_key_check: bool = False,
     ) -> int:
+        """Like `incr`, as a coroutine."""
         name = self._key(key, version)
         initial = 0 if ignore_key_check else None
         try:
             return await self.aclient.incr(name, delta, initial=initial, ttl=None)
         except KeyError:
-            raise _missing(key) from None
+            raise _key_not_found_error(key) from None
 
     async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        old = self.version if version is None else version
-        if not await run_async(
-            self.aclient, move, self._key(key, old), self._key(key, old + delta)
-        ):
-            raise _missing(key)
-        return int(old + delta)
+        """Like `incr_version`, as a coroutine."""
+        old_version = self.version if version is None else version
+        new_version = old_version + delta
+        old_key = self._key(key, old_version)
+        new_key = self._key(key, new_version)
+        if not await run_async(self.aclient, move, old_key, new_key):
+            raise _key_not_found_error(key)
+        return int(new_version)
 
     async def aclear(self) -> None:
         await self.aclient.clear()
@@ -331,8 +354,10 @@ class TierclusterCache(BaseCache):
 
     def ttl(self, key: Any, version: int | None = None) -> float | None:
         """Return the seconds until a key expires: None if it never does, 0 if it is missing."""
-        left = self.client.ttl(self._key(key, version))
-        return 0 if left is None else None if left == inf else left
+        ttl_s = self.client.ttl(self._key(key, version))
+        if ttl_s is None:
+            return 0
+        return None if ttl_s == inf else ttl_s
 
     def persist(self, key: Any, version: int | None = None) -> bool:
         """Make a key never expire, and return whether it exists."""
@@ -357,18 +382,20 @@ class TierclusterCache(BaseCache):
 
         ``itersize`` is ignored. It is accepted for compatibility with django-redis.
         """
-        start = self._start(version)
+        key_prefix = self._key_prefix(version)
         glob = KeyGlob(pattern)
-        for name in self.client.scan(start + glob.prefix):
-            if glob.matches(key := name.removeprefix(start)):
+        for cluster_key in self.client.scan(key_prefix + glob.prefix):
+            key = cluster_key.removeprefix(key_prefix)
+            if glob.matches(key):
                 yield key
 
     async def aiter_keys(self, pattern: str, version: int | None = None) -> AsyncIterator[str]:
         """Like `iter_keys`, for use with ``async for``."""
-        start = self._start(version)
+        key_prefix = self._key_prefix(version)
         glob = KeyGlob(pattern)
-        async for name in self.aclient.scan(start + glob.prefix):
-            if glob.matches(key := name.removeprefix(start)):
+        async for cluster_key in self.aclient.scan(key_prefix + glob.prefix):
+            key = cluster_key.removeprefix(key_prefix)
+            if glob.matches(key):
                 yield key
 
     def delete_pattern(
@@ -378,19 +405,19 @@ class TierclusterCache(BaseCache):
 
         ``itersize`` is ignored. It is accepted for compatibility with django-redis.
         """
-        return run(self.client, KeyGlob(pattern).delete, self._start(version))
+        return run(self.client, KeyGlob(pattern).delete, self._key_prefix(version))
 
     async def adelete_pattern(self, pattern: str, version: int | None = None) -> int:
         """Like `delete_pattern`, as a coroutine."""
-        return await run_async(self.aclient, KeyGlob(pattern).delete, self._start(version))
+        return await run_async(self.aclient, KeyGlob(pattern).delete, self._key_prefix(version))
 
-    def _start(self, version: int | None) -> str:
+    def _key_prefix(self, version: int | None) -> str:
         """Return the prefix that Django's key function adds to each key."""
-        start = str(self.make_key("", version=version))
-        if self.make_key("key", version=version) != f"{start}key":
+        key_prefix = str(self.make_key("", version=version))
+        if self.make_key("key", version=version) != f"{key_prefix}key":
             raise ValueError("patterns need a KEY_FUNCTION that puts the key last")
-        return start
+        return key_prefix
 
 
-def _missing(key: Any) -> ValueError:
+def _key_not_found_error(key: Any) -> ValueError:
     return ValueError(f"Key '{key}' not found")

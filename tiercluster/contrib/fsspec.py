@@ -35,11 +35,13 @@ RECENT_S = 2.0  # a file may change again within this time, and keep its time of
 MAX_EPOCH_S = 1e11  # a greater time is in milliseconds
 
 # Fields of `info`, in lower case and without punctuation.
-_HASHES = frozenset(
+_HASH_FIELDS = frozenset(
     {"etag", "generation", "versionid", "md5hash", "contentmd5", "digest", "sha", "hex", "blobid"}
 )
-_TIMES = frozenset({"mtime", "lastmodified", "modified", "modify", "modificationtime", "updated"})
-_VERSION = _HASHES | _TIMES | {"size", "created"}
+_TIME_FIELDS = frozenset(
+    {"mtime", "lastmodified", "modified", "modify", "modificationtime", "updated"}
+)
+_VERSION_FIELDS = _HASH_FIELDS | _TIME_FIELDS | {"size", "created"}
 
 
 class Version(NamedTuple):
@@ -54,7 +56,9 @@ class Version(NamedTuple):
     size: int
 
 
-def _forwarded(name: str) -> Callable[..., Any]:
+def _forwarding_method(name: str) -> Callable[..., Any]:
+    """Create a method that calls the target file system's method of this name."""
+
     def method(self: TierclusterFileSystem, *args: Any, **kwargs: Any) -> Any:
         return getattr(self.fs, name)(*args, **kwargs)
 
@@ -101,26 +105,34 @@ class TierclusterFileSystem(ChainedFileSystem):
                 "specify exactly one target: tiercluster::s3://..., fs= or target_protocol="
             )
         super().__init__()
-        self.fs = fsspec.filesystem(target_protocol, **target_options or {}) if fs is None else fs
+
+        if fs is None:
+            fs = fsspec.filesystem(target_protocol, **(target_options or {}))
+        self.fs = fs
         self.sep = self.fs.sep
         self.root_marker = self.fs.root_marker
-        settings = tuple(sorted((name, _frozen(value)) for name, value in options.items()))
-        make = _client.__wrapped__ if isinstance(nodes, Client) else _client  # keep none alive
-        self.client = make(_frozen(nodes), settings)
+
+        settings = tuple(sorted((name, _hashable(value)) for name, value in options.items()))
+        if isinstance(nodes, Client):  # Bypass the shared clients, which would keep it alive.
+            self.client = client_for_bytes(nodes, dict(settings), "fsspec")
+        else:
+            self.client = _shared_client(_hashable(nodes), settings)
         self._target = self.fs.to_dict(include_password=False)
+
         # fsspec also calls these on the class, which has no target.
-        self._strip_protocol = self._stripped
+        self._strip_protocol = self._strip_own_protocol
         self._parent = self.fs._parent
 
-    def _stripped(self, path: Any) -> Any:
+    def _strip_own_protocol(self, path: Any) -> Any:
+        """Remove our prefix and the target's protocol from a path, or from each in a list."""
         if isinstance(path, list):
-            return [self._stripped(item) for item in path]
+            return [self._strip_own_protocol(item) for item in path]
         if isinstance(path, str):
             path = path.removeprefix("tiercluster::").removeprefix("tiercluster://")
         return self.fs._strip_protocol(path)
 
     def unstrip_protocol(self, name: str) -> str:
-        return f"tiercluster::{self.fs.unstrip_protocol(self._stripped(name))}"
+        return f"tiercluster::{self.fs.unstrip_protocol(self._strip_own_protocol(name))}"
 
     @property
     def transaction(self) -> Any:
@@ -129,21 +141,33 @@ class TierclusterFileSystem(ChainedFileSystem):
     def open(self, path: Any, mode: str = "rb", *args: Any, **kwargs: Any) -> Any:
         if mode in ("r", "rb", "rt"):
             return super().open(path, mode, *args, **kwargs)
-        return self.fs.open(self._stripped(path), mode, *args, **kwargs)
+        return self.fs.open(self._strip_own_protocol(path), mode, *args, **kwargs)
 
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
-        # An option of the target's own, such as ``version_id``, may ask for other bytes.
-        is_plain = kwargs.keys() <= {"block_size", "cache_type", "cache_options", "size"}
-        if not is_plain or (version := self.version(path)) is None:
+        """Open a file for reading: through the cache if that is safe, and otherwise directly."""
+        # An option for the target, such as ``version_id``, may ask for different contents.
+        has_only_generic_options = kwargs.keys() <= {
+            "block_size",
+            "cache_type",
+            "cache_options",
+            "size",
+        }
+        version = self.version(path) if has_only_generic_options else None
+        if version is None:
             return self.fs.open(path, mode, **kwargs)
-        return CachedFile(self, path, version, **kwargs | {"size": version.size})
+
+        kwargs["size"] = version.size
+        return CachedFile(self, path, version, **kwargs)
 
     def cat_file(
         self, path: Any, start: int | None = None, end: int | None = None, **kwargs: Any
     ) -> bytes:
-        path = self._stripped(path)
-        if kwargs or (version := self.version(path)) is None:
+        """Read a file or a range of it. Any options for the target bypass the cache."""
+        path = self._strip_own_protocol(path)
+        version = None if kwargs else self.version(path)
+        if version is None:
             return self.fs.cat_file(path, start=start, end=end, **kwargs)
+
         start, end, _ = slice(start, end).indices(version.size)
         return self.read_range(path, version, start, end)
 
@@ -153,70 +177,85 @@ class TierclusterFileSystem(ChainedFileSystem):
         Returns:
             None if a change might not show in the file's metadata. Such a file is not cached.
         """
-        if isinstance(self.fs, AbstractArchiveFileSystem):  # times in an archive are arbitrary
+        if isinstance(self.fs, AbstractArchiveFileSystem):  # Times in an archive are arbitrary.
             return None
+
         self.fs.invalidate_cache(path)
-        self.fs.invalidate_cache(self._parent(path))  # FTP answers from the folder's listing
+        self.fs.invalidate_cache(self._parent(path))  # FTP answers from the folder's listing.
         info = self.fs.info(path)
-        fields = {"".join(filter(str.isalnum, name)).lower(): info[name] for name in info}
-        known = {name: fields[name] for name in _VERSION if fields.get(name) is not None}
-        times = [at for name in _TIMES & known.keys() if (at := _seconds(known[name])) is not None]
-        if any(at > time.time() - RECENT_S for at in times):  # nginx makes its ETag of that time
+
+        fields = _version_fields(info)
+        is_regular_file = info.get("type") == "file" and "size" in fields
+        if not _would_show_change(fields) or not is_regular_file:
             return None
-        shows_changes = _HASHES & known.keys() or times
-        if not shows_changes or info.get("type") != "file" or "size" not in known:
-            return None
-        text = json.dumps([self._target, path, known, BLOCK_BYTES], sort_keys=True, default=repr)
-        return Version(sha256(text.encode()).hexdigest(), known["size"])
+
+        identity = json.dumps(
+            [self._target, path, fields, BLOCK_BYTES], sort_keys=True, default=repr
+        )
+        return Version(name=sha256(identity.encode()).hexdigest(), size=fields["size"])
 
     def read_range(self, path: str, version: Version, start: int, end: int) -> bytes:
         """Read the bytes from ``start`` up to ``end`` or the file's end, through the cache."""
-        if start >= (end := min(end, version.size)):
+        end = min(end, version.size)
+        if start >= end:
             return b""
-        numbers = range(start // BLOCK_BYTES, (end - 1) // BLOCK_BYTES + 1)
-        blocks = list[bytes]()
-        for at in range(0, len(numbers), MAX_BLOCKS):
-            blocks += self._blocks(path, version, numbers[at : at + MAX_BLOCKS])
-        blocks[-1] = blocks[-1][: end - numbers[-1] * BLOCK_BYTES]
-        blocks[0] = blocks[0][start % BLOCK_BYTES :]
+
+        first_block = start // BLOCK_BYTES
+        last_block = (end - 1) // BLOCK_BYTES
+        blocks: list[bytes] = []
+        for batch_start in range(first_block, last_block + 1, MAX_BLOCKS):
+            batch_end = min(batch_start + MAX_BLOCKS, last_block + 1)
+            blocks += self._read_blocks(path, version, range(batch_start, batch_end))
+
+        # Trim the end before the start, because the first block may also be the last.
+        blocks[-1] = blocks[-1][: end - last_block * BLOCK_BYTES]
+        blocks[0] = blocks[0][start - first_block * BLOCK_BYTES :]
         return b"".join(blocks)
 
-    def _blocks(self, path: str, version: Version, numbers: range) -> list[bytes]:
+    def _read_blocks(self, path: str, version: Version, numbers: range) -> list[bytes]:
+        """Return a file's blocks from the cache, and fetch and cache any that are missing."""
         api = api_of(self.client)
         run = runner_of(self.client)
-        found = dict[str, Any]()
         keys = {number: f"fsspec/{version.name}/{number}" for number in numbers}
-        run(api.or_recompute(api.get_many(keys.values(), found)))
+        blocks_by_key: dict[str, Any] = {}
+        run(api.or_recompute(api.get_many(keys.values(), blocks_by_key)))
 
         def is_missing(number: int) -> bool:
-            block = found.get(keys[number])
-            size = version.size - number * BLOCK_BYTES
-            return not isinstance(block, bytes) or len(block) != min(size, BLOCK_BYTES)
+            block = blocks_by_key.get(keys[number])
+            expected_bytes = min(version.size - number * BLOCK_BYTES, BLOCK_BYTES)
+            return not isinstance(block, bytes) or len(block) != expected_bytes
 
-        for gap in [list(group) for missing, group in groupby(numbers, is_missing) if missing]:
-            for number, block in zip(gap, self._fetch(path, version, gap), strict=True):
-                # A fill would keep a readable value that is not this block.
-                store = api.put if keys[number] in found else api.fill
-                found[keys[number]] = block
-                storing = store(keys[number], block, DEFAULT, NO_METADATA)
-                run(api.best_effort(storing, fallback=False))
-        return [found[key] for key in keys.values()]
+        # Each run of consecutive missing blocks is fetched with one request.
+        gaps = [list(group) for missing, group in groupby(numbers, is_missing) if missing]
+        for gap in gaps:
+            for number, block in zip(gap, self._fetch_blocks(path, version, gap), strict=True):
+                key = keys[number]
+                # `fill` never overwrites a readable value, so an invalid block needs `put`.
+                store = api.put if key in blocks_by_key else api.fill
+                blocks_by_key[key] = block
+                run(api.best_effort(store(key, block, DEFAULT, NO_METADATA), fallback=False))
 
-    def _fetch(self, path: str, version: Version, gap: Sequence[int]) -> list[bytes]:
-        start = gap[0] * BLOCK_BYTES
-        end = min((gap[-1] + 1) * BLOCK_BYTES, version.size)
+        return [blocks_by_key[key] for key in keys.values()]
+
+    def _fetch_blocks(self, path: str, version: Version, numbers: Sequence[int]) -> list[bytes]:
+        """Read consecutive blocks from the target; OSError if the file's version has changed."""
+        start = numbers[0] * BLOCK_BYTES
+        end = min((numbers[-1] + 1) * BLOCK_BYTES, version.size)
         data = self.fs.cat_file(path, start=start, end=end)
-        # The version is asked for again. Otherwise:
+
+        # Check the version again after the read. Otherwise:
         # 1. We open the file, and somebody overwrites it.
         # 2. We fetch a new block, and store it under the old version.
-        # 3. All who have opened the old file read a mix of both.
+        # 3. Everyone who has opened the old file reads a mix of both versions.
         if self.version(path) != version:
             raise OSError(errno.ESTALE, "the file changed while it was being read", path)
-        if len(data) == version.size:  # a web server may ignore the range
+
+        if len(data) == version.size:  # A web server may ignore the range, and send the whole file.
             data = data[start:end]
         if len(data) != end - start:
             raise OSError(errno.EIO, f"asked for {end - start} bytes, and got {len(data)}", path)
-        return [data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES)]
+
+        return [data[offset : offset + BLOCK_BYTES] for offset in range(0, len(data), BLOCK_BYTES)]
 
 
 for _name in (
@@ -225,7 +264,7 @@ for _name in (
     *("mkdir", "makedirs", "rmdir", "rm", "rm_file", "cp_file", "copy", "mv", "touch"),
     *("put", "put_file", "pipe", "pipe_file", "start_transaction", "end_transaction"),
 ):
-    setattr(TierclusterFileSystem, _name, _forwarded(_name))
+    setattr(TierclusterFileSystem, _name, _forwarding_method(_name))
 
 
 class CachedFile(AbstractBufferedFile):
@@ -241,29 +280,58 @@ class CachedFile(AbstractBufferedFile):
         return self.fs.read_range(self.path, self._version, start, end)
 
 
-def _seconds(moment: object) -> float | None:
+def _version_fields(info: Mapping[str, Any]) -> dict[str, Any]:
+    """Pick the fields of a file's ``info`` that identify its version, under normalized names."""
+    normalized = {}
+    for name, value in info.items():
+        plain_name = "".join(character for character in name if character.isalnum())
+        normalized[plain_name.lower()] = value
+
+    return {name: normalized[name] for name in _VERSION_FIELDS if normalized.get(name) is not None}
+
+
+def _would_show_change(fields: Mapping[str, Any]) -> bool:
+    """Return whether any change to a file would also change these metadata fields."""
+    timestamps = [_to_unix_time(fields[name]) for name in _TIME_FIELDS if name in fields]
+    modification_times = [timestamp for timestamp in timestamps if timestamp is not None]
+
+    # A file that has just changed may change again and keep its modification time. Even an ETag
+    # does not help then, because nginx derives it from that time.
+    if any(modified_at > time.time() - RECENT_S for modified_at in modification_times):
+        return False
+
+    has_hash = any(name in fields for name in _HASH_FIELDS)
+    return has_hash or bool(modification_times)
+
+
+def _to_unix_time(timestamp: object) -> float | None:
     """Convert a file's timestamp to Unix seconds; None if its format is unknown."""
-    if isinstance(moment, int | float):
-        return moment if moment < MAX_EPOCH_S else moment / 1000
-    if isinstance(moment, str):
-        for parse in (_of_ftp, datetime.fromisoformat, parsedate_to_datetime):
+    if isinstance(timestamp, datetime):
+        return timestamp.timestamp()
+
+    if isinstance(timestamp, int | float):
+        is_in_seconds = timestamp < MAX_EPOCH_S
+        return timestamp if is_in_seconds else timestamp / 1000
+
+    if isinstance(timestamp, str):
+        for parse in (_parse_ftp_time, datetime.fromisoformat, parsedate_to_datetime):
             with suppress(ValueError):
-                found = parse(moment)
-                return found.replace(tzinfo=found.tzinfo or UTC).timestamp()
-    return moment.timestamp() if isinstance(moment, datetime) else None
+                parsed = parse(timestamp)
+                return parsed.replace(tzinfo=parsed.tzinfo or UTC).timestamp()
+    return None
 
 
-def _of_ftp(text: str) -> datetime:
+def _parse_ftp_time(text: str) -> datetime:
     """Parse an FTP timestamp (RFC 3659, section 2.3)."""
     return datetime.strptime(text.partition(".")[0], "%Y%m%d%H%M%S").replace(tzinfo=UTC)
 
 
-def _frozen(value: Any) -> Any:
+def _hashable(value: Any) -> Any:
     return tuple(value) if isinstance(value, list) else value
 
 
 @lru_cache(MAX_CLIENTS)
-def _client(nodes: Any, options: tuple[tuple[str, Any], ...]) -> Client:
+def _shared_client(nodes: Any, options: tuple[tuple[str, Any], ...]) -> Client:
     """Return a shared client for these options, since fsspec makes a file system for each URL."""
     return client_for_bytes(nodes, dict(options), "fsspec")
 

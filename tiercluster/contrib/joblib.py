@@ -74,16 +74,20 @@ class TierclusterMemory(joblib.Memory):
         lock: bool | Duration | None = True,
         **options: Any,
     ) -> None:
-        single_flight_lock(lock)
+        single_flight_lock(lock)  # Raises if the option is invalid.
         if backend != "local":
             raise ValueError(f"tiercluster replaces joblib's backend: remove backend={backend!r}")
-        if location is None and not (options.get("nodes") or options.get("url")):
+
+        has_location = location is not None or options.get("nodes") or options.get("url")
+        if not has_location:  # As in joblib, nothing is cached then.
             switches.check_run_allowed("TierclusterMemory", "it has no location")
             super().__init__(None, compress=compress, verbose=verbose)
             return
+
         nodes = location
         if isinstance(nodes, str) and ":" not in nodes and "," not in nodes:
-            nodes = Path(nodes)
+            nodes = Path(nodes)  # It is not an address or a URL, so it names a directory.
+
         client = client_for_bytes(nodes, options, "joblib", unpickles=True)
         store = ResultStore(client, lock, compress)
         super().__init__(store, "tiercluster", compress=compress, verbose=verbose)
@@ -152,23 +156,28 @@ class MemorizedFunc(_KeyedByCode):
         return super()._call((self.func_id, self._get_args_id(*args, **kwargs)), args, kwargs)
 
     def _call(self, call_id: CallId, args: Any, kwargs: Any, shelving: bool = False) -> Any:
-        switches.check_run_allowed(self.func_id, _WHY_RUN)  # before the lock
-        compute = super()._call
-        made = []
+        """Handle a cache miss so that only one caller computes; return the output and metadata."""
+        switches.check_run_allowed(self.func_id, _WHY_RUN)  # Refuse before waiting for the lock.
+        compute_and_store = super()._call
+        own_result = None
 
-        def load() -> Any:
-            made.append(compute(call_id, args, kwargs, shelving))
-            return made[0][1]
+        def compute() -> Any:
+            nonlocal own_result
+            own_result = compute_and_store(call_id, args, kwargs, shelving)
+            _output, metadata = own_result
+            return metadata
 
-        self.store_backend.once(call_id, load)
-        if made:
-            return made[0]
-        with suppress(Exception):  # as in joblib: what cannot be loaded is computed
+        self.store_backend.once(call_id, compute)
+        if own_result is not None:
+            return own_result
+
+        # Another caller has computed the result. As in joblib, recompute it if it cannot be loaded.
+        with suppress(Exception):
             if not shelving:
                 return self._load_item(call_id), {}
             if self.store_backend.find(call_id):
                 return self._get_memorized_result(call_id), {}
-        return compute(call_id, args, kwargs, shelving)
+        return compute_and_store(call_id, args, kwargs, shelving)
 
 
 @StoreBackendBase.register
@@ -218,8 +227,11 @@ class ResultStore:
             item = self._client.gets(_key(call_id, METADATA))
         if item is None:
             return {}
-        if (metadata := _parsed(item.value)) and self._client.exists(_key(call_id, OUTPUT)):
+
+        metadata = _parsed(item.value)
+        if metadata and self._client.exists(_key(call_id, OUTPUT)):
             return metadata
+
         self._client.delete(_key(call_id, METADATA), version=item.version)
         return {}
 
@@ -230,17 +242,21 @@ class ResultStore:
         return joblib.load(io.BytesIO(stored))
 
     def dump_item(self, call_id: CallId, item: object, **_: object) -> None:
-        if why := self._why_unusable():
-            warnings.warn(f"the result was not cached: {why}", CacheWarning, stacklevel=2)
+        """Pickle and store a function's output. A failure causes a warning, not an exception."""
+        obstacle = self._why_unusable()
+        if obstacle:
+            warnings.warn(f"the result was not cached: {obstacle}", CacheWarning, stacklevel=2)
             return
+
         try:
-            joblib.dump(item, pickled := io.BytesIO(), compress=self._compress)
-            if not self._client.set(
-                _key(call_id, OUTPUT), pickled.getvalue(), persist=self._persist
-            ):
+            pickled = io.BytesIO()
+            joblib.dump(item, pickled, compress=self._compress)
+            key = _key(call_id, OUTPUT)
+            if not self._client.set(key, pickled.getvalue(), persist=self._persist):
                 warnings.warn("the cluster did not store the result", CacheWarning, stacklevel=2)
         except Exception as error:  # noqa: BLE001 - pickle raises anything; the result is returned
-            with suppress(TierclusterError):  # or an older one would get the new metadata
+            # Remove any older output, which would otherwise be paired with the new metadata.
+            with suppress(TierclusterError):
                 self.clear_item(call_id)
             warnings.warn(f"the result was not cached: {error!r}", CacheWarning, stacklevel=2)
 

@@ -13,9 +13,11 @@ from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 
-_WILD = re.compile(r"[*?\[]")
+_WILDCARD = re.compile(r"[*?\[]")
 _TOKEN = re.compile(r"\[(?P<not>!)?(?P<set>(?(not).|[^!])[^\]]*)\]|[\[\\]", re.DOTALL)
-_KEPT = MAX_KEY_BYTES - 2 * sha256().digest_size - 1
+_MAX_CHARACTER_BYTES = 4  # in UTF-8
+# What remains of a long key, beside "#" and its hash in hexadecimal.
+_KEPT_BYTES = MAX_KEY_BYTES - 2 * sha256().digest_size - 1
 
 
 def fit(key: str) -> str:
@@ -23,12 +25,15 @@ def fit(key: str) -> str:
 
     Frameworks make keys from URLs and arguments, whose length visitors choose.
     """
-    if 0 < 4 * len(key) <= MAX_KEY_BYTES:  # at most 4 bytes a character
+    if 0 < _MAX_CHARACTER_BYTES * len(key) <= MAX_KEY_BYTES:  # It fits, whatever its characters.
         return key
+
     encoded = encode_text(key)
     if 0 < len(encoded) <= MAX_KEY_BYTES:
         return key
-    return f"{encoded[:_KEPT].decode('utf-8', 'ignore')}#{sha256(encoded).hexdigest()}"
+
+    beginning = encoded[:_KEPT_BYTES].decode("utf-8", errors="ignore")
+    return f"{beginning}#{sha256(encoded).hexdigest()}"
 
 
 class KeyGlob:
@@ -39,10 +44,10 @@ class KeyGlob:
     """
 
     def __init__(self, pattern: str) -> None:
-        wild = _WILD.search(pattern)
-        self.prefix = pattern[: wild.start()] if wild else pattern
-        self._rest = _TOKEN.sub(_for_redis, pattern.removeprefix(self.prefix))
-        self._matches = compile_glob(escape_glob(self.prefix) + self._rest).fullmatch
+        first_wildcard = _WILDCARD.search(pattern)
+        self.prefix = pattern[: first_wildcard.start()] if first_wildcard else pattern
+        self._redis_pattern = _TOKEN.sub(_to_redis_syntax, pattern.removeprefix(self.prefix))
+        self._matches = compile_glob(escape_glob(self.prefix) + self._redis_pattern).fullmatch
 
     def matches(self, key: str) -> bool:
         return self._matches(key) is not None
@@ -53,11 +58,11 @@ class KeyGlob:
         Return the number of deleted keys. The copies that clients keep in their own memory are
         invalidated too.
         """
-        selection = Selection(api.space.starting_with(start + self.prefix), self._rest)
+        selection = Selection(api.space.starting_with(start + self.prefix), self._redis_pattern)
         return api.or_miss(delete_selected(api, selection.encode()), 0)
 
 
-def _for_redis(token: re.Match[str]) -> str:
+def _to_redis_syntax(token: re.Match[str]) -> str:
     """Translate a set, or a character that only Redis takes for special, to the rules of Redis."""
     if token["set"] is None:
         return escape_glob(token[0])

@@ -32,7 +32,7 @@ _GENERATIONS = (Generation, GenerationChunk, ChatGeneration, ChatGenerationChunk
 _MESSAGES = (AIMessage, AIMessageChunk, ChatMessage, ChatMessageChunk)
 _CLASSES = {kind.__name__: kind for kind in (*_GENERATIONS, *_MESSAGES)}
 # The validators of LangChain raise any of these for a field of the wrong type.
-_INVALID = (TypeError, ValueError, LookupError, AttributeError, RecursionError)
+_VALIDATION_ERRORS = (TypeError, ValueError, LookupError, AttributeError, RecursionError)
 
 
 class TierclusterCache(BaseCache):
@@ -69,37 +69,43 @@ class TierclusterCache(BaseCache):
         self._has_warned = False
 
     def lookup(self, prompt: str, llm_string: str) -> list[Generation] | None:
-        found = self._read(prompt, llm_string)
-        if found is None:
+        generations = self._read(prompt, llm_string)
+        if generations is None:
             switches.check_run_allowed(
                 "LangChain", "no response could be read for this prompt and model"
             )
-        return found
+        return generations
 
     def _read(self, prompt: str, llm_string: str) -> list[Generation] | None:
+        """Return the cached response to a prompt, or None if it is missing or cannot be decoded."""
         api = self._json_api()
         key = self._prefix + _digest(prompt, llm_string)
         stored = runner_of(self._client)(api.or_recompute(api.get(key, None)))
         try:
-            return None if stored is None else self._generations(stored)
-        except _INVALID:
+            return None if stored is None else self._decode_generations(stored)
+        except _VALIDATION_ERRORS:
             return None
 
     def update(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
+        """Store a model's response. A failure is logged, and does not fail the model's call."""
         api = self._json_api()
+        run = runner_of(self._client)
         key = self._prefix + _digest(prompt, llm_string)
+
         try:
-            stored = self._encode(list(return_val))
-            if self._generations(stored) != list(return_val):
+            encoded = self._encode(list(return_val))
+            if self._decode_generations(encoded) != list(return_val):
                 raise ValueError("it would not come back equal")
+
             # A response has been paid for, so it survives a crash unless the client opts out.
-            write = api.set(key, stored, self._ttl, persist=api.options.persist is not False)
-            runner_of(self._client)(write)
-        except _INVALID as error:  # the model's call must not fail, nor an older response remain
+            run(api.set(key, encoded, self._ttl, persist=api.options.persist is not False))
+        except _VALIDATION_ERRORS as error:
             level = logging.DEBUG if self._has_warned else logging.WARNING
             self._has_warned = True
             _log.log(level, "A response of a language model was not cached: %s", error)
-            runner_of(self._client)(api.best_effort(api.delete(key, None), fallback=False))
+
+            # Do not leave an older response in the cache.
+            run(api.best_effort(api.delete(key, None), fallback=False))
         except TierclusterError as error:
             api.swallowed.note(error, "the response was returned but not cached")
 
@@ -111,38 +117,54 @@ class TierclusterCache(BaseCache):
         return api_of(self._client).with_serializer("json")
 
     def _encode(self, value: Any) -> Any:
-        kind = type(value)
-        if value is None or kind in (str, int, float, bool):
+        """Convert part of a response to JSON data, in which an object is ``{type name: content}``.
+
+        Raises TypeError for a type that is neither one of LangChain's nor listed in ``schemas``.
+        """
+        value_type = type(value)
+        if value is None or value_type in (str, int, float, bool):
             return value
-        if kind is list:
-            return [*map(self._encode, value)]
-        if kind is dict or kind in _CLASSES.values():
+        if value_type is list:
+            return [self._encode(item) for item in value]
+
+        if value_type is dict or value_type in _CLASSES.values():
             fields = dict(value)
-            if isinstance(value, ChatGeneration):  # it derives its text from its message
-                del fields["text"]
-            return {kind.__name__: {name: self._encode(item) for name, item in fields.items()}}
-        for name, schema in self._schemas.items():
-            if kind is schema:
-                options = {"by_alias": True, "exclude_unset": True, "round_trip": True}
-                return {name: value.model_dump_json(**options)}
-        is_model = hasattr(kind, "model_json_schema")
-        advice = "list that class in schemas=" if is_model else "use cached() for this call"
-        raise TypeError(f"it contains an instance of {kind.__qualname__}; {advice}")
+            if isinstance(value, ChatGeneration):
+                del fields["text"]  # It is derived from the message.
+            return {
+                value_type.__name__: {name: self._encode(item) for name, item in fields.items()}
+            }
+
+        for schema_id, schema in self._schemas.items():
+            if value_type is schema:
+                content = value.model_dump_json(by_alias=True, exclude_unset=True, round_trip=True)
+                return {schema_id: content}
+
+        is_pydantic_model = hasattr(value_type, "model_json_schema")
+        advice = (
+            "list that class in schemas=" if is_pydantic_model else "use cached() for this call"
+        )
+        raise TypeError(f"it contains an instance of {value_type.__qualname__}; {advice}")
 
     def _decode(self, stored: Any) -> Any:
+        """Rebuild a value from the JSON data that `_encode` has produced."""
+        if type(stored) is list:
+            return [self._decode(item) for item in stored]
         if type(stored) is not dict:
-            return [*map(self._decode, stored)] if type(stored) is list else stored
-        ((kind, content),) = stored.items()
-        if kind in self._schemas:
-            return self._schemas[kind].model_validate_json(content)
-        fields = {name: self._decode(item) for name, item in content.items()}
-        return fields if kind == "dict" else _CLASSES[kind](**fields)
+            return stored
 
-    def _generations(self, stored: Any) -> list[Generation]:
-        found = require_type(list, self._decode(stored))
-        if not all(type(item) in _GENERATIONS for item in found):
+        [(type_name, content)] = stored.items()
+        if type_name in self._schemas:
+            return self._schemas[type_name].model_validate_json(content)
+
+        fields = {name: self._decode(item) for name, item in content.items()}
+        return fields if type_name == "dict" else _CLASSES[type_name](**fields)
+
+    def _decode_generations(self, stored: Any) -> list[Generation]:
+        generations = require_type(list, self._decode(stored))
+        if not all(type(item) in _GENERATIONS for item in generations):
             raise TypeError("it is not a list of generations")
-        return found
+        return generations
 
 
 def _digest(*values: Any) -> str:

@@ -6,7 +6,7 @@ Each is a procedure: a generator of requests, which a blocking or an async clien
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
 from tiercluster.calls.api import NOT_CACHED, Api
@@ -25,13 +25,13 @@ def run(
     client: Client,
     procedure: Callable[Concatenate[Api, P], Procedure[T]],
     *args: P.args,
-    **kw: P.kwargs,
+    **kwargs: P.kwargs,
 ) -> T:
     """Run a procedure, a generator of requests, on a blocking client, and return its result.
 
     ``on_error="miss"`` applies only to the steps that the procedure wraps in `Api.or_miss`.
     """
-    result: T = runner_of(client)(procedure(api_of(client), *args, **kw))
+    result: T = runner_of(client)(procedure(api_of(client), *args, **kwargs))
     return result
 
 
@@ -39,10 +39,10 @@ async def run_async(
     client: AsyncClient,
     procedure: Callable[Concatenate[Api, P], Procedure[T]],
     *args: P.args,
-    **kw: P.kwargs,
+    **kwargs: P.kwargs,
 ) -> T:
     """Run a procedure on an async client, and return its result. See `run`."""
-    result: T = await runner_of(client)(procedure(api_of(client), *args, **kw))
+    result: T = await runner_of(client)(procedure(api_of(client), *args, **kwargs))
     return result
 
 
@@ -54,27 +54,41 @@ def has(api: Api, key: str) -> Procedure[bool]:
     """
     if not api.values.signs:
         return (yield from api.or_miss(api.exists(key), fallback=False))
-    return (yield from api.or_miss(api.lookup(api.space.encode_key(key)), None)) is not None
+
+    hit = yield from api.or_miss(api.lookup(api.space.encode_key(key)), fallback=None)
+    return hit is not None
 
 
 def move(api: Api, old: str, new: str) -> Procedure[bool]:
     """Move a value to another key, with its TTL, tags and persistence; False if it is absent."""
-    whole = yield from api.or_miss(_whole(api, old), None)
-    if whole is None:
+    entry = yield from api.or_miss(_read_entry(api, old), fallback=None)
+    if entry is None:
         return False
-    yield from api.or_miss(api.put(new, *whole), fallback=False)
+
+    yield from api.or_miss(api.put(new, entry.value, entry.ttl, entry.metadata), fallback=False)
     if new != old:
         yield from api.or_miss(api.delete(old, None), fallback=False)
     return True
 
 
-def _whole(api: Api, key: str) -> Procedure[tuple[Any, TTL, Metadata] | None]:
-    read = GetOp((api.space.encode_key(key),), meta=True)
-    metadata = yield from api.fetch(read)
-    if (found := read.found(0)) is None:
+class _Entry(NamedTuple):
+    """A value with everything that is needed to store it again."""
+
+    value: Any
+    ttl: TTL
+    metadata: Metadata
+
+
+def _read_entry(api: Api, key: str) -> Procedure[_Entry | None]:
+    """Read a key's value with its TTL, tags and persistence; None if the key does not exist."""
+    request = GetOp((api.space.encode_key(key),), meta=True)
+    metadata_by_index = yield from api.fetch(request)
+    hit = request.found(0)
+    if hit is None:
         return None
-    kept = metadata.get(0, NO_METADATA)._replace(persist=found.is_persistent)
-    return read.value(api.values, None), found.ttl, kept
+
+    metadata = metadata_by_index.get(0, NO_METADATA)._replace(persist=hit.is_persistent)
+    return _Entry(request.value(api.values, None), hit.ttl, metadata)
 
 
 # --- storing without overwriting ------------------------------------------------------------------
@@ -87,50 +101,67 @@ def add(api: Api, key: str, value: Any, ttl: TTL, tags: Iterable[Key] = ()) -> P
     """
     encoded_key = api.space.encode_key(key)
     data, flags = yield from api.encode_with_tags(encoded_key, value, tags)
-    return (yield from _add(api, encoded_key, data, flags, ttl))
+    return (yield from _add_encoded(api, encoded_key, data, flags, ttl))
 
 
-def _add(
+def _add_encoded(
     api: Api, encoded_key: bytes, data: bytes | Large, flags: int, ttl: TTL
 ) -> Procedure[bool]:
-    if (yield from api.store_encoded_if(Mode.ADD, encoded_key, data, flags, ttl)):
+    """Store an encoded value if the key is absent or undecodable; return whether it was stored."""
+    was_added = yield from api.store_encoded_if(Mode.ADD, encoded_key, data, flags, ttl)
+    if was_added:
         return True
-    if not (broken := (yield from _undecodable_version(api, encoded_key))):
+
+    version = yield from _undecodable_version(api, encoded_key)
+    if not version:
         return False
-    return bool((yield from api.store_encoded_if(Mode.CAS, encoded_key, data, flags, ttl, broken)))
+
+    # Replace the undecodable value, unless another client has just done so.
+    was_replaced = yield from api.store_encoded_if(Mode.CAS, encoded_key, data, flags, ttl, version)
+    return bool(was_replaced)
 
 
-def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int]:
-    """Return the entry's version if its value cannot be decoded, and otherwise 0."""
-    read = GetOp((encoded_key,), meta=True)
-    yield from api.fetch(read)
+def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int | None]:
+    """Return an entry's version if its value cannot be decoded, and otherwise None."""
+    request = GetOp((encoded_key,), meta=True)
+    yield from api.fetch(request)
     try:
-        read.value(api.values, None)
+        request.value(api.values, None)
     except SerializationError:
-        return found.version if (found := read.found(0)) else 0
-    return 0
+        hit = request.found(0)
+        return hit.version if hit else None
+    return None
 
 
 def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) -> Procedure[Any]:
-    """Return a key's value, and compute and store the value if it is missing.
+    """Return a key's value. If it is missing, store ``compute``, or its result if it is callable.
 
     Unlike in `get_or_set`, a value that another client stores during the computation is always
     kept, and is returned instead.
     """
     encoded_key = api.space.encode_key(key)
     tags = checked_tags(tags)
-    if (found := (yield from api.cached(encoded_key))) is not None:
-        return found.value
+    hit = yield from api.cached(encoded_key)
+    if hit is not None:
+        return hit.value
+
     # Read the tags first, so that an invalidation during the computation affects the value.
-    metadata = yield from api.best_effort(api.add_tag_tokens(tags), None)
-    value = (yield Compute(compute)) if callable(compute) else compute
+    metadata = yield from api.best_effort(api.add_tag_tokens(tags), fallback=None)
+    if callable(compute):
+        value = yield Compute(compute)
+    else:
+        value = compute
+    if metadata is None:  # The tags could not be read, so the value cannot be stored.
+        return value
+
     try:
-        if metadata is not None:
-            entry = yield from api.prepare_entry(*api.values.encode(value, encoded_key), metadata)
-            if not (yield from _add(api, encoded_key, *entry, ttl)):
-                found = yield from api.cached(encoded_key)
+        data, flags = api.values.encode(value, encoded_key)
+        data, flags = yield from api.prepare_entry(data, flags, metadata)
+        was_stored = yield from _add_encoded(api, encoded_key, data, flags, ttl)
+        if not was_stored:  # Another client was faster.
+            hit = yield from api.cached(encoded_key)
     except CannotWrite:
         raise
     except TierclusterError as error:
         api.swallowed.note(error, NOT_CACHED)
-    return value if found is None else found.value
+    return value if hit is None else hit.value

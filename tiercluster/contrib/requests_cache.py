@@ -45,27 +45,33 @@ class TierclusterCache(BaseCache):
         ttl_offset: int | None = TTL_OFFSET_S,
         **options: Any,
     ) -> None:
-        ours, theirs = split(options)
-        super().__init__(cache_name=cache_name, **theirs)
-        given = {"nodes": nodes, **ours, **(client or {})}
+        client_options, backend_options = split(options)
+        super().__init__(cache_name=cache_name, **backend_options)
+        settings = {"nodes": nodes, **client_options, **(client or {})}
         # This client makes no calls. It keeps the unconfirmed invalidations across a `close`.
-        self._lasting = connect(client_arguments(given, str(cache_name), "cbor"))
-        responses, redirects = self._clients()
-        offset = ttl_offset if ttl else None
-        self.responses = TierclusterDict(
-            responses, serializer=serializer or pickle_serializer, ttl_offset=offset, **theirs
-        )
-        self.redirects = TierclusterDict(redirects, serializer=None, ttl_offset=offset)
+        self._template_client = connect(client_arguments(settings, str(cache_name), "cbor"))
 
-    def _clients(self) -> tuple[Client, Client]:
+        responses, redirects = self._create_clients()
+        effective_offset = ttl_offset if ttl else None
+        self.responses = TierclusterDict(
+            responses,
+            serializer=serializer or pickle_serializer,
+            ttl_offset=effective_offset,
+            **backend_options,
+        )
+        self.redirects = TierclusterDict(redirects, serializer=None, ttl_offset=effective_offset)
+
+    def _create_clients(self) -> tuple[Client, Client]:
         """Create the clients for responses and for redirects.
 
         They share their connections, which close once both clients are garbage-collected.
         """
-        owner = clone_client(self._lasting, Client)
+        owner = clone_client(self._template_client, Client)
         responses = owner.namespaced(owner.namespace)
         redirects = owner.namespaced(f"{owner.namespace}-redirects")
-        weakref.finalize(redirects, id, responses).atexit = False  # keeps `responses` until then
+
+        # The first finalizer does nothing but keep `responses` alive for as long as `redirects`.
+        weakref.finalize(redirects, id, responses).atexit = False
         weakref.finalize(responses, _disconnect, owner).atexit = False
         return responses, redirects
 
@@ -75,7 +81,7 @@ class TierclusterCache(BaseCache):
         Each session closes its backend, which sessions in other threads may be using. So the
         connections end with the last call that uses them.
         """
-        self.responses._client, self.redirects._client = self._clients()
+        self.responses._client, self.redirects._client = self._create_clients()
 
 
 def _disconnect(client: Client) -> None:
@@ -108,6 +114,7 @@ class TierclusterDict(BaseStorage[str, Any]):
             self._client.delete(fit(key))
 
     def _ttl(self, value: Any) -> float | None:
+        """Return the seconds for which to keep a response, or None to keep it indefinitely."""
         expires_s = getattr(value, "expires_delta", None)
         if expires_s is None or self._ttl_offset is None:
             return None

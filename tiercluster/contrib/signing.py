@@ -102,14 +102,17 @@ class SignedCodec(ValueCodec):
         return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
 
     def decode(self, data: Buffer, flags: int, encoded_key: bytes = b"") -> Any:
-        if flags == INT:
+        """Verify a value's signature and decode it; NotSigned if no secret matches."""
+        if flags == INT:  # Counters are not signed, because the nodes increment them.
             return self._plain.decode(data, flags)
+
         signature = data[:SIGNATURE_BYTES]
         body = memoryview(data)[SIGNATURE_BYTES:]
         secrets = self._secret.keys()
         for secret in secrets:
             if hmac.compare_digest(signature, _signature(secret, encoded_key, (body,))):
-                return self._plain.decode(body[_start_of_value(body[0]) :], body[0])
+                value_flags = body[0]
+                return self._plain.decode(body[_start_of_value(value_flags) :], value_flags)
         raise NotSigned("the value was not signed for this key with any hmac_key")
 
     def decode_many(

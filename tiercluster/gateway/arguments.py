@@ -1,4 +1,4 @@
-"""Parses the arguments of commands as Redis does: numbers, times and options."""
+"""Parses the arguments of Redis commands as Redis does: numbers, times and options."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ _FLOAT = re.compile(rb"[-+]?([0-9]{1,2048}+\.?+[0-9]{0,99}|\.[0-9]{1,99})([eE][-
 
 
 def quoted(word: bytes) -> str:
-    """Return the start of a client's word, for an error message."""
+    """Return the start of a command's name or argument as text, for an error message."""
     return word[:MAX_QUOTED_BYTES].decode(errors="replace")
 
 
 def wrong_count(command: str) -> CommandError:
+    """Build the error for a command that was given too many or too few arguments."""
     return CommandError(f"ERR wrong number of arguments for '{command}' command")
 
 
@@ -42,57 +43,75 @@ def decimal(word: bytes) -> Decimal:
     return Decimal(word.decode())
 
 
-def seconds_left(unit: bytes, word: bytes, command: str, least: int = 1) -> float:
+def seconds_left(unit: bytes, argument: bytes, command: str, min_ms: int = 1) -> float:
     """Convert a time argument to seconds from now, which are negative if the time has passed.
 
     Args:
-        unit: A key of MS_PER_UNIT. With those that end in AT, the argument is a Unix time.
-        word: The argument.
-        command: The command's name, for the error.
-        least: The lowest valid argument, in milliseconds.
+        unit: EX or PX for a duration in seconds or milliseconds; EXAT or PXAT for a Unix time.
+        argument: The number that the client has sent.
+        command: The command's name, for the error message.
+        min_ms: The lowest valid argument, in milliseconds.
     """
     now_ms = int(1000 * time.time())
-    given_ms = integer(word) * MS_PER_UNIT[unit]
-    end_ms = given_ms if unit.endswith(b"AT") else now_ms + given_ms
-    if given_ms < least or end_ms not in INT64:
+    argument_ms = integer(argument) * MS_PER_UNIT[unit]
+    is_unix_time = unit in (b"EXAT", b"PXAT")
+    expires_at_ms = argument_ms if is_unix_time else now_ms + argument_ms
+
+    if argument_ms < min_ms or expires_at_ms not in INT64:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
-    return (end_ms - now_ms) / 1000
+    return (expires_at_ms - now_ms) / 1000
 
 
 class Options(NamedTuple):
-    """The options of SET or GETEX.
+    """The options of SET or GETEX, in capitals.
 
     Attributes:
-        flags: Those that do not concern the expiry, such as NX, in capitals.
-        expiry: The one that does, such as EX or KEEPTTL; empty if there is none.
-        time: Its argument, if it takes one.
+        flags: The options that do not concern the expiry, such as NX.
+        expiry: The option that sets the expiry, such as EX or KEEPTTL, if there is one.
+        expiry_argument: The time that follows that option, if it takes one.
     """
 
     flags: Collection[bytes]
-    expiry: bytes
-    time: bytes
+    expiry: bytes | None
+    expiry_argument: bytes | None
 
     def ttl(self, command: str) -> float | None:
         """Return the seconds until the expiry, or None if no time was given."""
-        return seconds_left(self.expiry, self.time, command) if self.expiry in MS_PER_UNIT else None
+        if self.expiry is None or self.expiry_argument is None:
+            return None
+        return seconds_left(self.expiry, self.expiry_argument, command)
 
 
-def options(words: Sequence[bytes], known_flags: Collection[bytes], untimed: bytes) -> Options:
-    """Parse options. ``untimed`` is the command's expiry option that takes no argument."""
+def parse_options(
+    arguments: Sequence[bytes], known_flags: Collection[bytes], untimed_expiry: bytes
+) -> Options:
+    """Parse the options of SET or GETEX, or raise CommandError if their syntax is invalid.
+
+    Args:
+        arguments: The arguments that follow the command's key or value.
+        known_flags: The command's options that do not concern the expiry.
+        untimed_expiry: The command's expiry option that takes no time, such as KEEPTTL.
+    """
     flags = set()
-    expiry = b""
-    argument = b""
-    rest = iter(words)
-    for word in map(bytes.upper, rest):
-        if word in known_flags:
-            flags.add(word)
-        elif expiry and word != expiry:
+    expiry = None
+    expiry_argument = None
+
+    remaining = iter(arguments)
+    for argument in remaining:
+        option = argument.upper()
+        if option in known_flags:
+            flags.add(option)
+            continue
+
+        is_expiry_option = option == untimed_expiry or option in MS_PER_UNIT
+        conflicts_with_earlier = expiry is not None and option != expiry
+        if not is_expiry_option or conflicts_with_earlier:
             raise CommandError(SYNTAX)
-        elif word == untimed:
-            expiry = word
-        elif word in MS_PER_UNIT and (following := next(rest, None)) is not None:
-            expiry = word
-            argument = following
-        else:
-            raise CommandError(SYNTAX)
-    return Options(flags, expiry, argument)
+
+        expiry = option
+        if option in MS_PER_UNIT:
+            expiry_argument = next(remaining, None)
+            if expiry_argument is None:
+                raise CommandError(SYNTAX)
+
+    return Options(flags, expiry, expiry_argument)

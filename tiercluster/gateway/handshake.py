@@ -1,9 +1,10 @@
-"""The commands that clients send when they connect, which touch no key."""
+"""The Redis commands that clients send when they connect, which touch no key."""
 
 from __future__ import annotations
 
 import hmac
 import re
+from collections import deque
 
 from tiercluster import __version__
 
@@ -21,7 +22,7 @@ INFO = (
     "# Replication\r\nrole:master\r\n"
 )
 
-_NAME = re.compile(rb"[!-~]{0,1024}")
+_VALID_CLIENT_NAME = re.compile(rb"[!-~]{0,1024}")
 
 
 async def ping(session: Session, message: bytes | None = None) -> Reply:
@@ -36,12 +37,12 @@ async def info(session: Session, *sections: bytes) -> Reply:
     return INFO.encode()
 
 
-async def command(session: Session, *words: bytes) -> Reply:
-    """Describe no command. Clients ask only to offer hints, or to route within a Redis Cluster."""
+async def command(session: Session, *arguments: bytes) -> Reply:
+    """Run COMMAND, with an empty result. Clients need it only for hints, or for Redis Cluster."""
     return []
 
 
-async def quit_(session: Session, *words: bytes) -> Reply:
+async def quit_(session: Session, *arguments: bytes) -> Reply:
     session.phase = Phase.CLOSING
     return "OK"
 
@@ -55,36 +56,41 @@ async def select(session: Session, database: bytes) -> Reply:
 
 
 async def auth(session: Session, first: bytes, *more: bytes) -> Reply:
+    """Run ``AUTH [username] password``. The only user is "default"."""
     if len(more) > 1:
         raise CommandError(SYNTAX)
-    wanted = session.gateway.password
-    if not wanted and not more:
+
+    expected_password = session.gateway.password
+    if more:
+        user = first
+        password = more[0]
+    elif expected_password:
+        user = USER
+        password = first
+    else:
         raise CommandError(
             "ERR AUTH <password> called without any password configured for the default user. "
             "Are you sure your configuration is correct?"
         )
-    user, password = (USER, first, *more)[-2:]
-    if user != USER or (wanted and not hmac.compare_digest(password, wanted)):
+
+    is_password_valid = not expected_password or hmac.compare_digest(password, expected_password)
+    if user != USER or not is_password_valid:
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
+
     session.phase = Phase.READY
     return "OK"
 
 
-async def hello(session: Session, version: bytes | None = None, *words: bytes) -> Reply:
+async def hello(session: Session, version: bytes | None = None, *options: bytes) -> Reply:
+    """Run ``HELLO [version [options]]``: choose the protocol version, and describe the server."""
     protocol = session.protocol if version is None else integer(version, "Protocol version")
     if protocol not in (2, 3):
         raise CommandError("NOPROTO unsupported protocol version")
-    rest = iter(words)
-    for option in rest:
-        match option.upper(), next(rest, None):
-            case b"AUTH", bytes(user) if (password := next(rest, None)) is not None:
-                await auth(session, user, password)
-            case b"SETNAME", bytes(name):
-                await client(session, option, name)
-            case _:
-                raise CommandError(f"ERR Syntax error in HELLO option '{quoted(option)}'")
+
+    await _apply_hello_options(session, options)
     if session.phase is Phase.UNAUTHENTICATED:
         raise CommandError(NOT_AUTHENTICATED)
+
     session.protocol = protocol
     return {
         b"server": b"redis",
@@ -97,14 +103,30 @@ async def hello(session: Session, version: bytes | None = None, *words: bytes) -
     }
 
 
-async def client(session: Session, subcommand: bytes, *words: bytes) -> Reply:
-    match subcommand.upper(), words:
+async def _apply_hello_options(session: Session, options: tuple[bytes, ...]) -> None:
+    """Apply HELLO's options ``AUTH username password`` and ``SETNAME name``, in their order."""
+    remaining = deque(options)
+    while remaining:
+        option = remaining.popleft()
+        if option.upper() == b"AUTH" and len(remaining) >= 2:
+            user = remaining.popleft()
+            password = remaining.popleft()
+            await auth(session, user, password)
+        elif option.upper() == b"SETNAME" and remaining:
+            await client(session, b"SETNAME", remaining.popleft())
+        else:
+            raise CommandError(f"ERR Syntax error in HELLO option '{quoted(option)}'")
+
+
+async def client(session: Session, subcommand: bytes, *arguments: bytes) -> Reply:
+    """Run the subcommands of CLIENT that client libraries send when they connect."""
+    match subcommand.upper(), arguments:
         case b"ID", ():
             return session.id
         case b"GETNAME", ():
             return session.name or None
         case b"SETNAME", (name,):
-            if not _NAME.fullmatch(name):
+            if not _VALID_CLIENT_NAME.fullmatch(name):
                 raise CommandError(
                     "ERR Client names cannot contain spaces, newlines or special characters."
                 )

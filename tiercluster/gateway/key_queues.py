@@ -1,4 +1,4 @@
-"""Makes the changes of each key run one at a time, in the order in which they began.
+"""Makes the commands that change a key run one at a time, in the order in which they began.
 
 Without this, a SET could undo a later one that was acknowledged:
 
@@ -16,41 +16,49 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from .resp import CommandError, Reply
 
-MAX_WAIT_S = 30.0  # in an outage, the timeouts of all who wait for a key would otherwise add up
+MAX_WAIT_S = 30.0  # in an outage, the timeouts of all queued commands would otherwise add up
 
 
 class KeyQueues:
-    """The queue of each key that is being changed."""
+    """A queue of commands for each key that is being changed."""
 
     def __init__(self) -> None:
-        self._last: dict[bytes, asyncio.Event] = {}  # set when the last in the queue has ended
+        # For each key, an event that is set when the last command in its queue has finished.
+        self._last_in_queue: dict[bytes, asyncio.Event] = {}
 
     async def run(self, keys: Sequence[bytes], command: Callable[[], Awaitable[Reply]]) -> Reply:
-        """Run a command after all earlier ones with any of these keys; CommandError if too late.
+        """Run a command once all earlier commands with any of these keys have finished.
 
         The command joins all its queues at once. With a lock for each key, it could be overtaken
         at one key while it waits for another.
+
+        Raises:
+            CommandError: The wait took longer than MAX_WAIT_S, and the command was not run.
         """
-        earlier = {self._last[key] for key in keys if key in self._last}
-        ended = asyncio.Event()
-        self._last.update(dict.fromkeys(keys, ended))
+        predecessors = {self._last_in_queue[key] for key in keys if key in self._last_in_queue}
+        finished = asyncio.Event()
+        for key in keys:
+            self._last_in_queue[key] = finished
+
         try:
-            if earlier:
-                await _wait_for(earlier)
+            if predecessors:
+                await _wait_for(predecessors)
             return await command()
         finally:
-            ended.set()
+            finished.set()
             for key in keys:
-                if self._last.get(key) is ended:
-                    del self._last[key]
+                if self._last_in_queue.get(key) is finished:  # No later command is waiting.
+                    del self._last_in_queue[key]
 
 
-async def _wait_for(earlier: set[asyncio.Event]) -> None:
-    # The wait is not cut short: the next in the queue waits only for this command, and so would
-    # overtake the earlier ones.
-    clock = asyncio.get_running_loop().time
-    began = clock()
-    for ended in earlier:
-        await ended.wait()
-    if clock() - began > MAX_WAIT_S:
+async def _wait_for(predecessors: set[asyncio.Event]) -> None:
+    """Wait until the earlier commands have finished; CommandError if that took too long."""
+    # The wait is never cut short. The next command in the queue waits only for this one, so it
+    # would then overtake the earlier commands.
+    loop = asyncio.get_running_loop()
+    started_at = loop.time()
+    for finished in predecessors:
+        await finished.wait()
+
+    if loop.time() - started_at > MAX_WAIT_S:
         raise CommandError("TRYAGAIN earlier changes of the key took too long; nothing was applied")

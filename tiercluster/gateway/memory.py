@@ -1,4 +1,4 @@
-"""Bounds the memory that all connections hold, by making those with large values wait."""
+"""Limits the memory that the gateway's connections use, by making those with large values wait."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 from .resp import CommandError
 
 BUDGET_BYTES = 512 * 2**20
-ALLOWANCE_BYTES = 256 * 2**10  # of each connection, beside the budget: small requests never wait
-MAX_OPENING = 32  # each may bring 8 MiB, which the budget cannot count before the size is known
+ALLOWANCE_BYTES = 256 * 2**10  # free for each connection, so that small requests never wait
+MAX_OPENING = 32  # each read may fetch 8 MiB, which the budget cannot count in advance
 STUCK_S = 0.1
 
 
@@ -19,76 +19,89 @@ class NoRoom(CommandError):
 
 
 class Budget:
-    """Shares BUDGET_BYTES among connections.
+    """Shares BUDGET_BYTES among connections. Only their use beyond ALLOWANCE_BYTES is charged.
 
     One connection at a time may overdraw the budget. Otherwise half-received requests could fill
     it, and wait for each other forever.
     """
 
     def __init__(self) -> None:
-        self._shares: dict[object, int] = {}
+        self._charged_bytes: dict[object, int] = {}  # by connection
         self._overdrawn_by: object = None
         self._released = asyncio.Event()
 
-    def try_grow(self, holder: object, size_bytes: int) -> bool:
-        """Let ``holder`` have this many bytes in all, or return False if there is no room."""
-        share = size_bytes - ALLOWANCE_BYTES
-        if (more_bytes := share - self._shares.get(holder, 0)) <= 0:
+    def try_grow(self, connection: object, size_bytes: int) -> bool:
+        """Let a connection use this many bytes in total, or return False if there is no room."""
+        charge_bytes = size_bytes - ALLOWANCE_BYTES
+        extra_bytes = charge_bytes - self._charged_bytes.get(connection, 0)
+        if extra_bytes <= 0:
             return True
-        fits = sum(self._shares.values()) + more_bytes <= BUDGET_BYTES
-        if not fits and self._overdrawn_by is not holder:
+
+        fits = sum(self._charged_bytes.values()) + extra_bytes <= BUDGET_BYTES
+        if not fits and self._overdrawn_by is not connection:
             return False
-        self._shares[holder] = share
+
+        self._charged_bytes[connection] = charge_bytes
         return True
 
-    async def grow(self, holder: object, size_bytes: int) -> None:
-        """Wait until ``holder`` may have this many bytes in all."""
-        while not self.try_grow(holder, size_bytes):
+    async def grow(self, connection: object, size_bytes: int) -> None:
+        """Wait until a connection may use this many bytes in total."""
+        while not self.try_grow(connection, size_bytes):
             if self._overdrawn_by is None:
-                self._overdrawn_by = holder
+                self._overdrawn_by = connection
             else:
                 await self._released.wait()
 
-    def shrink(self, holder: object, size_bytes: int) -> None:
-        """Take back what ``holder`` was granted beyond this many bytes."""
-        if holder not in self._shares:
+    def shrink(self, connection: object, size_bytes: int) -> None:
+        """Release whatever a connection was granted beyond this many bytes."""
+        if connection not in self._charged_bytes:
             return
-        share = min(self._shares.pop(holder), size_bytes - ALLOWANCE_BYTES)
-        if share > 0:
-            self._shares[holder] = share
-        if sum(self._shares.values()) <= BUDGET_BYTES:
+
+        old_charge_bytes = self._charged_bytes.pop(connection)
+        new_charge_bytes = min(old_charge_bytes, size_bytes - ALLOWANCE_BYTES)
+        if new_charge_bytes > 0:
+            self._charged_bytes[connection] = new_charge_bytes
+        if sum(self._charged_bytes.values()) <= BUDGET_BYTES:
             self._overdrawn_by = None
+
+        # Wake the connections that are waiting in `grow`.
         self._released.set()
         self._released.clear()
 
 
-class Openings:
-    """Limits the reads whose size is not yet known to MAX_OPENING.
+class OpeningLimit:
+    """Allows at most MAX_OPENING concurrent reads of values whose size is not yet known.
 
-    If all places are taken and no read ends for STUCK_S, those reads wait for a sick node or disk.
-    They then lose their places, so that they do not hold up the reads that can be served.
+    If all permits are taken and no read ends for STUCK_S, those reads are waiting for a failing
+    node or disk. They then lose their permits, so that they do not delay reads that can be served.
     """
 
     def __init__(self) -> None:
-        self._free = asyncio.Semaphore(MAX_OPENING)
-        self._holders: set[object] = set()
-        self._timer: asyncio.TimerHandle | None = None
+        self._semaphore = asyncio.Semaphore(MAX_OPENING)
+        self._permits: set[object] = set()
+        self._revocation_timer: asyncio.TimerHandle | None = None
 
     @asynccontextmanager
-    async def place(self) -> AsyncIterator[None]:
-        await self._free.acquire()
-        self._holders.add(holder := object())
-        if len(self._holders) == MAX_OPENING:
+    async def permit(self) -> AsyncIterator[None]:
+        """Wait for permission to read a value, and hold it during an ``async with`` block."""
+        await self._semaphore.acquire()
+        permit = object()
+        self._permits.add(permit)
+
+        if len(self._permits) == MAX_OPENING:
+            # Revoke all current permits, unless one of the reads ends soon.
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(STUCK_S, self._release, set(self._holders))
+            self._revocation_timer = loop.call_later(STUCK_S, self._release, set(self._permits))
+
         try:
             yield
         finally:
-            self._release({holder})
+            self._release({permit})
 
-    def _release(self, holders: set[object]) -> None:
-        for holder in holders & self._holders:
-            self._holders.remove(holder)
-            self._free.release()
-            if self._timer is not None:
-                self._timer.cancel()
+    def _release(self, permits: set[object]) -> None:
+        """Release these permits, except for any that were already released or revoked."""
+        for permit in permits & self._permits:
+            self._permits.remove(permit)
+            self._semaphore.release()
+            if self._revocation_timer is not None:
+                self._revocation_timer.cancel()

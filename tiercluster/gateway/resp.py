@@ -13,11 +13,12 @@ from tiercluster.errors import AccessDenied, SerializationError, TierclusterErro
 
 MAX_VALUE_BYTES = 512 * 2**20  # as in Redis
 MAX_REQUEST_BYTES = MAX_VALUE_BYTES + 2**20
-KEY_HASH_OVERHEAD_BYTES = 64  # the memory that an empty word takes
+STRING_OVERHEAD_BYTES = 64  # the memory that an empty string in a request takes
 MAX_LINE_BYTES = 32
 CRLF = b"\r\n"
 
-_LENGTH = re.compile(rb"([*$])([0-9]+)\r\n")
+_LENGTH = re.compile(rb"(?P<prefix>[*$])(?P<length>[0-9]+)\r\n")
+_LINE_STARTS = b"*$Pp\r"  # of an array, a string, a plain PING and an empty line
 _NOT_A_REQUEST = "expected an array of strings, as Redis clients send"
 
 
@@ -49,21 +50,21 @@ Reply: TypeAlias = (
 
 
 class Parser:
-    """Splits the bytes of one connection into requests, each a list of words.
+    """Splits the bytes of one connection into requests, each a list of byte strings.
 
     Memory grows only with the bytes that have arrived, never with a length that they announce.
     """
 
     def __init__(self) -> None:
         self._buffer = bytearray()
-        self._words: list[bytes] = []
-        self._words_bytes = 0
-        self._words_left = 0
+        self._request: list[bytes] = []  # the strings of the current request, so far
+        self._request_bytes = 0
+        self._missing_strings = 0
 
     @property
     def size_bytes(self) -> int:
         """The memory taken by unread bytes, and by the request that was begun or returned last."""
-        return len(self._buffer) + self._words_bytes
+        return len(self._buffer) + self._request_bytes
 
     def feed(self, data: bytes) -> None:
         self._buffer += data
@@ -74,51 +75,72 @@ class Parser:
         Raises:
             BadRequest: The bytes are malformed, or announce a request above ``max_bytes``.
         """
-        while not self._words_left:
-            self._words_bytes = 0
-            if not (line := self._line()):
+        # Between requests, read the header "*N", which announces an array of N strings.
+        while self._missing_strings == 0:
+            self._request_bytes = 0
+            line = self._peek_line()
+            if line is None:
                 return None
+
             del self._buffer[: len(line)]
-            if line.strip().upper() == b"PING":  # health checks send it as plain text
+            if line.strip().upper() == b"PING":  # Health checks send it as plain text.
                 return [b"PING"]
-            if line != CRLF:  # `redis-cli --pipe` sends an empty line
-                self._words_left = _length(line, b"*", max_bytes // KEY_HASH_OVERHEAD_BYTES)
-        while self._words_left:
-            if not self._take_word(max_bytes - self._words_bytes):
+            if line != CRLF:  # `redis-cli --pipe` sends an empty line.
+                max_strings = max_bytes // STRING_OVERHEAD_BYTES
+                self._missing_strings = _parse_length(line, prefix=b"*", limit=max_strings)
+
+        while self._missing_strings > 0:
+            if not self._read_string(max_bytes - self._request_bytes):
                 return None
-        words, self._words = self._words, []
-        return words
 
-    def _line(self) -> bytes:
-        """Return the first line of the buffer, or nothing if it is incomplete."""
-        end = self._buffer.find(b"\n", 0, MAX_LINE_BYTES)
-        if end < 0 and (len(self._buffer) >= MAX_LINE_BYTES or self._buffer[:1] not in b"*$Pp\r"):
+        request = self._request
+        self._request = []
+        return request
+
+    def _peek_line(self) -> bytes | None:
+        """Return the first line of the buffer without removing it; None if it is incomplete."""
+        newline_at = self._buffer.find(b"\n", 0, MAX_LINE_BYTES)
+        if newline_at >= 0:
+            return bytes(self._buffer[: newline_at + 1])
+
+        # Do not wait for the rest of a line that cannot become valid.
+        if len(self._buffer) >= MAX_LINE_BYTES or self._buffer[:1] not in _LINE_STARTS:
             raise BadRequest(_NOT_A_REQUEST)
-        return bytes(self._buffer[: end + 1])
+        return None
 
-    def _take_word(self, room_bytes: int) -> bool:
-        """Move a word from the buffer to the request. Return False if it is incomplete."""
-        if not (line := self._line()):
+    def _read_string(self, max_bytes: int) -> bool:
+        """Move one string from the buffer to the request. Return False if it is incomplete.
+
+        A string is sent as a header line "$LENGTH", followed by its bytes and a line break.
+        """
+        header = self._peek_line()
+        if header is None:
             return False
-        size_bytes = _length(line, b"$", min(room_bytes, MAX_VALUE_BYTES))
-        end = len(line) + size_bytes
+
+        size_bytes = _parse_length(header, prefix=b"$", limit=min(max_bytes, MAX_VALUE_BYTES))
+        start = len(header)
+        end = start + size_bytes
         if len(self._buffer) < end + len(CRLF):
             return False
         if not self._buffer.startswith(CRLF, end):
             raise BadRequest("a string is longer than announced")
-        self._words.append(bytes(memoryview(self._buffer)[len(line) : end]))
+
+        self._request.append(bytes(memoryview(self._buffer)[start:end]))
         del self._buffer[: end + len(CRLF)]
-        self._words_bytes += size_bytes + KEY_HASH_OVERHEAD_BYTES
-        self._words_left -= 1
+        self._request_bytes += size_bytes + STRING_OVERHEAD_BYTES
+        self._missing_strings -= 1
         return True
 
 
-def _length(line: bytes, mark: bytes, most: int) -> int:
-    found = _LENGTH.fullmatch(line)
-    if found is None or found[1] != mark:
+def _parse_length(line: bytes, prefix: bytes, limit: int) -> int:
+    """Return the number in a header line such as ``*3``; BadRequest if it is invalid or too big."""
+    header = _LENGTH.fullmatch(line)
+    if header is None or header["prefix"] != prefix:
         raise BadRequest(_NOT_A_REQUEST)
-    if (length := int(found[2])) > most:
-        raise BadRequest(f"the request is too large: a length of {length}, where {most} would fit")
+
+    length = int(header["length"])
+    if length > limit:
+        raise BadRequest(f"the request is too large: a length of {length}, where {limit} would fit")
     return length
 
 
@@ -134,9 +156,13 @@ def encode(reply: Reply, protocol: int) -> Iterator[bytes]:
         case None:
             yield b"_\r\n" if protocol == 3 else b"$-1\r\n"
         case CommandError():
-            yield b"-%b\r\n" % re.sub(r"[\r\n]", " ", str(reply)).encode(errors="replace")
+            single_line = re.sub(r"[\r\n]", " ", str(reply))
+            yield b"-%b\r\n" % single_line.encode(errors="replace")
         case Mapping():
-            yield b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply))
+            if protocol == 3:
+                yield b"%%%d\r\n" % len(reply)
+            else:  # Version 2 has no maps, so names and values alternate in an array.
+                yield b"*%d\r\n" % (2 * len(reply))
             for name, item in reply.items():
                 yield from encode(name, protocol)
                 yield from encode(item, protocol)

@@ -1,4 +1,4 @@
-"""The gateway's sockets: a task for each connection, which answers its requests in order."""
+"""The Redis gateway's server: a task for each connection, which answers its requests in order."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ AUTHENTICATION_S = 60.0  # a person may be typing the password
 STALL_S = 30.0  # a client may pause this long in the middle of a request or a reply
 PATIENT_S = 0.1  # a client that hangs up during a longer command has probably given up
 WRITE_BYTES = 256 * 2**10
-# Of a pipeline. A client whose sending is blocked for seconds times out, and sends it all again.
+# How much of a pipeline is buffered. A client that cannot send for seconds times out and resends.
 READ_AHEAD_BYTES = 64 * 2**20
 
 _log = logging.getLogger("tiercluster")
@@ -50,19 +50,22 @@ async def serving(
         max_connections: Further clients get an error.
     """
     server = _Server(Gateway(cache, password), max_connections)
-    port = await asyncio.get_running_loop().create_server(
+    asyncio_server = await asyncio.get_running_loop().create_server(
         lambda: _Connection(server), sock=listener, backlog=max_connections // 4 + 1
     )
+
     try:
         yield
     finally:
-        port.close()
+        asyncio_server.close()
         for task in server.tasks:
             task.cancel()
         await asyncio.gather(*server.tasks, return_exceptions=True)
 
 
 class _Server:
+    """The limits and the tasks of all connections."""
+
     def __init__(self, gateway: Gateway, max_connections: int) -> None:
         self.gateway = gateway
         self.max_connections = max_connections
@@ -79,19 +82,22 @@ class _Connection(asyncio.Protocol):
     def __init__(self, server: _Server) -> None:
         self._server = server
         phase = Phase.UNAUTHENTICATED if server.gateway.password else Phase.READY
-        self._session = Session(server.gateway, next(server.ids), phase, self._reserve)
+        self._session = Session(server.gateway, next(server.ids), phase, self._reserve_for_reply)
         self._parser = Parser()
         self._reply_bytes = 0
         self._has_input_ended = False
         self._has_given_up = False  # the input has ended during a long command
-        self._progress = asyncio.Event()
+        self._client_activity = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start the task that serves a new client, or refuse the client if there are too many."""
         self._transport = cast(asyncio.Transport, transport)
         tasks = self._server.tasks
         if len(tasks) >= self._server.max_connections:
-            self._refuse("ERR max number of clients reached")
+            self._abort_with_error("ERR max number of clients reached")
             return
+
+        # With a limit of 0, asyncio calls `resume_writing` once the write buffer is empty.
         self._transport.set_write_buffer_limits(0)
         task = asyncio.create_task(self._run())
         tasks.add(task)
@@ -99,113 +105,137 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._parser.feed(data)
-        self._read_ahead()
-        self._progress.set()
+        self._pause_or_resume_reading()
+        self._client_activity.set()
 
     def eof_received(self) -> bool:
         self._has_input_ended = True
-        self._progress.set()
+        self._client_activity.set()
         return True  # the client may still wait for replies
 
     def connection_lost(self, error: Exception | None) -> None:
         self.eof_received()
 
     def resume_writing(self) -> None:
-        self._progress.set()
+        self._client_activity.set()
 
     async def _run(self) -> None:
+        """Serve the client's requests until the connection ends, and then release its memory."""
         try:
             async with asyncio.timeout(AUTHENTICATION_S):
                 while self._session.phase is Phase.UNAUTHENTICATED:
-                    await self._step()
+                    await self._serve_next_request()
+
             while self._session.phase is not Phase.CLOSING:
-                await self._step()
+                await self._serve_next_request()
         except BadRequest as error:
-            self._refuse(f"ERR Protocol error: {error}")
+            self._abort_with_error(f"ERR Protocol error: {error}")
         except (TimeoutError, ConnectionResetError):
-            pass  # the client has stalled or left
+            pass  # The client has stalled or disconnected.
         except Exception as error:  # noqa: BLE001 - a bug must end only this connection
             _log.error("closed a connection after an unexpected %r; please report it", error)
         finally:
             self._transport.abort()
-            self._parser = Parser()  # frees its buffer before the garbage collector would
+            self._parser = Parser()  # Free the old buffer without waiting for garbage collection.
             self._server.budget.shrink(self, 0)
 
-    async def _step(self) -> None:
-        """Answer the next request, or wait for more of it."""
+    async def _serve_next_request(self) -> None:
+        """Answer the next request if it has fully arrived, and otherwise wait for more input."""
         request = self._parser.next_request(self._max_input_bytes)
+
+        # Release the memory of the previous request and its reply.
         self._reply_bytes = 0
-        self._server.budget.shrink(self, self._held_bytes)
-        if request is not None:
-            if self._has_input_ended or not self._transport.is_reading():
-                self._check_connected()
-            self._read_ahead()
-            await self._send(await self._answer(request))
-            await asyncio.sleep(0)  # a flood of commands that never wait must not starve others
-        elif self._has_input_ended:
-            self._session.phase = Phase.CLOSING
-        else:
-            await self._wait()
+        self._server.budget.shrink(self, self._used_bytes)
+
+        if request is None:
+            if self._has_input_ended:
+                self._session.phase = Phase.CLOSING
+            else:
+                await self._wait_for_client()
+            return
+
+        # While asyncio is not reading from the socket, it does not notice a disconnect.
+        if self._has_input_ended or not self._transport.is_reading():
+            self._check_connected()
+        self._pause_or_resume_reading()
+
+        await self._send(await self._answer(request))
+        await asyncio.sleep(0)  # A flood of commands that never wait must not starve other clients.
 
     async def _answer(self, request: list[bytes]) -> Reply:
-        """Run a command, and run it again whenever it has had to wait for memory.
+        """Run a command and return its reply. If memory is short, wait for some and start over.
 
-        A command that waited halfway would keep the values for which there is no room. It would
-        also keep its key's turn, for which the connection that has the memory may be waiting.
+        The command must not pause halfway instead. It would keep the values that do not fit, and
+        would block its key's queue, in which the connection that has the memory may be waiting.
         """
-        # Over a network, the reset of a client that has left comes too late for `_check_connected`.
+        # A client that has given up may have reconnected, so its old writes must not be applied.
+        # Over a real network, `_check_connected` would notice too late that the client has left.
         if self._has_given_up and is_change(request):
             raise ConnectionResetError
-        clock = asyncio.get_running_loop().time
-        patient_until = clock() + PATIENT_S
-        while isinstance(reply := await execute(self._session, request), NoRoom):
-            await self._server.budget.grow(self, self._held_bytes)
+
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        reply = await execute(self._session, request)
+        while isinstance(reply, NoRoom):
+            await self._server.budget.grow(self, self._used_bytes)
             self._reply_bytes = 0
             if self._has_input_ended and is_change(request):
-                break  # its client may have given up, and a new turn would follow newer changes
-        if self._has_input_ended and clock() > patient_until:
+                break  # The client may have given up, and a retry could undo its newer writes.
+            reply = await execute(self._session, request)
+
+        if self._has_input_ended and loop.time() > started_at + PATIENT_S:
             self._has_given_up = True
         return reply
 
-    def _read_ahead(self) -> None:
+    def _pause_or_resume_reading(self) -> None:
         """Accept input that is not needed yet only while there is room for it."""
-        is_short = self._parser.size_bytes <= min(READ_AHEAD_BYTES, self._max_input_bytes)
-        if is_short and self._server.budget.try_grow(self, self._held_bytes):
+        is_within_limit = self._parser.size_bytes <= min(READ_AHEAD_BYTES, self._max_input_bytes)
+        if is_within_limit and self._server.budget.try_grow(self, self._used_bytes):
             self._transport.resume_reading()
         else:
             self._transport.pause_reading()
 
     @property
     def _max_input_bytes(self) -> int:
-        is_stranger = self._session.phase is Phase.UNAUTHENTICATED
-        return MAX_UNAUTHENTICATED_BYTES if is_stranger else MAX_REQUEST_BYTES
+        is_unauthenticated = self._session.phase is Phase.UNAUTHENTICATED
+        return MAX_UNAUTHENTICATED_BYTES if is_unauthenticated else MAX_REQUEST_BYTES
 
     @property
-    def _held_bytes(self) -> int:
+    def _used_bytes(self) -> int:
         return self._parser.size_bytes + self._reply_bytes
 
-    def _reserve(self, size_bytes: int) -> None:
+    def _reserve_for_reply(self, size_bytes: int) -> None:
+        """Let the running command use ``size_bytes`` more memory for values.
+
+        Raises:
+            CommandError: The reply would be too large.
+            NoRoom: The gateway is short of memory, so the command must start again later.
+        """
         if self._reply_bytes + size_bytes > MAX_VALUE_BYTES:
             raise CommandError(
                 f"ERR the reply would exceed {MAX_VALUE_BYTES >> 20} MiB: "
                 "read fewer keys, or use GETRANGE"
             )
+
         self._reply_bytes += size_bytes
-        if not self._server.budget.try_grow(self, self._held_bytes):
+        if not self._server.budget.try_grow(self, self._used_bytes):
             raise NoRoom("TRYAGAIN the gateway was short of memory; nothing was applied")
 
-    async def _wait(self) -> None:
+    async def _wait_for_client(self) -> None:
         """Wait until the client sends or reads something; TimeoutError if it has stalled.
 
         Input is accepted even while a reply is stuck. Many clients send a whole pipeline before
         they read, so both sides would otherwise wait for each other.
         """
-        self._progress.clear()
+        self._client_activity.clear()
         if self._parser.size_bytes <= self._max_input_bytes:
-            await self._server.budget.grow(self, self._held_bytes)
+            await self._server.budget.grow(self, self._used_bytes)
             self._transport.resume_reading()
-        async with asyncio.timeout(STALL_S if self._held_bytes else None):
-            await self._progress.wait()
+
+        # An idle client may wait forever, but not one in the middle of a request or a reply.
+        timeout_s = STALL_S if self._used_bytes else None
+        async with asyncio.timeout(timeout_s):
+            await self._client_activity.wait()
 
     async def _send(self, reply: Reply) -> None:
         """Write a reply in portions of about WRITE_BYTES, so that a large value is not copied."""
@@ -219,11 +249,12 @@ class _Connection(asyncio.Protocol):
         await self._write(portion)
 
     async def _write(self, data: bytearray) -> None:
+        """Write data, and wait until all of it has been passed to the operating system."""
         if self._transport.is_closing():
             raise ConnectionResetError
         self._transport.write(data)
         while self._transport.get_write_buffer_size():
-            await self._wait()
+            await self._wait_for_client()
 
     def _check_connected(self) -> None:
         """Raise ConnectionResetError if the client has left.
@@ -231,10 +262,13 @@ class _Connection(asyncio.Protocol):
         The client may have reconnected, and its old pipeline must not undo newer writes. A closed
         socket answers a reply with a reset, which asyncio would notice only at the next reply.
         """
-        own: socket.socket = self._transport.get_extra_info("socket")
-        if self._transport.is_closing() or own.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        if self._transport.is_closing():
             raise ConnectionResetError
 
-    def _refuse(self, text: str) -> None:
+        client_socket: socket.socket = self._transport.get_extra_info("socket")
+        if client_socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise ConnectionResetError
+
+    def _abort_with_error(self, text: str) -> None:
         self._transport.write(b"".join(encode(CommandError(text), self._session.protocol)))
         self._transport.abort()

@@ -1,4 +1,4 @@
-"""What commands work with: the state of their connection, and that of the whole gateway."""
+"""The state that Redis commands work with: that of their connection, and that of the gateway."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from enum import Enum, auto
 from tiercluster import AsyncClient
 
 from .key_queues import KeyQueues
-from .memory import Openings
+from .memory import OpeningLimit
 
 
 class Gateway:
@@ -20,7 +20,7 @@ class Gateway:
         password: What clients must give with AUTH; empty if they need not.
         scans: The remaining keys of each unfinished SCAN, by its cursor and pattern, oldest first.
         key_queues: The order of the commands that change a key.
-        openings: The reads whose size is not yet known.
+        opening_limit: Limits the concurrent reads of values whose size is not yet known.
     """
 
     def __init__(self, cache: AsyncClient, password: bytes) -> None:
@@ -28,7 +28,7 @@ class Gateway:
         self.password = password
         self.scans: dict[tuple[bytes, bytes], AsyncIterator[str]] = {}
         self.key_queues = KeyQueues()
-        self.openings = Openings()
+        self.opening_limit = OpeningLimit()
 
 
 class Phase(Enum):

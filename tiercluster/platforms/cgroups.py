@@ -80,7 +80,9 @@ def _own_groups(root: Path) -> Iterator[tuple[Path, _Version]]:
     Some may not exist: a container often has its own group mounted in place of the topmost one.
     """
     for line in _read_text(root / "proc/self/cgroup").splitlines():
-        controllers, _, group = line.partition(":")[2].partition(":")
+        # A line is "ID:CONTROLLERS:PATH". Version 2 of cgroups lists no controllers.
+        _id, _, rest = line.partition(":")
+        controllers, _, group = rest.partition(":")
         if not controllers:
             version = _V2
         elif "memory" in controllers.split(","):

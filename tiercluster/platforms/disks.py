@@ -41,13 +41,19 @@ def disk_traffic(directory: str) -> DiskTraffic:
     """
     if sys.platform == "win32":
         return DiskTraffic()
+
     with suppress(OSError, ValueError):
         device = os.stat(directory).st_dev
         with open(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat", "rb") as file:
             counters = [int(word) for word in file.read().split()]
         reads, _, read_sectors, _, writes, _, written_sectors, *_ = counters
         return DiskTraffic(reads, writes, (read_sectors + written_sectors) * SECTOR_BYTES)
-    used = resource.getrusage(resource.RUSAGE_SELF)
+
+    process_usage = resource.getrusage(resource.RUSAGE_SELF)
     if sys.platform == "linux":
-        return DiskTraffic(moved_bytes=(used.ru_inblock + used.ru_oublock) * SECTOR_BYTES)
-    return DiskTraffic(used.ru_inblock, used.ru_oublock)  # other systems count operations
+        return DiskTraffic(
+            moved_bytes=(process_usage.ru_inblock + process_usage.ru_oublock) * SECTOR_BYTES
+        )
+    return DiskTraffic(
+        process_usage.ru_inblock, process_usage.ru_oublock
+    )  # other systems count operations

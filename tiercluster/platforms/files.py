@@ -60,14 +60,16 @@ def write_back(fd: int, start: int, size: int) -> None:
 
     The data is sure to survive a power failure only after `sync_file`.
     """
-    sync = getattr(ctypes.CDLL(None, use_errno=True), "sync_file_range", None)  # Linux
-    if sync is None:
-        os.fsync(fd)
-    elif sync(fd, ctypes.c_int64(start), ctypes.c_int64(size), _WAIT_WRITE_WAIT):
-        number = ctypes.get_errno()
-        if number != errno.ENOSYS:
-            raise OSError(number, os.strerror(number))
-        os.fsync(fd)
+    sync_file_range = getattr(ctypes.CDLL(None, use_errno=True), "sync_file_range", None)
+    if sync_file_range is not None:
+        if sync_file_range(fd, ctypes.c_int64(start), ctypes.c_int64(size), _WAIT_WRITE_WAIT) == 0:
+            return
+        error_code = ctypes.get_errno()
+        if error_code != errno.ENOSYS:
+            raise OSError(error_code, os.strerror(error_code))
+
+    # This system cannot write back a range, so sync the whole file.
+    os.fsync(fd)
 
 
 def drop_cached(fd: int) -> None:
@@ -100,22 +102,28 @@ def read_cached(fd: int, start: int, size: int) -> memoryview | None:
 def open_for_writing() -> set[tuple[int, int]]:
     """Return the device and inode of each file that this process has open for writing only.
 
-    Windows does not list them, so there these are only the files of `logging`'s handlers.
+    Windows does not list open files, so there these are only the files of `logging`'s handlers.
     """
-    found = set()
+    file_ids = set()
     if sys.platform == "win32":
-        for handler in list(getattr(sys.modules.get("logging"), "_handlerList", ())):
-            with suppress(AttributeError, OSError, TypeError, ValueError):
-                status = os.fstat(handler().stream.fileno())
-                found.add((status.st_dev, status.st_ino))
-        return found
-    with suppress(OSError):
-        for descriptor in map(int, os.listdir("/dev/fd")):
-            with suppress(OSError):  # it has been closed since
-                if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY:
-                    status = os.fstat(descriptor)
-                    found.add((status.st_dev, status.st_ino))
-    return found
+        handler_references = getattr(sys.modules.get("logging"), "_handlerList", ())
+        for weak_reference in list(handler_references):
+            with suppress(AttributeError, OSError, TypeError, ValueError):  # It has no open file.
+                status = os.fstat(weak_reference().stream.fileno())
+                file_ids.add((status.st_dev, status.st_ino))
+        return file_ids
+
+    try:
+        descriptors = [int(name) for name in os.listdir("/dev/fd")]
+    except OSError:
+        return file_ids
+
+    for descriptor in descriptors:
+        with suppress(OSError):  # The descriptor may have been closed since it was listed.
+            if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY:
+                status = os.fstat(descriptor)
+                file_ids.add((status.st_dev, status.st_ino))
+    return file_ids
 
 
 def is_null_device(status: os.stat_result) -> bool:

@@ -59,6 +59,7 @@ def _exactly(link: socket, size_bytes: int) -> bytes:
 
 
 def main(table_path: str, *, becomes_orphan: bool) -> None:
+    """Answer the program's requests for hashes over the socket on stdin, until it falls idle."""
     _detach(becomes_orphan=becomes_orphan)
     table = opened_table(table_path)
     link = socket(fileno=0)
@@ -117,14 +118,14 @@ def look_up(table: int, stamp: tuple[int, ...]) -> bytes:
     lock is needed, because a half-written entry fails its checksum.
     """
     try:
-        held = system.pread(table, PLACE_BYTES, _place_of(stamp))
+        entry = system.pread(table, PLACE_BYTES, _offset_in_table(stamp))
     except OSError:
         return b""
-    digest = held[:DIGEST_BYTES]
-    return digest if held == _entry(stamp, digest) else b""
+    digest = entry[:DIGEST_BYTES]
+    return digest if entry == _entry(stamp, digest) else b""
 
 
-def _place_of(stamp: tuple[int, ...]) -> int:
+def _offset_in_table(stamp: tuple[int, ...]) -> int:
     return int.from_bytes(blake3(repr(stamp).encode()).digest()) % PLACES * PLACE_BYTES
 
 
@@ -144,9 +145,9 @@ def answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket 
         with open(system.open(path, flags), "rb", 0) as file:
             status = system.fstat(file.fileno())
             if table is not None and stamp == _stamp(file.fileno()):
-                digest = _remembered(file.fileno(), stamp, table, link)
+                digest = _hash_with_table(file.fileno(), stamp, table, link)
             else:
-                digest = _hashed(file.fileno(), link)
+                digest = _compute_hash(file.fileno(), link)
     except OSError as error:
         if sys.platform == "win32" and isinstance(error, PermissionError):
             raise
@@ -159,27 +160,30 @@ def _stamp(file: int) -> tuple[int, ...]:
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def _remembered(file: int, stamp: tuple[int, ...], table: int, link: socket | None) -> bytes:
+def _hash_with_table(file: int, stamp: tuple[int, ...], table: int, link: socket | None) -> bytes:
     """Return a file's hash from the shared table on disk, computing and storing it if missing.
 
     The table's slot is locked meanwhile, so that workers that start together read the file once.
     """
-    at = _place_of(stamp)
+    offset = _offset_in_table(stamp)
     try:
-        while not _lock(table, at):
+        while not _lock(table, offset):
             _wait(link, WAIT_S)
     except OSError:  # its file system has no locks, or has failed
-        return _hashed(file, link)
+        return _compute_hash(file, link)
+
     try:
-        if digest := look_up(table, stamp):
+        digest = look_up(table, stamp)
+        if digest:
             return digest
-        digest = _hashed(file, link)
-        if _stamp(file) == stamp:
-            _write(table, _entry(stamp, digest), at)
+
+        digest = _compute_hash(file, link)
+        if _stamp(file) == stamp:  # The file has not changed while it was being read.
+            _write(table, _entry(stamp, digest), offset)
         return digest
     finally:
         if sys.platform != "win32":
-            fcntl.lockf(table, fcntl.LOCK_UN, PLACE_BYTES, at)
+            fcntl.lockf(table, fcntl.LOCK_UN, PLACE_BYTES, offset)
 
 
 def _lock(table: int, at: int) -> bool:
@@ -199,7 +203,7 @@ def _write(table: int, data: bytes, at: int) -> None:
         pass
 
 
-def _hashed(file: int, link: socket | None) -> bytes:
+def _compute_hash(file: int, link: socket | None) -> bytes:
     hashed = blake3()
     is_regular = stat.S_ISREG(system.fstat(file).st_mode)
     while is_regular and (data := os.read(file, READ_BYTES)):

@@ -1,4 +1,4 @@
-"""One C library heap for all threads, whose free pages go back to the system.
+"""Tunes the C library's allocator, so that a long-running process returns free memory to the OS.
 
 glibc gives each thread its own heap ("arena"). Entries are allocated in one thread and freed in
 another, so each heap keeps holes that are never reused, and the process grows for hours. A burst,
@@ -23,6 +23,7 @@ M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
 
 HOLE_BYTES = 2**20, 2**18, 2**16, 2**14
+_START_BRK_INDEX = 44  # among the fields of /proc/self/stat that follow the process's name
 
 
 def share_one_heap() -> None:
@@ -31,7 +32,7 @@ def share_one_heap() -> None:
     This does nothing if the operator has set MALLOC_ARENA_MAX, or if the C library has no arenas.
     """
     if "MALLOC_ARENA_MAX" not in os.environ:
-        _set(M_ARENA_MAX, 1)
+        _set_malloc_option(M_ARENA_MAX, 1)
 
 
 def keep_free_pages(size_bytes: int) -> None:
@@ -40,11 +41,11 @@ def keep_free_pages(size_bytes: int) -> None:
     A process that repeatedly allocates and frees large buffers would otherwise take a page fault
     for each of their pages.
     """
-    _set(M_TRIM_THRESHOLD, size_bytes)
-    _set(M_MMAP_THRESHOLD, size_bytes // 2)
+    _set_malloc_option(M_TRIM_THRESHOLD, size_bytes)
+    _set_malloc_option(M_MMAP_THRESHOLD, size_bytes // 2)
 
 
-def _set(option: int, value: int) -> None:
+def _set_malloc_option(option: int, value: int) -> None:
     try:
         ctypes.CDLL(None).mallopt(option, value)
     except (OSError, AttributeError):  # musl, macOS
@@ -59,57 +60,70 @@ def return_free_pages() -> float:
     Returns:
         The seconds that it took, or 0.0 if the C library has no malloc_trim(3).
     """
-    began = perf_counter()
+    started_at = perf_counter()
     try:
         ctypes.CDLL(None).malloc_trim(0)
     except (OSError, AttributeError):  # musl, macOS
         return 0.0
-    return perf_counter() - began
+    return perf_counter() - started_at
 
 
 def return_holes(max_heap_bytes: int) -> Iterator[None]:
-    """Give free heap blocks of 16 KiB and more back to the system, yielding after each.
+    """Give free heap blocks (holes) of 16 KiB and more back to the system, yielding after each.
 
-    Each block is allocated, and its pages are discarded. This does nothing if the thread does not
-    allocate from the heap of brk(2), or if that heap spans more than ``max_heap_bytes``.
+    Each hole is found by allocating it, and its pages are then discarded. This does nothing if the
+    thread does not allocate from the heap of brk(2), or if that heap exceeds ``max_heap_bytes``.
     """
-    try:
-        heap_start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[44])
-    except OSError:  # macOS, or no descriptor is left
+    heap = _heap_addresses()
+    # While we occupy the holes, new entries go on top of the heap. If we did this all the time,
+    # there might always be an entry at the top that keeps the heap from shrinking.
+    if heap is None or len(heap) > max_heap_bytes:
         return
-    function = ctypes.PYFUNCTYPE
-    libc = ctypes.pythonapi
-    heap = range(heap_start, function(c_void_p, c_ssize_t)(("sbrk", libc))(0))
-    # While the holes are taken, new entries go on top of the heap. If that went on for ever, there
-    # might always be one that keeps the top from coming down.
-    if len(heap) > max_heap_bytes:
-        return
-    allocate = function(c_void_p, c_size_t)(("malloc", libc))
-    free = function(None, c_void_p)(("free", libc))
-    taken = []
+
+    malloc = ctypes.PYFUNCTYPE(c_void_p, c_size_t)(("malloc", ctypes.pythonapi))
+    free = ctypes.PYFUNCTYPE(None, c_void_p)(("free", ctypes.pythonapi))
+
+    occupied_holes = []
     for size_bytes in HOLE_BYTES:
-        while (hole := allocate(size_bytes)) and hole + size_bytes in heap:
-            taken.append(hole)
-            _discard_pages(hole, size_bytes)
+        address = malloc(size_bytes)
+        while address and address + size_bytes in heap:
+            occupied_holes.append(address)
+            _discard_pages(address, size_bytes)
             yield
-        free(hole)
-    for hole in taken:
-        free(hole)
+            address = malloc(size_bytes)
+        free(address)  # This block is outside the original heap, so no hole of this size is left.
+
+    for address in occupied_holes:
+        free(address)
         yield
+
+
+def _heap_addresses() -> range | None:
+    """Return the range of addresses in the heap of brk(2), or None if it is unknown."""
+    try:
+        status = Path("/proc/self/stat").read_bytes()
+    except OSError:  # macOS, or no descriptor is left
+        return None
+
+    _, _, fields_after_name = status.rpartition(b")")
+    heap_start = int(fields_after_name.split()[_START_BRK_INDEX])
+    sbrk = ctypes.PYFUNCTYPE(c_void_p, c_ssize_t)(("sbrk", ctypes.pythonapi))
+    return range(heap_start, sbrk(0))
 
 
 def _discard_pages(address: int, size_bytes: int) -> None:
     """Release the whole pages within a block that we have allocated. They then read as zeros."""
-    first = address + (-address % mmap.PAGESIZE)  # rounded up to a page boundary
-    end = address + size_bytes
-    if sys.platform != "win32" and (whole_bytes := end - end % mmap.PAGESIZE - first) > 0:
-        ctypes.pythonapi.madvise(c_void_p(first), c_size_t(whole_bytes), c_int(mmap.MADV_DONTNEED))
+    # Round both ends of the block inwards to page boundaries.
+    start = address + (-address % mmap.PAGESIZE)
+    end = (address + size_bytes) // mmap.PAGESIZE * mmap.PAGESIZE
+    if sys.platform != "win32" and end > start:
+        ctypes.pythonapi.madvise(c_void_p(start), c_size_t(end - start), c_int(mmap.MADV_DONTNEED))
 
 
 def resident_bytes() -> int:
     """Return this process's resident memory without mapped files, or 0 if that is unknown."""
     try:
-        _, pages, of_files, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
+        _, pages, file_pages, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
     except (OSError, ValueError):  # macOS, or no descriptor is left
         return 0
-    return (pages - of_files) * mmap.PAGESIZE
+    return (pages - file_pages) * mmap.PAGESIZE

@@ -60,6 +60,7 @@ def map_file(fd: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, b
     if sys.platform == "win32":
         access = mmap.ACCESS_COPY if is_writable else mmap.ACCESS_READ
         return memoryview(mmap.mmap(fd, size_bytes, access=access)), False, False
+
     # Before Python 3.13 `mmap.mmap` keeps a descriptor, so a program that held a thousand results
     # could open no more files. Hence the C library's function.
     libc = _libc()
@@ -68,12 +69,16 @@ def map_file(fd: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, b
     if address == _MAP_FAILED:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
+
     memory = (ctypes.c_ubyte * size_bytes).from_address(address)
     weakref.finalize(memory, libc.munmap, address, size_bytes).atexit = False
+
     was_in_memory = _is_in_memory(address, size_bytes)
     is_loaded = _load_pages(address, size_bytes)
     view = memoryview(memory).cast("B")
-    return view if is_writable else view.toreadonly(), was_in_memory, is_loaded
+    if not is_writable:
+        view = view.toreadonly()
+    return view, was_in_memory, is_loaded
 
 
 def is_cached(fd: int, start: int, size_bytes: int) -> bool:

@@ -25,10 +25,13 @@ def enter_mount_namespace() -> None:
     """
     user = os.geteuid()
     group = os.getegid()
-    flags = _CLONE_NEWNS if user == 0 else _CLONE_NEWNS | _CLONE_NEWUSER
+    is_root = user == 0
+
+    flags = _CLONE_NEWNS if is_root else _CLONE_NEWNS | _CLONE_NEWUSER
     if ctypes.CDLL(None, use_errno=True).unshare(flags) != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    if user != 0:
+
+    if not is_root:  # Map this user and group to root in the new user namespace.
         (OWN_PROCESS / "setgroups").write_text("deny", encoding="ascii")
         (OWN_PROCESS / "uid_map").write_text(f"0 {user} 1", encoding="ascii")
         (OWN_PROCESS / "gid_map").write_text(f"0 {group} 1", encoding="ascii")

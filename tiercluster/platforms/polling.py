@@ -1,4 +1,4 @@
-"""Waiting for descriptors.
+"""Portable ways to wait until file descriptors or sockets are ready.
 
 macOS has no epoll. Windows has only `select`, and only for sockets.
 
@@ -43,15 +43,20 @@ def must_poll() -> bool:
 
 def wait_for_descriptors(descriptors: list[int], writers: list[int], seconds: float) -> None:
     """Wait until a descriptor is readable, or one that is also in ``writers`` is writable."""
-    if sys.platform == "win32" and not descriptors:  # which `select` would refuse
+    if sys.platform == "win32" and not descriptors:  # `select` refuses empty lists on Windows.
         time.sleep(seconds)
         return
+
     if sys.platform == "win32" or not hasattr(select, "poll"):
         select.select(descriptors, writers, (), seconds)
         return
+
     poll = select.poll()
     for descriptor in descriptors:
-        poll.register(descriptor, select.POLLIN | (select.POLLOUT if descriptor in writers else 0))
+        events = select.POLLIN
+        if descriptor in writers:
+            events |= select.POLLOUT
+        poll.register(descriptor, events)
     poll.poll(int(seconds * 1000))
 
 
@@ -64,16 +69,18 @@ def pollable_pipe() -> tuple[RawIOBase, RawIOBase]:
         OSError: The process has no descriptors left.
     """
     if sys.platform == "win32":
+        # Windows can wait only for sockets. They stay open until their file objects are closed.
         reader, writer = socket.socketpair()
-        with reader, writer:  # their files keep them open
+        with reader, writer:
             reader.settimeout(0)
             writer.settimeout(0)
             writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            return reader.makefile("rb", 0), writer.makefile("wb", 0)
-    reading, writing = os.pipe()
-    os.set_blocking(reading, False)
-    os.set_blocking(writing, False)
-    return FileIO(reading), FileIO(writing, "w")
+            return reader.makefile("rb", buffering=0), writer.makefile("wb", buffering=0)
+
+    read_descriptor, write_descriptor = os.pipe()
+    os.set_blocking(read_descriptor, False)
+    os.set_blocking(write_descriptor, False)
+    return FileIO(read_descriptor), FileIO(write_descriptor, "w")
 
 
 def watches_descriptors(loop: object) -> bool:

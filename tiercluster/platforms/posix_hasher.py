@@ -49,19 +49,21 @@ class Hasher:
         is_busy = _children_started[os.getpid()] > MAX_SINGLE_USE_HELPERS
         self._is_single_use = not is_orphan and not is_busy
 
-        self._link, theirs = _socket.socketpair()
+        self._link, helper_socket = _socket.socketpair()
         self._identity = self._identity_now()
         try:
             # Override `socket.setdefaulttimeout`.
             self._link.setblocking(True)  # noqa: FBT003 - positional-only
-            theirs.setblocking(True)  # noqa: FBT003 - positional-only
+            helper_socket.setblocking(True)  # noqa: FBT003 - positional-only
             prevent_sigpipe(self._link)
-            self._group = _spawn(find_python(), table_path, theirs.fileno(), is_orphan=is_orphan)
+            self._group = _spawn(
+                find_python(), table_path, helper_socket.fileno(), is_orphan=is_orphan
+            )
         except BaseException:
             self._link.close()
             raise
         finally:
-            theirs.close()
+            helper_socket.close()
 
         if is_orphan:
             self._collect_child()  # which has only forked the helper

@@ -30,15 +30,15 @@ def pin(fd: int, offset: int) -> Iterator[None]:
     not end it. If the system cannot take such a lock, the block runs without it.
     """
     pid = os.getpid()
-    _set(fd, offset, is_held=True)
+    _set_lock(fd, offset, is_held=True)
     try:
         yield
     finally:
         if pid == os.getpid():  # the child of a fork would end the lock of its parent
-            _set(fd, offset, is_held=False)
+            _set_lock(fd, offset, is_held=False)
 
 
-def _set(fd: int, offset: int, *, is_held: bool) -> None:
+def _set_lock(fd: int, offset: int, *, is_held: bool) -> None:
     if sys.platform != "win32":
         kind = fcntl.F_RDLCK if is_held else fcntl.F_UNLCK
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Sends and receives that neither wait nor raise a signal.
+"""Socket helpers for sends and receives that neither block nor raise SIGPIPE, on every system.
 
 Every system obeys AT_ONCE in a receive, but macOS ignores it in a send. So a send that must not
 wait needs either a non-blocking socket, or one from `tcp_socket`. Windows has no such flag,
@@ -71,10 +71,12 @@ def start_connecting(connection: _socket.socket, address: tuple[str, int], wait_
         address: An IP address and a port.
         wait_ms: The longest wait of a later receive without AT_ONCE.
     """
-    may_block = sys.platform != "win32"  # where a timeout leaves a socket unusable
+    may_block = sys.platform != "win32"  # On Windows, a timeout leaves a socket unusable.
     if may_block:
-        timeval = struct.pack("@ll", *divmod(wait_ms * 1000, 10**6))
+        seconds, microseconds = divmod(wait_ms * 1000, 10**6)
+        timeval = struct.pack("@ll", seconds, microseconds)
         connection.setsockopt(_socket.SOL_SOCKET, _socket.SO_RCVTIMEO, timeval)
+
     connection.settimeout(0)
     connection.connect_ex(address)
     connection.setblocking(may_block)

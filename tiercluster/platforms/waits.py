@@ -1,4 +1,4 @@
-"""Whether a thread has waited for something, or was only kept from the processor."""
+"""Tells whether a thread has blocked on something, or was only waiting for a processor."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ if sys.platform != "win32":
     import resource
     from time import clock_gettime
 
+_THREAD_CPU_CLOCK = 6  # Linux's CPUCLOCK_PERTHREAD_MASK | CPUCLOCK_SCHED
 _readings = itertools.count()
 
 
@@ -39,17 +40,28 @@ class Delays(NamedTuple):
 
 
 def read_delays() -> Delays:
-    """Return the scheduler's figures for this thread and the others; zeros except on Linux."""
+    """Measure how long this thread has waited for a processor, and what other threads have used.
+
+    All figures are zero except on Linux.
+    """
     if sys.platform != "linux":
-        return Delays(0.0, {}, 0.0)
+        return Delays(queued_s=0.0, rivals_s={}, rest_s=0.0)
+
     queued_s = 0.0
     with suppress(OSError), FileIO("/proc/thread-self/schedstat") as file:
-        queued_s = int(file.readall().split()[1]) / 1e9
-    python_s = {}
-    for thread_id in filter(None, (thread.native_id for thread in threading.enumerate())):
-        # The kernel's id of a thread's clock. `pthread_getcpuclockid` may crash if it has ended.
-        with suppress(OSError):
-            python_s[thread_id] = clock_gettime(~thread_id << 3 | 6)
-    python_s.pop(threading.get_native_id(), None)
-    python_total_s = thread_time() + sum(python_s.values())
-    return Delays(queued_s, python_s, process_time() - python_total_s)
+        _running_ns, queued_ns, *_ = file.readall().split()
+        queued_s = int(queued_ns) / 1e9
+
+    cpu_s_by_thread = {}
+    for thread in threading.enumerate():
+        thread_id = thread.native_id
+        if thread_id:
+            # Compute the id of the thread's CPU clock as the kernel does. The usual way,
+            # `pthread_getcpuclockid`, may crash if the thread has ended.
+            clock_id = (~thread_id << 3) | _THREAD_CPU_CLOCK
+            with suppress(OSError):
+                cpu_s_by_thread[thread_id] = clock_gettime(clock_id)
+    cpu_s_by_thread.pop(threading.get_native_id(), None)
+
+    python_threads_s = thread_time() + sum(cpu_s_by_thread.values())
+    return Delays(queued_s, rivals_s=cpu_s_by_thread, rest_s=process_time() - python_threads_s)

@@ -15,10 +15,12 @@ from binascii import crc32
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from ctypes import c_int64
-from ctypes.wintypes import DWORD, HANDLE
+from ctypes.wintypes import DWORD, HANDLE, LPCWSTR, LPVOID
 from functools import cache
 from io import FileIO
 from typing import Any
+
+from .c_functions import declare_function
 
 assert sys.platform == "win32"
 
@@ -48,8 +50,21 @@ _TICKS_TO_1970 = 116_444_736_000_000_000
 _LOCKED_BYTE = 2**62  # far beyond any data, because nobody else can read a locked byte
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
-_kernel.CreateFileW.restype = HANDLE
 _kernel.ReOpenFile.restype = HANDLE
+_create_file = declare_function(
+    _kernel,
+    "CreateFileW",
+    result_type=HANDLE,
+    parameters={
+        "path": LPCWSTR,
+        "access": DWORD,
+        "sharing": DWORD,
+        "security": LPVOID,
+        "disposition": DWORD,
+        "options": DWORD,
+        "template": HANDLE,
+    },
+)
 _position_locks: dict[int, threading.RLock] = {}  # by descriptor, whose numbers are reused
 
 
@@ -80,12 +95,24 @@ def open(path: str | bytes | os.PathLike[str], flags: int, mode: int = 0o777) ->
 
 
 def _open(path: str, access: int, flags: int) -> int:
+    """Open a file with Windows' ``access`` rights and POSIX's ``flags``; return its descriptor."""
     sharing = _SHARE_READ_WRITE if flags & O_DIRECTORY else _SHARE_ALL
     disposition = _DISPOSITIONS[flags & (os.O_CREAT | os.O_EXCL | os.O_TRUNC)]
-    options = _BACKUP_SEMANTICS | (_OPEN_REPARSE_POINT if flags & O_NOFOLLOW else 0)
+    options = _BACKUP_SEMANTICS
+    if flags & O_NOFOLLOW:
+        options |= _OPEN_REPARSE_POINT
+
     if "\0" in path:
         raise ValueError("embedded null character")
-    handle = _kernel.CreateFileW(path, DWORD(access), sharing, None, disposition, options, None)
+    handle = _create_file(
+        path=path,
+        access=access,
+        sharing=sharing,
+        security=None,
+        disposition=disposition,
+        options=options,
+        template=None,
+    )
     return _descriptor_of(handle, path)
 
 
@@ -127,15 +154,19 @@ def fstat(fd: int) -> os.stat_result:
     FAT keeps no such time, so there it is the time of modification.
     """
     status = os.fstat(fd)
-    info = (c_int64 * 5)()
+
+    info = (c_int64 * 5)()  # a FILE_BASIC_INFO structure
     _kernel.GetFileInformationByHandleEx(
         _handle_of(fd), _FILE_BASIC_INFO, info, ctypes.sizeof(info)
     )
     _created, _accessed, _written, changed, _attributes = info
     changed_ns = (changed - _TICKS_TO_1970) * _TICK_NS if changed else status.st_mtime_ns
-    reduced: Any = status.__reduce__()
-    fields, named = reduced[1]
-    return os.stat_result(fields, named | {"st_ctime": changed_ns / 1e9, "st_ctime_ns": changed_ns})
+
+    # A `stat_result` is immutable, so rebuild it from the arguments that pickle would use.
+    pickle_recipe: Any = status.__reduce__()
+    _class, (positional_fields, named_fields) = pickle_recipe
+    corrections = {"st_ctime": changed_ns / 1e9, "st_ctime_ns": changed_ns}
+    return os.stat_result(positional_fields, named_fields | corrections)
 
 
 def utime(fd: int, *, ns: tuple[int, int]) -> None:
@@ -157,31 +188,32 @@ def fchmod(fd: int, mode: int) -> None:
 
 
 @contextmanager
-def _positioned(fd: int, offset: int) -> Iterator[None]:
+def _seek_temporarily(fd: int, offset: int) -> Iterator[None]:
+    """Move a file's position during a ``with`` block, and keep other threads from moving it."""
     with _position_locks.setdefault(fd, threading.RLock()):
-        before = os.lseek(fd, 0, os.SEEK_CUR)
+        old_offset = os.lseek(fd, 0, os.SEEK_CUR)
         try:
             os.lseek(fd, offset, os.SEEK_SET)
             yield
         finally:
-            os.lseek(fd, before, os.SEEK_SET)
+            os.lseek(fd, old_offset, os.SEEK_SET)
 
 
 def pread(fd: int, count: int, offset: int) -> bytes:
     """Read up to ``count`` bytes at an offset, without moving the file's position."""
-    with _positioned(fd, offset):
+    with _seek_temporarily(fd, offset):
         return os.read(fd, count)
 
 
 def preadv(fd: int, buffers: Iterable[memoryview], offset: int) -> int:
     """Fill the buffers, and return the number of bytes read."""
-    with _positioned(fd, offset), FileIO(fd, closefd=False) as file:
+    with _seek_temporarily(fd, offset), FileIO(fd, closefd=False) as file:
         return sum(file.readinto(buffer) or 0 for buffer in buffers)
 
 
 def pwrite(fd: int, data: bytes | memoryview, offset: int) -> int:
     """Write the data, and return the number of bytes written."""
-    with _positioned(fd, offset):
+    with _seek_temporarily(fd, offset):
         return os.write(fd, data)
 
 
@@ -195,10 +227,12 @@ def pwritev(fd: int, buffers: Iterable[memoryview], offset: int) -> int:
 
 def flock(fd: int, operation: int) -> None:
     """Take or release a lock, like `fcntl.flock`. The locks of `msvcrt` cannot be shared."""
-    place = ctypes.byref(_Overlapped(offset=_LOCKED_BYTE))
+    # Windows locks ranges of bytes. The arguments 0, 1, 0 below mean a range of one byte.
+    range_start = ctypes.byref(_Overlapped(offset=_LOCKED_BYTE))
     if operation == LOCK_UN:
-        _kernel.UnlockFileEx(_handle_of(fd), 0, 1, 0, place)  # fails if it was not held
-    elif not _kernel.LockFileEx(_handle_of(fd), operation, 0, 1, 0, place):
+        # The result is ignored: releasing a lock that is not held is not an error in POSIX.
+        _kernel.UnlockFileEx(_handle_of(fd), 0, 1, 0, range_start)
+    elif not _kernel.LockFileEx(_handle_of(fd), operation, 0, 1, 0, range_start):
         error = _last_error()
         if error.winerror == _LOCK_VIOLATION:
             raise BlockingIOError(errno.EAGAIN, error.strerror)

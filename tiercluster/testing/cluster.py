@@ -60,14 +60,18 @@ class Cluster(Nodes):
             raise ValueError(f"a cluster needs at least one node, not {nodes}")
         if isinstance(flags, str):
             raise TypeError(f"flags must be a list, such as {flags.split()}")
+
         flags = ["--allow-faults", *flags]
         if any(flag.startswith("--shards") for flag in flags):
             raise ValueError("a test cluster has no ports for shards: use more nodes instead")
-        temporary = Path(tempfile.gettempdir(), f"tiercluster-test-{secrets.token_hex(6)}")
-        super().__init__(Path(directory or temporary).absolute(), nodes, flags)
+
+        temporary_directory = Path(
+            tempfile.gettempdir(), f"tiercluster-test-{secrets.token_hex(6)}"
+        )
+        super().__init__(Path(directory or temporary_directory).absolute(), nodes, flags)
         self._is_temporary = not directory
         self._is_closed = False
-        self._failed: set[str] = set()
+        self._failed_tiers: set[str] = set()
         self._cleanup = ExitStack()
 
     def __repr__(self) -> str:
@@ -87,13 +91,16 @@ class Cluster(Nodes):
         self.close()
 
     def _start(self) -> None:
+        """Launch all nodes in a process group that dies with us, and wait until all is healthy."""
         if self.processes or self._is_closed:
             raise RuntimeError("a Cluster can be started only once: create another")
-        doomed = doomed_group(self.directory if self._is_temporary else None)
-        self._group = self._cleanup.enter_context(doomed)
-        self.directory.mkdir(0o700, parents=True, exist_ok=not self._is_temporary)
+
+        directory_to_remove = self.directory if self._is_temporary else None
+        self._group = self._cleanup.enter_context(doomed_group(directory_to_remove))
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=not self._is_temporary)
+
         self.launch(*self.ids)
-        self._wait_until_stable(self.ids)
+        self._wait_until_stable(starting=self.ids)
 
     def close(self) -> None:
         """Kill the nodes and remove the temporary directory, as leaving the block does."""
@@ -110,11 +117,11 @@ class Cluster(Nodes):
 
     def address(self, node: str = "n1") -> str:
         """Return one node's ``HOST:PORT``."""
-        return f"{self.host(node)}:{self.ports[self._known(node)].client}"
+        return f"{self.host(node)}:{self.ports[self._require_node(node)].client}"
 
     def dashboard_url(self, node: str = "n1") -> str:
         """Return the URL of a node's dashboard. Its metrics are at ``/metrics`` below it."""
-        return f"http://{self.host(node)}:{self.ports[self._known(node)].http}"
+        return f"http://{self.host(node)}:{self.ports[self._require_node(node)].http}"
 
     def client(self, **options: Any) -> Client:
         """Return a new client, which the caller must close.
@@ -132,7 +139,7 @@ class Cluster(Nodes):
         """Return everything that a node has logged, as one JSON object per line."""
         if self._is_temporary or not self.processes:  # else the logs are kept
             self._check_open()
-        return self.processes[self._known(node)].err.read_text(errors="replace")
+        return self.processes[self._require_node(node)].err.read_text(errors="replace")
 
     # --- faults ---------------------------------------------------------------------------------
 
@@ -147,7 +154,7 @@ class Cluster(Nodes):
             ClusterError: If the cluster does not react in time.
         """
         self._set_fault(ref, "eio")
-        self._failed.add(ref)
+        self._failed_tiers.add(ref)
         self._wait_until_stable()
 
     def heal_tier(self, ref: str) -> None:
@@ -161,7 +168,7 @@ class Cluster(Nodes):
             ClusterError: If the cluster does not recover in time.
         """
         self._set_fault(ref, "")
-        self._failed.discard(ref)
+        self._failed_tiers.discard(ref)
         self._wait_until_stable()
 
     def kill_node(self, node: str, *more: str) -> None:
@@ -178,9 +185,12 @@ class Cluster(Nodes):
             ClusterError: If the cluster does not react in time.
         """
         self._check_open()
-        for victim in list(map(self._known, (node, *more))):
+        victims = [self._require_node(name) for name in (node, *more)]
+
+        for victim in victims:
             self.processes[victim].kill()
-            self._failed -= {f"{victim}/{tier}" for tier in TIERS}  # a fault ends with its process
+            # An injected fault ends with its process.
+            self._failed_tiers -= {f"{victim}/{tier}" for tier in TIERS}
         self._wait_until_stable()
 
     def restart_node(self, *nodes: str) -> None:
@@ -196,13 +206,17 @@ class Cluster(Nodes):
             ValueError: If there is no such node, if it is running, or if these nodes are too few.
             ClusterError: If a node does not start, or the cluster does not recover in time.
         """
-        starting = sorted(set(map(self._known, nodes)))
+        starting = sorted({self._require_node(node) for node in nodes})
         running = self._running()
-        if twice := [node for node in starting if node in running]:
-            raise ValueError(f"{twice[0]} is running: call kill_node({twice[0]!r}) first")
-        if 2 * (len(starting) + len(running)) <= len(self.ids):
+        for node in starting:
+            if node in running:
+                raise ValueError(f"{node} is running: call kill_node({node!r}) first")
+
+        will_have_majority = len(starting) + len(running) > len(self.ids) / 2
+        if not will_have_majority:
             dead = ", ".join(repr(node) for node in self.ids if node not in running)
             raise ValueError(f"a node cannot start without a quorum: call restart_node({dead})")
+
         self._check_open()
         self.launch(*starting)
         self._wait_until_stable(starting)
@@ -211,7 +225,8 @@ class Cluster(Nodes):
         if self._is_closed or not self.processes:
             raise RuntimeError("the cluster is not running: use it in a `with` block")
 
-    def _known(self, node: str) -> str:
+    def _require_node(self, node: str) -> str:
+        """Return ``node`` unchanged, or raise ValueError if the cluster has no such node."""
         if node not in self.ports:
             raise ValueError(f"there is no node {node!r}; the nodes are {', '.join(self.ids)}")
         return node
@@ -225,29 +240,41 @@ class Cluster(Nodes):
         return Admin(map(self.address, nodes), TIMEOUT_S)
 
     def _set_fault(self, ref: str, kind: str) -> None:
+        """Inject a fault of this kind into the tier ``ref``. An empty kind ends the fault."""
         node, _, tier = ref.partition("/")
         if tier not in TIERS:
             raise ValueError(f"{ref!r} is not a tier: expected NODE/hot, NODE/warm or NODE/cold")
+
         self._check_open()
-        if not self.is_alive(self._known(node)):
+        if not self.is_alive(self._require_node(node)):
             raise ValueError(f"{node} is not running: call restart_node({node!r}) first")
+
         with self._admin([node]) as admin:
-            admin.fault(node, tier, kind, 0.0, 1.0 if kind else 0.0)
+            admin.fault(node, tier, kind, ms=0.0, rate=1.0 if kind else 0.0)
 
     def _wait_until_stable(self, starting: Sequence[str] = ()) -> None:
-        """Wait until the cluster has reacted to all present faults, and has no other problem."""
-        from .stability import Faults, pending_at  # noqa: PLC0415 - see the top
+        """Wait until the cluster has reacted to all present faults, and has no other problem.
+
+        ``starting`` names the nodes that were just launched. Raises ClusterError if a node exits,
+        or if the wait takes too long.
+        """
+        from .stability import Faults, pending_at  # noqa: PLC0415 - see the module's docstring
 
         self.wait_ready(*starting)
         running = {node: self.address(node) for node in self._running()}
         if not running:
             return
-        faults = Faults.of(set(self.ids) - set(running), self._failed)
+
+        faults = Faults.of(dead=set(self.ids) - set(running), failed=self._failed_tiers)
         deadline = monotonic() + WAIT_TIMEOUT_S
         with self._admin(list(running)) as admin:
-            while problems := pending_at(admin, running, faults):
-                crashed = [f"{node} has exited" for node in running if not self.is_alive(node)]
-                if crashed or monotonic() > deadline:
-                    problem = f"the cluster is not stable: {'; '.join(crashed or problems)}"
-                    raise failure(problem, [self.processes[node] for node in running])
+            while True:
+                problems = pending_at(admin, running, faults)
+                if not problems:
+                    return
+
+                crashes = [f"{node} has exited" for node in running if not self.is_alive(node)]
+                if crashes or monotonic() > deadline:
+                    message = f"the cluster is not stable: {'; '.join(crashes or problems)}"
+                    raise failure(message, [self.processes[node] for node in running])
                 time.sleep(POLL_S)

@@ -50,10 +50,14 @@ class Nodes:
         self.ports = self._choose_ports(self.ids)
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
-        """Reserve free ports for each node."""
-        first = self._reserved.enter_context(reserved_ports(range(PORTS_EACH * len(nodes))))
-        starts = {node: first + PORTS_EACH * i for i, node in enumerate(nodes)}
-        return {node: NodePorts(*range(at, at + PORTS_EACH)) for node, at in starts.items()}
+        """Reserve three consecutive free ports for each node."""
+        first_port = self._reserved.enter_context(reserved_ports(range(PORTS_EACH * len(nodes))))
+
+        ports = {}
+        for index, node in enumerate(nodes):
+            base_port = first_port + PORTS_EACH * index
+            ports[node] = NodePorts(client=base_port, raft=base_port + 1, http=base_port + 2)
+        return ports
 
     def host(self, node: str) -> str:
         """Return the IP address that the node listens on."""
@@ -66,13 +70,14 @@ class Nodes:
         return python_environment(environment(**ALONE, **SMALL))
 
     def command(self, node: str) -> list[str]:
-        mine = self.ports[node]
+        """Return the command line that starts a node."""
+        ports = self.ports[node]
         host = self.host(node)
         return [
             *(*self._program, "start", "--id", node),
-            *("--listen", f"{host}:{mine.client}"),
-            *("--raft", f"{host}:{mine.raft}"),
-            *("--http", f"{host}:{mine.http}"),
+            *("--listen", f"{host}:{ports.client}"),
+            *("--raft", f"{host}:{ports.raft}"),
+            *("--http", f"{host}:{ports.http}"),
             *("--data", str(self.data(node))),
             *self._joining(node, list(self.ports)),
             *self._flags,

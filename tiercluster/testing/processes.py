@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from subprocess import DEVNULL, PIPE
 from typing import IO, Any, Protocol
 
 from tiercluster.common.clock import monotonic
@@ -110,18 +111,24 @@ def wait_ready(processes: Sequence[Process], timeout_s: float = WAIT_TIMEOUT_S) 
         ClusterError: A process has exited first, or the time has run out.
     """
     deadline = monotonic() + timeout_s
-    while late := [process for process in processes if not READY.search(process.said())]:
-        for process in late:
+    while True:
+        starting = [process for process in processes if not READY.search(process.said())]
+        if not starting:
+            return
+
+        for process in starting:
+            # Read the output again: the process may have printed the line just before it exited.
             if not process.is_alive and not READY.search(process.said()):
-                raise failure(
-                    f"{process.out.stem} exited with code {process.code} during startup", [process]
-                )
+                message = f"{process.out.stem} exited with code {process.code} during startup"
+                raise failure(message, [process])
+
         if monotonic() > deadline:
-            raise failure(f"not ready after {timeout_s:g} s", late)
+            raise failure(f"not ready after {timeout_s:g} s", starting)
         time.sleep(POLL_S)
 
 
 def failure(problem: str, processes: Sequence[Process]) -> ClusterError:
+    """Build an error that states the problem, followed by the end of each process's log."""
     logs = (
         f"--- end of the log of {process.out.stem} ---\n{process.tail()}" for process in processes
     )
@@ -134,7 +141,7 @@ def spawn(
     """Start a command that appends its output to two files. ``options`` go to `Popen`."""
     with out.open("ab") as stdout, err.open("ab") as stderr:
         return subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=env, **options
+            command, stdin=DEVNULL, stdout=stdout, stderr=stderr, env=env, **options
         )
 
 
@@ -144,10 +151,14 @@ def environment(**extra: str) -> dict[str, str]:
     The user's tiercluster settings are left out, except for ``TIERCLUSTER_CACHED=strict``. So is
     the socket through which a node would report to a systemd service that runs the tests.
     """
-    foreign = ("TIERCLUSTER_", "NOTIFY_SOCKET")
+    excluded_prefixes = ("TIERCLUSTER_", "NOTIFY_SOCKET")
+    inherited = {
+        name: value for name, value in os.environ.items() if not name.startswith(excluded_prefixes)
+    }
+
     if os.environ.get("TIERCLUSTER_CACHED") == "strict":
         extra.setdefault("TIERCLUSTER_CACHED", "strict")
-    return {name: text for name, text in os.environ.items() if not name.startswith(foreign)} | extra
+    return inherited | extra
 
 
 @contextmanager
@@ -159,19 +170,25 @@ def doomed_group(directory: Path | None) -> Iterator[int]:
 
         this process --pipe--> the group's leader --pipe--> the sweeper
 
-    Nothing is ever written. The kernel closes our pipe however we die, the leader then exits, and
-    that wakes the sweeper. It has its own session, so it survives both its own signal and one that
-    is sent to our process group.
+    Nothing is ever written to the pipes. However this process dies, the kernel closes the first
+    pipe. The leader then exits, which wakes the sweeper, a shell script that does the cleanup. The
+    sweeper has its own session, so signals to either process group do not reach it.
     """
-    pipe = subprocess.PIPE
-    nowhere = subprocess.DEVNULL
-    lead = ["/bin/sh", "-c", "read _"]
-    with subprocess.Popen(lead, stdin=pipe, stdout=pipe, stderr=nowhere, process_group=0) as leader:
+    leader_command = ["/bin/sh", "-c", "read _"]
+    with subprocess.Popen(
+        leader_command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, process_group=0
+    ) as leader:
         assert leader.stdin is not None
         _lifelines.add(leader.stdin)
-        sweep = ["/bin/sh", "-c", SWEEP, "tiercluster-sweeper", str(leader.pid), directory or ""]
+
+        group_id = str(leader.pid)
+        sweeper_command = ["/bin/sh", "-c", SWEEP, "tiercluster-sweeper", group_id, directory or ""]
         with subprocess.Popen(
-            sweep, stdin=leader.stdout, stdout=nowhere, stderr=nowhere, start_new_session=True
+            sweeper_command,
+            stdin=leader.stdout,
+            stdout=DEVNULL,
+            stderr=DEVNULL,
+            start_new_session=True,
         ):
             try:
                 yield leader.pid

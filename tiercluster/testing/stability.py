@@ -18,7 +18,7 @@ from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import NodeState, TierRef, TierState
 
 # While anything is broken, replicas may be incomplete for as long as it stays broken.
-OF_REPLICAS = frozenset(
+REPLICA_FINDINGS = frozenset(
     {
         FindingKind.LACKS_COPIES,
         FindingKind.AT_RISK,
@@ -48,8 +48,8 @@ class Faults:
     def explain(self, finding: Finding) -> bool:
         """Return whether a reported problem is an expected consequence of these faults."""
         if finding.kind in TIER_OUT:
-            return finding.subject in map(str, self.failed)
-        if finding.kind in OF_REPLICAS:
+            return finding.target in self.failed
+        if finding.kind in REPLICA_FINDINGS:
             return bool(self.dead or self.failed)
         if finding.kind in (FindingKind.NO_TIER, FindingKind.SYNCING):
             return any(ref.node == finding.subject for ref in self.failed)
@@ -70,40 +70,57 @@ def pending_at(admin: Admin, running: Mapping[str, str], faults: Faults) -> list
     try:
         tier_map = admin.hello()
         statuses = {node: admin.status_of(address) for node, address in running.items()}
-        view = View(
-            tier_map, {node: status for node, status in statuses.items() if status is not None}
-        )
-        for ref in _untripped(view, faults):
+        answers = {node: status for node, status in statuses.items() if status is not None}
+        view = View(tier_map, answers)
+
+        for ref in _unnoticed_failures(view, faults):
             admin.probe(ref.node, str(ref.tier))
     except (Unavailable, DeadlineExceeded, UnknownRef) as error:
         return [str(error)]
-    return pending(view, len(running) + len(faults.dead), faults)
+
+    return pending(view, nodes=len(running) + len(faults.dead), faults=faults)
 
 
 def pending(view: View, nodes: int, faults: Faults) -> list[str]:
     """List what a test must still wait for until the cluster has reacted to the injected faults.
 
-    Without faults, this is what `status --wait` waits for.
+    ``nodes`` is the size of the cluster. Without faults, this is what `status --wait` waits for.
     """
-    if 2 * len(faults.dead) >= nodes:  # nothing can be decided, so only the nodes themselves react
-        noticed = ["the loss of the quorum has not been noticed"] if view.has_quorum else []
-        return noticed + [f"{ref} is still in use" for ref in _untripped(view, faults)]
-    up = {member.id for member in view.map.members if member.state is NodeState.UP}
-    # `status --wait` does without a disk that has left the placement, but a healed one must return.
-    found = dict.fromkeys([*awaited(view), *(f for f in findings(view) if f.kind in TIER_OUT)])
-    return [
-        *(f"{node} is still UP" for node in sorted(faults.dead & up)),
-        *(f"{ref} is still in service" for ref in faults.failed if not _is_out(view, ref)),
-        *(finding.text for finding in found if not faults.explain(finding)),
-    ]
+    has_majority = len(faults.dead) < nodes / 2
+    if not has_majority:
+        return _pending_without_quorum(view, faults)
+
+    up_nodes = {member.id for member in view.map.members if member.state is NodeState.UP}
+    outstanding = [f"{node} is still UP" for node in sorted(faults.dead & up_nodes)]
+    for ref in faults.failed:
+        if not _is_out_of_service(view, ref):
+            outstanding.append(f"{ref} is still in service")
+
+    # `status --wait` ignores a failed disk once other nodes store its data. A test must also wait
+    # for a disk that it has healed.
+    failed_tiers = [finding for finding in findings(view) if finding.kind in TIER_OUT]
+    for finding in dict.fromkeys(awaited(view) + failed_tiers):
+        if not faults.explain(finding):
+            outstanding.append(finding.text)
+    return outstanding
 
 
-def _untripped(view: View, faults: Faults) -> list[TierRef]:
+def _pending_without_quorum(view: View, faults: Faults) -> list[str]:
+    """List the faults that nodes have yet to notice. The tier map cannot change without quorum."""
+    outstanding = []
+    if view.has_quorum:
+        outstanding.append("the loss of the quorum has not been noticed")
+    for ref in _unnoticed_failures(view, faults):
+        outstanding.append(f"{ref} is still in use")
+    return outstanding
+
+
+def _unnoticed_failures(view: View, faults: Faults) -> list[TierRef]:
     """Return the failed tiers whose circuit breakers have not opened yet."""
     return [ref for ref in faults.failed if not view.tier(ref.node, ref.tier).is_tripped]
 
 
-def _is_out(view: View, ref: TierRef) -> bool:
+def _is_out_of_service(view: View, ref: TierRef) -> bool:
     """Return whether the tier map shows a tier as DOWN or as suspect.
 
     A failed tier is only marked as suspect if too many other tiers are already out of service.

@@ -21,7 +21,7 @@ from tests.harness.seeds import seeds
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.stores import StoreUnderTest
 from tiercluster import AsyncClient
-from tiercluster.gateway import memory, server, turns
+from tiercluster.gateway import key_queues, memory, server
 
 from .random_commands import KEYS, Commands
 
@@ -187,7 +187,7 @@ def test_reads_that_are_stuck_hold_up_no_other_read(
 def test_a_change_that_has_waited_too_long_is_refused(
     cache: SlowCache, port: int, other: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(turns, "MAX_WAIT_S", -1)
+    monkeypatch.setattr(key_queues, "MAX_WAIT_S", -1)
     with cache.held_up():
         first = begin(port, b"SET", b"a", b"1")
         second = begin(port, b"SET", b"a", b"2")

@@ -211,7 +211,7 @@ def _tier_health_metrics(stats: ShardStats) -> Iterator[Metric]:
 
 
 class _NamespaceMetric(NamedTuple):
-    """A metric with one sample for each namespace, taken from the attribute ``field`` of `Usage`."""
+    """A metric with a sample for each namespace, taken from the attribute ``field`` of `Usage`."""
 
     family_type: type[GaugeMetricFamily | CounterMetricFamily]
     name: str
