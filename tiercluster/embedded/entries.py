@@ -260,6 +260,7 @@ class Transaction:
         self.needs_sync = False
         self.obsolete_files: list[Manifest] = []
         self._removed_by_position: dict[int, EntryHeader] = {}
+        self._removed_ranks: list[tuple[int]] = []
         self._new_entry_rows: list[tuple[object, ...]] = []
         self._new_rank_rows: list[tuple[object, ...]] = []
         self._uncompressed_streak = 0  # how many values in a row were stored uncompressed
@@ -337,9 +338,13 @@ class Transaction:
 
         # A claim is a placeholder for a result that is being computed. When its owner removes it,
         # that invalidates nothing, so a power cut may undo the removal.
-        is_releasing_claim = by_version and is_claim(header.value_prefix, header.flags)
+        is_placeholder = is_claim(header.value_prefix, header.flags)
+        is_releasing_claim = by_version and is_placeholder
         if not is_releasing_claim:
             self._make_removal_durable(header.key)
+
+        if not is_placeholder:  # A placeholder has no rank.
+            self._removed_ranks.append((header.position,))
 
         if header.file_bytes:
             manifest = manifest_in(header.value_prefix, header.flags)
@@ -395,7 +400,8 @@ class Transaction:
             attachment: A small bookkeeping entry to store together with this entry.
             cost_s: How long the value took to compute, if known more exactly than in ``flags``.
         """
-        self.state.last_version += 1
+        state = self.state
+        state.last_version += 1
         if flags & PERSISTENT:
             self.needs_sync = True
 
@@ -405,27 +411,34 @@ class Transaction:
             # Nobody could ever read this entry, so it is not stored, and its files are not needed.
             if manifest is not None:
                 self.obsolete_files.append(manifest)
-            return self.state.last_version
+            return state.last_version
 
         file_bytes = value_files.total_size(self.database.folders, manifest) if manifest else 0
-        self.state.file_bytes += file_bytes
+        state.file_bytes += file_bytes
         body = self._compress_if_worthwhile(value)
         disk_bytes = _estimate_row_bytes(key, body) + file_bytes
 
+        # Hot path: keyword arguments would take twice as long.
         header = EntryHeader(
-            position=self._allocate_position(disk_bytes),
-            version=self.state.last_version,
-            expires_at=expires_at,
-            flags=flags,
-            size_bytes=len(value),
-            body_checksum=xxh3_64_intdigest(body),
-            file_bytes=file_bytes,
-            has_attachment=attachment is not None,
-            value_prefix=value_prefix,
-            key=key,
+            self._allocate_position(disk_bytes),
+            state.last_version,
+            expires_at,
+            flags,
+            len(value),
+            xxh3_64_intdigest(body),
+            file_bytes,
+            attachment is not None,
+            value_prefix,
+            key,
         )
-        self._new_entry_rows.append(_build_entry_row(header, body, manifest))
-        self._add_eviction_rank(header, disk_bytes, cost_s)
+        is_placeholder = is_claim(value_prefix, flags)
+        self._new_entry_rows.append(
+            _build_entry_row(header, body, manifest, is_placeholder=is_placeholder)
+        )
+
+        # A placeholder gets no rank, because it must stay until its result has been computed.
+        if not is_placeholder:
+            self._add_eviction_rank(header, disk_bytes, cost_s)
         if attachment is not None:
             self._add_attachment(header, attachment)
         return header.version
@@ -461,7 +474,9 @@ class Transaction:
             value_prefix=b"",
             key=attachment.key,
         )
-        self._new_entry_rows.append(_build_entry_row(header, attachment.value, manifest=None))
+        self._new_entry_rows.append(
+            _build_entry_row(header, attachment.value, manifest=None, is_placeholder=False)
+        )
         self.state.written_bytes += _estimate_row_bytes(attachment.key, attachment.value)
 
     def _compress_if_worthwhile(self, value: bytes) -> bytes:
@@ -488,12 +503,8 @@ class Transaction:
     def _add_eviction_rank(self, header: EntryHeader, disk_bytes: int, cost_s: float) -> None:
         """Give a new entry its place in the eviction order. The lowest priority goes first.
 
-        Besides ordinary values, there are two special kinds of entry. A *claim* is a placeholder
-        for a result that is being computed. A *token* keeps the values with one tag valid.
+        Besides ordinary values, there are *tokens*, each of which keeps one tag's values valid.
         """
-        if is_claim(header.value_prefix, header.flags):
-            return  # A placeholder must stay until its result has been computed.
-
         if _is_tag_token_key(header.key):
             # Evicting a tag's token invalidates all values with the tag, so it ranks above them.
             self.state.tag_token_count += 1
@@ -614,7 +625,7 @@ class Transaction:
             raise CorruptionError("an entry is not in its place")
 
         self._make_attachments_evictable()  # This reads the ranks that are deleted next.
-        sql.executemany("DELETE FROM ranks WHERE position = ?", positions)
+        sql.executemany("DELETE FROM ranks WHERE position = ?", self._removed_ranks)
 
 
 def remove_damaged(keys: Sequence[bytes], transaction: Transaction) -> None:
@@ -642,14 +653,13 @@ def _estimate_row_bytes(key: bytes, body: bytes) -> int:
 
 
 def _build_entry_row(
-    header: EntryHeader, body: bytes, manifest: Manifest | None
+    header: EntryHeader, body: bytes, manifest: Manifest | None, *, is_placeholder: bool
 ) -> tuple[object, ...]:
     """Return the column values with which to insert one entry into the table ``entries``.
 
     This runs for every write, so it avoids bytes, bool and None where it can: sqlite3 looks for an
     adapter for those types, which takes longer than a copy into a bytearray.
     """
-    is_placeholder = header.value_prefix and is_claim(header.value_prefix, header.flags)
     file_id = manifest.id if manifest else 0  # The INSERT statement turns 0 into NULL.
     return (
         header.position,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from inspect import Parameter
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import analyze, digest_of
-from tiercluster.memoize.code.origins import innermost
+from tiercluster.memoize.code.origins import innermost, portable_path
 from tiercluster.memoize.hashing.changes import (
     Fingerprint,
     advice_for_change,
@@ -129,7 +129,7 @@ class ArgumentHasher:
         Args:
             argument: The argument.
             description: Does the hashing, and collects the code and file paths that it finds.
-            function_code: The function's code and variables, to warn about an unhashable default.
+            function_code: The function's code and variables, which may cover an unhashable default.
 
         Raises:
             NoKey: The argument cannot be hashed.
@@ -139,40 +139,34 @@ class ArgumentHasher:
             class_digest = digest_of(description.describe_any_class(value.kind))
             return Fingerprint(class_digest, class_digest)
 
+        # A string argument is data, and is hashed as it is. But a default such as
+        # ``expanduser("~/a.csv")`` is a path, which must hash alike for every user.
+        if _is_default_string(argument) and portable_path(value, self._settings.checkout) != value:
+            value = Path(value)
+
         earlier_path_count = len(description.paths)
         try:
             return description.fingerprint_argument(value)
         except TypeError as error:
-            if value is not argument.default:
+            if not self._is_hashed_as_variable(argument, function_code):
                 raise self.no_key_error(argument, error) from error
-
-            # An unhashable default is tolerated. What can be hashed of it is already in the key,
-            # together with the function's code.
-            if function_code is not None:
-                self._report_unhashable_default(argument, function_code, error)
             return _NO_FINGERPRINT
         finally:
             # A file that the function only appends to is no input, so drop this argument's paths.
             if argument.name in self._log_parameters:
                 del description.paths[earlier_path_count:]
 
-    def _report_unhashable_default(
-        self, argument: Argument, function_code: Reach, error: TypeError
-    ) -> None:
-        """Warn if a call uses a default that the key covers only in part, or refuse the call."""
-        warning = function_code.warnings.unhashable_defaults.get(argument.name)
-        if warning is None:
-            return
-
-        # The functions that one factory makes may differ only in this default, and so share keys.
-        is_from_factory = "<" in self._settings.name  # as in ``make.<locals>.price``
-        if is_from_factory:
-            raise self.no_key_error(argument, error) from error
-        self._settings.caveats.add(warning)
+    def _is_hashed_as_variable(self, argument: Argument, function_code: Reach | None) -> bool:
+        """Return whether an argument is a default that the function's own hash covers in full."""
+        if argument.value is not argument.default:
+            return False
+        if function_code is None:  # only the key's prefix is wanted, which omits defaults
+            return True
+        return argument.name not in function_code.warnings.unhashable_defaults
 
     def _is_default(self, argument: Argument, fingerprint: Fingerprint) -> bool:
         """Return whether an argument is equal to the default of its parameter."""
-        if argument.value is argument.default:
+        if argument.value is argument.default or _is_default_string(argument):
             return True
         if type(argument.value) is not type(argument.default):
             return False
@@ -285,3 +279,8 @@ class ArgumentHasher:
 
         quoted_names = [repr(name) for name in advice_by_name]
         return ChangedArgument(f"it has changed its argument {listed(quoted_names)}")
+
+
+def _is_default_string(argument: Argument) -> bool:
+    are_strings = type(argument.value) is str and type(argument.default) is str
+    return are_strings and argument.value == argument.default

@@ -1,7 +1,7 @@
 """Hashes the value of a variable that a cached function reads, and watches it for later changes.
 
-A call runs uncached if an argument cannot be hashed, but not if a global cannot: most programs keep
-a connection in one. So a `VariableDescription` covers as much as it can, and reports the rest.
+A `VariableDescription` hashes as much as it can, and lists the parts that it has to leave out. The
+caller then decides whether the function can still be cached.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, Sim
 from typing import Any, Final
 
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.memoize.code.origins import is_user_code, portable_path
+from tiercluster.memoize.code.origins import is_user_code, portable_directories, portable_path
 from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.hashing.cache_attributes import Role
 from tiercluster.memoize.hashing.changes import Fingerprint
@@ -79,7 +79,7 @@ class VariableDescription(Description):
         large_packages: The `packages` that are too large to analyze.
 
     Attributes:
-        omission_reason: Why a part of the value is not in its hash; None if all parts are.
+        omissions: The classes of the parts that are not in the hash, each with the reason.
         guards: While these pass, the hash stays the same, unless ``needs_rehashing`` is set.
         needs_rehashing: Whether the value can change without failing a guard, as an array can.
         has_constant: Whether the value contains something that was declared with `constant`.
@@ -103,12 +103,17 @@ class VariableDescription(Description):
         self._large_packages = large_packages
         self._credentials = secrets.credential_variables()
 
-        # Strings need a closer look if they may be paths inside the project's directory.
-        self._primitive_types = PRIMITIVES - {str} if checkout else PRIMITIVES
+        # Strings need a closer look, since they may be paths in the checkout or the home directory.
+        self._primitive_types = PRIMITIVES - {str}
+        self._portable_prefixes = tuple(
+            spelling
+            for directory in portable_directories(checkout)
+            for spelling in spellings_of(directory.removesuffix("/"))
+        )
         self._reset()
 
     def _reset(self) -> None:
-        self.omission_reason: str | None = None
+        self.omissions: dict[type, str] = {}
         self.guards = Guards()
         self.needs_rehashing = False
 
@@ -121,14 +126,14 @@ class VariableDescription(Description):
             fingerprint = super().fingerprint(self._mask_credential(value))
         except TypeError as error:
             self._reset()  # discard what the failed attempt has collected
-            if not self._tolerate_error(error):
+            if not self._tolerate_error(error, value):
                 raise
             # Hashing has failed for the value as a whole, so only its class can stand for it.
             return self._fingerprint_class_only(value)
 
         # A part of the value, such as an entry of a cache, may have been unhashable.
         reason = fingerprint.hashing_error
-        if reason and not self._tolerate_error(TypeError(reason)):
+        if reason and not self._tolerate_error(TypeError(reason), value):
             raise TypeError(reason)
 
         has_internal_caches = bool(fingerprint.entries)
@@ -153,13 +158,14 @@ class VariableDescription(Description):
 
     # --- what cannot be hashed ------------------------------------------------------------------
 
-    def _tolerate_error(self, error: Exception) -> bool:
-        """Return whether to skip a part that cannot be hashed, and keep the first such reason."""
-        if super()._tolerate_error(error):
+    def _tolerate_error(self, error: Exception, value: Any) -> bool:
+        """Return whether to skip a value that cannot be hashed, and record the reason."""
+        if super()._tolerate_error(error, value):
             return True
-        if self.omission_reason is None:
-            first_line = str(error).partition("\n")[0]
-            self.omission_reason = first_line or type(error).__name__
+        first_line = str(error).partition("\n")[0]
+        handle = self._context.possible_handle
+        culprit = value if handle is None else handle
+        self.omissions.setdefault(type(culprit), first_line or type(error).__name__)
         return not self._is_strict
 
     def _check_size(self) -> None:
@@ -168,10 +174,10 @@ class VariableDescription(Description):
         Such a callable is normally hashed by its readable parts. But one as large as a registry of
         units takes seconds at each call, and changes with each use.
         """
-        if self.omission_reason is None or not self._is_library_callable:
+        if not self.omissions or not self._is_library_callable:
             return
         if self._graph.objects > MAX_PARTLY_SEEN and not self.has_tensors:
-            raise TooLarge(self.omission_reason)
+            raise TooLarge(next(iter(self.omissions.values())))
 
     # --- credentials ----------------------------------------------------------------------------
 
@@ -192,7 +198,7 @@ class VariableDescription(Description):
             return secrets.masked(value, self._credentials, self.secrets)
         return value
 
-    # --- paths inside the project, which must hash alike in every checkout ----------------------
+    # --- paths in the checkout or the home directory, which must hash alike for everyone --------
 
     def describe(self, value: Any, levels: int) -> Any:
         if type(value) is str and not (id(value) in DECLARED_CONSTANTS and self.trusts_constants):
@@ -200,19 +206,19 @@ class VariableDescription(Description):
         return super().describe(value, levels)
 
     def _make_relative(self, text: str) -> str:
-        """Return the text to hash for a string, which differs if it is a path in the project."""
+        """Return the text to hash for a string, which differs if it is such a path."""
         relative_path = portable_path(text, self._checkout)
         if relative_path is text:
             return text
-        self.paths.append(slashed(text))  # it was probably built from ``__file__``
+        self.paths.append(slashed(text))  # it was probably built from ``__file__`` or ``~``
         return f"\0in the checkout{relative_path}"
 
     def _hash_primitives(self, leaves: list[Any], kinds: set[type]) -> bytes:
-        """Hash many primitive values at once, making any paths in the project relative."""
-        if self._checkout and str in kinds:
+        """Hash many primitive values at once, making any such paths relative."""
+        if str in kinds:
             # Hot path: a column can have millions of strings, so search them in C.
             texts = leaves if len(kinds) == 1 else filter(str.__instancecheck__, leaves)
-            if any(map(str.startswith, texts, repeat(self._checkout_prefixes()))):
+            if any(map(str.startswith, texts, repeat(self._portable_prefixes))):
                 leaves = [
                     self._make_relative(leaf) if type(leaf) is str else leaf for leaf in leaves
                 ]
@@ -220,18 +226,14 @@ class VariableDescription(Description):
 
     def _accept_plain_rows(self, rows: list[Any], containers: list[Any]) -> bool:
         """Return whether rows can be hashed in bulk, which requires that they hold no such path."""
-        if self._checkout:
+        if self._portable_prefixes:
             serialized_rows = plain_memory(rows)
-            for prefix in self._checkout_prefixes():
+            for prefix in self._portable_prefixes:
                 if prefix.encode(errors="surrogatepass") in serialized_rows:
                     return False
 
         self._watch_builtin_containers(containers)
         return True
-
-    def _checkout_prefixes(self) -> tuple[str, ...]:
-        directory = self._checkout[:-1]  # without the final slash
-        return spellings_of(directory)
 
     # --- code -----------------------------------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import Enum, auto
 from fnmatch import fnmatchcase
 from types import FunctionType
@@ -78,7 +79,7 @@ class IfUnhashable(Enum):
     """What to do about a variable whose value cannot be hashed exactly."""
 
     RAISE = auto()  # the variable may be all that distinguishes two functions from one factory
-    WARN = auto()
+    REPORT = auto()  # the calls that read the variable run uncached
     IGNORE = auto()  # the variable is a library's internal state
 
 
@@ -88,16 +89,21 @@ class Context(NamedTuple):
     if_unhashable: IfUnhashable
     tracking: Tracking
 
-    def warning_if_unhashable(self) -> Context:
-        return Context(IfUnhashable.WARN, self.tracking)
+    def reporting_if_unhashable(self) -> Context:
+        return Context(IfUnhashable.REPORT, self.tracking)
 
     def ignoring_unhashable(self) -> Context:
         return Context(IfUnhashable.IGNORE, self.tracking)
 
 
 class UnhashableVariable(TypeError):
-    """A variable that must be part of the key cannot be hashed."""
+    """A variable that must be part of the key cannot be hashed.
 
-    def __init__(self, name: str, label: str, reason: object) -> None:
+    Attributes:
+        classes: The classes of its unhashable parts.
+    """
+
+    def __init__(self, name: str, label: str, reason: object, classes: Iterable[type]) -> None:
         super().__init__(f"{label}: {reason}")
         self.name = name
+        self.classes = list(classes)

@@ -93,7 +93,7 @@ class ReferenceResolver:
         variable = VariableRef(
             symbol=Symbol(SymbolKind.GLOBAL, qualified_name),
             getter=getter,
-            context=context.warning_if_unhashable(),
+            context=context.reporting_if_unhashable(),
             owner=namespace,
             name=use.name,
         )
@@ -124,6 +124,8 @@ class ReferenceResolver:
         if attribute not in namespace and "__getattr__" in namespace:
             # The module computes the attribute, so the function that does so is an input.
             self.add_whole_global(namespace, "__getattr__", context)
+            if is_user_code(module):
+                self._record_lazy_attribute(namespace, attribute)
 
         is_module_analyzed = is_user_code(module) and not self._state.is_in_large_package(module)
         if not is_module_analyzed:
@@ -131,6 +133,12 @@ class ReferenceResolver:
             # forget which part this use reads, and hash the whole variable.
             use = use._replace(route=())
         return self.add_global(namespace, use.inside_module(), context)
+
+    def _record_lazy_attribute(self, namespace: dict[str, Any], attribute: str) -> None:
+        """Record that reading an attribute may import it, as an import statement would."""
+        imports = self._findings.imports
+        imports.modules.add(f"{module_name(namespace)}.{attribute}")
+        imports.importers.add(self._state.current_symbol)
 
     def handle_computed_name(
         self, namespace: Mapping[str, Any], value: Any, use: Use, context: Context
@@ -299,8 +307,25 @@ class ReferenceResolver:
             return
 
         is_code_or_module = callable(value) or bool(globals_in(value))
-        if value is not None and not is_code_or_module:
+        if value is None or is_code_or_module:
+            return
+        if name in self._findings.names.possible_attributes:
             self.add_whole_global(namespace, name, context)
+            return
+
+        qualified_name = f"{module_name(namespace)}.{name}"
+        if context.tracking.is_variable_untracked(qualified_name):
+            return
+
+        # The code does not mention the setting, so an unhashable one must not prevent caching.
+        variable = VariableRef(
+            symbol=Symbol(SymbolKind.GLOBAL, qualified_name),
+            getter=partial(namespace.get, name, MISSING),
+            context=context.ignoring_unhashable(),
+            owner=namespace,
+            name=name,
+        )
+        self.add_use(variable, Use(name, is_global=True))
 
 
 def _read_attribute(get_owner: Callable[[], Any], name: str) -> Any:
