@@ -74,9 +74,11 @@ def record_formats(directory: str | os.PathLike[str], names: Iterable[str] = OF_
     Call this with the directory's lock, before writing anything else there. It raises the errors of
     `check_formats`.
     """
-    our_support = {name: FORMATS[name] for name in names}
-    if check_formats(directory) != our_support:
-        replace_file(os.path.join(directory, FORMATS_FILE), f"{json.dumps(our_support)}\n".encode())
+    current_versions = {name: FORMATS[name] for name in names}
+    if check_formats(directory) != current_versions:
+        replace_file(
+            os.path.join(directory, FORMATS_FILE), f"{json.dumps(current_versions)}\n".encode()
+        )
 
 
 def _read_versions(path: str) -> Mapping[str, int]:

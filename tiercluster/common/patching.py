@@ -64,7 +64,7 @@ class Patch:
         return self._namespace[self._name] is self._initial_value
 
     def _wrapper_of(self, original: Any) -> Any:
-        """Create a wrapper around ``original``, and record what it wraps for as long as it lives."""
+        """Create a wrapper around ``original``, and record what it wraps while it exists."""
         # A callable in a class that is not a plain function may not bind ``self`` like a method.
         needs_binding = isinstance(self._owner, type) and type(original) is not FunctionType
         wrapper = self._wrap(_as_method(original) if needs_binding else original)

@@ -54,6 +54,5 @@ def disk_traffic(directory: str) -> DiskTraffic:
         return DiskTraffic(
             moved_bytes=(process_usage.ru_inblock + process_usage.ru_oublock) * SECTOR_BYTES
         )
-    return DiskTraffic(
-        process_usage.ru_inblock, process_usage.ru_oublock
-    )  # other systems count operations
+    # Other systems count operations instead of sectors.
+    return DiskTraffic(process_usage.ru_inblock, process_usage.ru_oublock)

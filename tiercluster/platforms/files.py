@@ -104,7 +104,7 @@ def open_for_writing() -> set[tuple[int, int]]:
 
     Windows does not list open files, so there these are only the files of `logging`'s handlers.
     """
-    file_ids = set()
+    file_ids: set[tuple[int, int]] = set()
     if sys.platform == "win32":
         handler_references = getattr(sys.modules.get("logging"), "_handlerList", ())
         for weak_reference in list(handler_references):

@@ -87,7 +87,7 @@ def _read_tcp_option(descriptor: int, option: int, layout: Struct) -> tuple[Any,
 
 
 if sys.platform == "win32":
-    from .c_functions import declare_function
+    from .windows import declare_function
 
     _socket_ioctl = declare_function(
         ctypes.windll.ws2_32,

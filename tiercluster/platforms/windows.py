@@ -12,15 +12,13 @@ import os
 import sys
 import threading
 from binascii import crc32
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from ctypes import c_int64
 from ctypes.wintypes import DWORD, HANDLE, LPCWSTR, LPVOID
 from functools import cache
 from io import FileIO
 from typing import Any
-
-from .c_functions import declare_function
 
 assert sys.platform == "win32"
 
@@ -48,6 +46,26 @@ LOCK_UN = -1
 _TICK_NS = 100  # the unit of a file's times, which count from 1601
 _TICKS_TO_1970 = 116_444_736_000_000_000
 _LOCKED_BYTE = 2**62  # far beyond any data, because nobody else can read a locked byte
+_INPUT_PARAMETER = 1  # a flag of ctypes
+
+
+def declare_function(
+    library: ctypes.CDLL, name: str, result_type: Any, parameters: Mapping[str, Any]
+) -> Callable[..., Any]:
+    """Return a function of a C library that can be called with keyword arguments.
+
+    After a call, `ctypes.get_last_error` returns the function's error code.
+
+    Args:
+        library: The library that exports the function.
+        name: The function's name.
+        result_type: The ctypes type of its result.
+        parameters: A name and the ctypes type of each parameter, in the order of the C declaration.
+    """
+    prototype = ctypes.WINFUNCTYPE(result_type, *parameters.values(), use_last_error=True)
+    parameter_flags = tuple((_INPUT_PARAMETER, parameter) for parameter in parameters)
+    return prototype((name, library), parameter_flags)
+
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
 _kernel.ReOpenFile.restype = HANDLE
