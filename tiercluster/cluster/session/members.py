@@ -749,7 +749,7 @@ class Members:
 
     @property
     def is_watched(self) -> bool:
-        """Whether any link must be checked periodically (`Pulse.look`) to notice its progress."""
+        """Whether any link must be checked periodically (`Pulse.check`) to notice its progress."""
         return any(link.pulse.phase is not Phase.IDLE for link in self.links.values())
 
     def is_any_slow(self, now: float) -> bool:
