@@ -37,6 +37,9 @@ class Engine:
         self._statements[query] = query.upper()
         self.pool.get()
         return self.url
+class Table:
+    def __init__(self, connection): self._connection = connection
+    def __eq__(self, other): return self._connection == other._connection
 class Sessions:
     def __init__(self, engine): self._engine = engine
     def __call__(self): return self._engine
@@ -86,6 +89,80 @@ def test_an_engine_in_a_large_package_is_not_overlooked(
     for url in ("sql://staging", "sql://production"):
         monkeypatch.setenv("DB", url)
         assert project.load(program("from shop import read", "return read()"), files).f() == url
+
+
+@pytest.mark.parametrize(
+    ("database", "kind"),
+    [
+        ("sqlite3.connect(':memory:')", "sqlite3.Connection"),
+        ("driver.Engine('')", "driver.Engine"),
+        ("driver.Table(sqlite3.connect(':memory:'))", "sqlite3.Connection"),
+    ],
+)
+def test_a_connection_in_a_large_package_needs_the_advice(
+    project: Project, monkeypatch: pytest.MonkeyPatch, database: str, kind: str
+) -> None:
+    monkeypatch.setattr(packages, "MAX_WORK", 0)
+    module = f"import driver, sqlite3\ndb = {database}\ndef read(): return bool(db)"
+
+    def key_with(options: str) -> object:
+        source = program("import driver, sqlite3\nfrom shop import read", "return read()", options)
+        return project.load(source, LIBRARY | {"shop/__init__.py": module}).f.key_for()
+
+    with pytest.raises(SerializationError, match=rf"{kind}: .*untracked=\['db'\]"):
+        key_with("")
+    assert key_with("untracked=['db']")
+    assert key_with(f"hash_by={{{kind}: lambda value: 'shop.db'}}")
+
+
+SETTINGS = """
+import functools
+class Settings:
+    def __init__(self):
+        variables = {name.lower(): value for name, value in os.environ.items()}
+        for field in type(self).__annotations__:
+            setattr(self, field, variables[self.options["prefix"] + field])
+"""
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        "@functools.cache\ndef read(): return os.environ['APP_DB']\nread()",
+        "class Mine(Settings): app_db: str; options = {'prefix': ''}\n"
+        "def read(): return Mine().app_db",
+        "class Mine(Settings): db: str; options = {'prefix': 'app_'}\ndef read(): return Mine().db",
+    ],
+)
+def test_an_address_that_a_large_package_takes_from_the_environment_is_an_input(
+    project: Project, monkeypatch: pytest.MonkeyPatch, module: str
+) -> None:
+    monkeypatch.setattr(packages, "MAX_WORK", 0)
+    files = {"driver.py": DRIVER + SETTINGS, "shop/__init__.py": f"from driver import *\n{module}"}
+    for url in ("sql://staging", "sql://production"):
+        monkeypatch.setenv("APP_DB", url)
+        app = project.load(program("from shop import read", "return read()"), LIBRARY | files)
+        assert app.f() == url
+
+
+ORM = """
+class Database(Engine):
+    def close(self): pass
+class Metadata:
+    def __init__(self, database): self.database = database
+class Model:
+    def __init_subclass__(cls, database): cls._meta = Metadata(database)
+    @classmethod
+    def select(cls): return cls._meta.database.execute("")
+"""
+
+
+@pytest.mark.usefixtures("lenient")
+def test_the_database_of_a_model_is_not_overlooked(project: Project) -> None:
+    for url in ("sql://staging", "sql://production"):
+        above = f"import driver\nclass Order(driver.Model, database=driver.Database({url!r})): pass"
+        source = program(above, "return Order.select()")
+        assert project.load(source, LIBRARY | {"driver.py": DRIVER + ORM}).f() == url
 
 
 @pytest.mark.usefixtures("lenient")

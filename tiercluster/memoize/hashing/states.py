@@ -190,6 +190,11 @@ def is_record(kind: type) -> bool:
     return base_packages <= _RECORD_PACKAGES
 
 
+def is_closable(kind: type) -> bool:
+    """Return whether a class has a method ``close``, as connections and API clients do."""
+    return any("close" in vars(base) for base in kind.__mro__)
+
+
 def is_compared_by_identity(kind: Any) -> bool:
     return kind.__eq__ is object.__eq__
 

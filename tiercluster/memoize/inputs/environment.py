@@ -12,6 +12,8 @@ from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import os_path
 
+ENVIRONMENT_ACCESSORS: Final = frozenset(("environ", "getenv"))
+
 _LOGIN = lazy_pattern(r"@|(password|pwd|secret|token|key)=", re.I)
 _BASE64 = lazy_pattern(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z\d+/]{20,}=*")
 _CREDENTIALS_IN_URL = lazy_pattern(r"(?<=://)([^/:@]*):[^/@]*@")

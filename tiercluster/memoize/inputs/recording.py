@@ -31,7 +31,6 @@ from .watching import Caller, VariableRead, Watch
 MAX_SETTINGS_FILES: Final = 8  # that are searched for the names of other files, for a warning
 MAX_SETTINGS_BYTES: Final = 2**14
 
-_ENVIRONMENT_ACCESSORS = frozenset(("environ", "getenv"))
 # These libraries read files in native code. The list serves only a warning.
 _NATIVE_READERS = frozenset(
     (
@@ -444,7 +443,7 @@ class Recording:
         return {name: value for name, value in values.items() if not is_excluded(name)}
 
     def _code_uses_environment(self) -> bool:
-        return not _ENVIRONMENT_ACCESSORS.isdisjoint(self._strings.identifiers)
+        return not environment.ENVIRONMENT_ACCESSORS.isdisjoint(self._strings.identifiers)
 
     def _find_mentioned_variables(self, reads: Mapping[str, VariableRead]) -> dict[str, str | None]:
         """Return the values of the environment variables whose names are in the call's strings."""

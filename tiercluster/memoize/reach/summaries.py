@@ -39,14 +39,20 @@ from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_pa
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.models import is_model
-from tiercluster.memoize.hashing.states import is_compared_by_identity, is_standard, peek_attribute
+from tiercluster.memoize.hashing.states import (
+    is_closable,
+    is_compared_by_identity,
+    is_standard,
+    peek_attribute,
+)
+from tiercluster.memoize.inputs.environment import ENVIRONMENT_ACCESSORS
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of, native_base
 from tiercluster.values.shapes import library_name
 
 from .guards import Guards
-from .members import is_generated_member, unwrap_descriptor
+from .members import annotations_of, is_generated_member, unwrap_descriptor
 from .packages import PackageSources, user_package_of
 from .variables import Global, cell_content, closure_cells, defining_global
 
@@ -92,8 +98,8 @@ class Summary:
         module_names: The modules that the value holds or imports, including those of libraries.
         exact_values: What has to be hashed in full: the user's other code, tables, models, paths.
         skipped: Caches and libraries' objects, each with the name of the attribute that holds it.
-        strings: The strings that may name files, which native code could open unobserved.
-        names_read: The attributes and globals that the functions which may use files read.
+        strings: The strings that may name files or environment variables.
+        names_read: The attributes and globals that may lead to files or environment variables.
         bindings: The globals that were read, by the id of their namespace and their name.
         guards: Checks for changes inside the value.
         namespaces: The globals of the modules that are involved.
@@ -488,6 +494,12 @@ class _Summarizer:
             if type(member) is str:
                 self._summary.strings.add(member)  # it may name a file that the class reads
 
+        # A library may fill the fields from environment variables, with a prefix from the options.
+        self._summary.names_read.update(annotations_of(kind))
+        for member in members.values():
+            if type(member) is dict:
+                self._summary.strings.update(strings_in(member))
+
         metaclass_and_bases = (type(kind), *kind.__bases__)
         bases = [self._describe(name="", value=base, levels=levels) for base in metaclass_and_bases]
         return [kind.__qualname__, bases, self._describe_members(members, levels)]
@@ -502,8 +514,9 @@ class _Summarizer:
         code_description = self._describe_code(function.__code__, function.__globals__, names)
         has_file_names = len(summary.strings) > earlier_string_count
 
-        # Only a function that may use files is worth a full analysis of its instructions.
-        if has_file_names or _may_build_paths(function, names):
+        # Only a function that may use files or the environment is worth a full analysis.
+        uses_environment = not ENVIRONMENT_ACCESSORS.isdisjoint(names)
+        if has_file_names or uses_environment or _may_build_paths(function, names):
             analysis = analyze(function.__code__)
             summary.strings |= analysis.strings
             summary.names_read |= analysis.names_read
@@ -803,9 +816,22 @@ def _may_be_connection(value: Any) -> bool:
     A summary skips the state of a library's objects, so it would not tell two databases apart.
     """
     kind: Any = type(value)
-    is_third_party = user_package_of(kind) is None and not is_standard(kind)
+    if user_package_of(kind) is not None:
+        return False
+    if is_closable(kind):
+        return True
+
     is_compiled_function = callable(value) and native_base(kind) is not object
-    return is_third_party and is_compared_by_identity(kind) and not is_compiled_function
+    if is_standard(kind) or is_compiled_function:
+        return False
+    return is_compared_by_identity(kind) or _holds_closable(value)
+
+
+def _holds_closable(value: Any) -> bool:
+    """Return whether an object leads to a client, as a table does by ``table.database.client``."""
+    children = list(attributes(value).values())
+    grandchildren = [part for child in children for part in attributes(child).values()]
+    return any(is_closable(type(part)) for part in children + grandchildren)
 
 
 def _is_immutable(kind: type) -> bool:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from tiercluster.memoize.code.origins import globals_in
+from tiercluster.memoize.hashing.states import is_closable
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.members import (
@@ -23,7 +24,7 @@ from tiercluster.memoize.reach.members import (
 )
 from tiercluster.memoize.reach.tracking import Context
 from tiercluster.memoize.symbols import Symbol, SymbolKind
-from tiercluster.values.classes import module_of
+from tiercluster.values.classes import attributes, module_of
 
 from .introspection import Introspection
 from .state import WalkState
@@ -136,6 +137,9 @@ class ClassAnalyzer:
         package = package_of_member(member)
         add_to_key = partial(self._variables.add, variable)
 
+        if is_private and package in base_libraries:
+            self._add_connections_in(member, variable)
+
         if package is not None and package in field_libraries:
             # A field such as an ORM's column refers to all of the library's state, so it cannot be
             # hashed. Warn the user instead.
@@ -149,6 +153,17 @@ class ClassAnalyzer:
             self._state.defer_until_read(name, add_to_key)
         else:
             add_to_key()
+
+    def _add_connections_in(self, metadata: Any, variable: VariableRef) -> None:
+        """Add the connections in a library's data about a class, such as a model's database."""
+        for name, value in attributes(metadata).items():
+            qualified_name = f"{variable.symbol.name}.{name}"
+            is_untracked = variable.context.tracking.is_variable_untracked(qualified_name)
+            if is_closable(type(value)) and not is_untracked:
+                symbol = Symbol(SymbolKind.ATTRIBUTE, qualified_name)
+                getter = partial(getattr, metadata, name, None)
+                connection = VariableRef(symbol, getter, variable.context, metadata, name)
+                self._variables.add(connection)
 
 
 def _identity(value: Any) -> Any:

@@ -153,6 +153,8 @@ class LargePackages:
                 variable_id, value_id=None, fingerprint=fingerprint, summary=summary
             )
 
+        # Skipping an unhashable value, such as a connection, would let two databases share results.
+        context = context.reporting_if_unhashable()
         combined = (summary.digest, *values_to_hash_in_full)
         hashed = self._variables.hash_value(variable_id, symbol, lambda: combined, context)
         return hashed._replace(value_id=None, is_mutable=True, summary=summary)
