@@ -135,6 +135,27 @@ def test_one_remaining_record_is_enough_for_a_listing(store: Client) -> None:
     assert function.results == len(cached.results()) == len(ITEMS) - len(recorded[:-1]) + 1
 
 
+def test_rows_are_found_after_their_whole_sample_was_invalidated(
+    store: Client, tmp_path: Path
+) -> None:
+    cached = store.batched()(scale)
+    cached(ITEMS)
+    cached.clear()
+    cached(ITEMS)
+    cached.invalidate(ITEMS[:-1])
+
+    (function,) = store.functions()
+    assert function.results == len(cached.results()) == 1
+    exported = tiercluster.export_archive(store, tmp_path / "rows.tca", functions=["scale"])
+    assert exported.values == 1
+
+    FACTOR[0] = 3
+    cached([-1])
+    assert cached.prune(older_than=0) == 1
+    cached.clear()
+    assert store.functions() == []
+
+
 @pytest.mark.parametrize(("max_keys", "is_partial"), [(100, False), (len(ITEMS) - 1, True)])
 def test_a_limited_listing_says_if_it_has_not_counted_all_rows(
     memory: Memory, max_keys: int, is_partial: bool

@@ -14,7 +14,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.catalog import Catalog, peek_stored_results, shorten_digests
-from tiercluster.memoize.catalog.records import NO_VERSION, Digests, Record
+from tiercluster.memoize.catalog.records import NO_TOKENS, NO_VERSION, Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason
 from tiercluster.memoize.catalog.versions import python_release_of
 from tiercluster.memoize.inputs.traces import Input, Trace, unpack_trace
@@ -36,8 +36,6 @@ from .variants import read_stored_variants
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
 MAX_COMPARED_VERSIONS: Final = 8
-
-_NO_TOKENS = in_envelope(b"", RAW, Metadata())
 
 
 class Hit(NamedTuple):
@@ -90,7 +88,7 @@ class Explainer:
         if metadata.tokens:
             tag_tokens = in_envelope(b"", RAW, Metadata(metadata.tokens))
         else:
-            tag_tokens = _NO_TOKENS
+            tag_tokens = NO_TOKENS
 
         return Record(
             namespace=self._api.space.name,
@@ -120,7 +118,9 @@ class Explainer:
             flags: The flags of the results' entries.
         """
         self._recent_records.extend(records)
-        return self.catalog.add_version(records[0], symbols, flags)
+        yield from self.catalog.add_version(records[0], symbols, flags)
+        if records[0].is_sample:
+            yield from self.catalog.add_version_record(records[0], flags)
 
     def forget_not_stored(self, keys: Iterable[Key]) -> None:
         """Forget why earlier results were not stored under these keys, now that new ones are."""

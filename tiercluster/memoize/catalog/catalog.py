@@ -90,6 +90,7 @@ from .records import (
     Digests,
     Label,
     Record,
+    build_version_record,
     parse_entry,
 )
 from .reports import CachedResult, escape_unprintable
@@ -204,6 +205,7 @@ class Catalog:
         self._result_prefix = prefix
         self.keys = catalog_keys_for(api.space.name, prefix)
         self._version_throttle = _WriteThrottle()
+        self._version_record_throttle = _WriteThrottle()
         self._uncached_throttle = _WriteThrottle()
 
     @property
@@ -245,9 +247,30 @@ class Catalog:
         )
         yield from _try_write(write)
 
+    def add_version_record(self, sample: Record, flags: int) -> Procedure[None]:
+        """Store the record by which listings find a version's rows, even if its sample is gone.
+
+        Args:
+            sample: The record of a row that this version has just computed.
+            flags: The flags of the row's entry. The record is persistent if the row is.
+        """
+        persistence = flags & PERSISTENT
+        if not self._version_record_throttle.allows(f"{sample.version} {persistence}"):
+            return
+
+        # Rows that keep hitting are never evicted, so the record gets the highest priority.
+        record = build_version_record(sample)
+        yield from _try_set(
+            self.keys.record(record.key),
+            serialize_entry(record),
+            flags=bytes([RAW | COST | persistence]),
+            ttl_s=_extend_ttl(record.ttl_s, by_s=record.retention_s + REWRITE_INTERVAL_S),
+        )
+
     def forget_version(self) -> None:
-        """Make the next `add_version` store the code's hashes again, as they may be deleted."""
+        """Make the next result store the entries about its version again, as they may be gone."""
         self._version_throttle = _WriteThrottle()
+        self._version_record_throttle = _WriteThrottle()
 
     def add_imports(
         self, call_id: str, modules: Sequence[str], ttl_s: float | None
@@ -316,6 +339,7 @@ class Catalog:
         yield DeleteOp([self.keys.entry(name) for name in other_entries])
 
         yield from _write_tombstones(record_keys)
+        self.forget_version()
 
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
         """Delete the function's results and records, and return the number of results.

@@ -5,6 +5,9 @@ record would take a good part of the time that a hit saves. So a large batch of 
 records for only a *sample* of them; see `is_sampled`. The other rows are found by their keys, which
 name the function and its version.
 
+The sample may be invalidated or evicted before those other rows. So such a version also gets a
+*version record*, which belongs to no result, and keeps the function in the listings.
+
 A node reads records too, to find those whose results have gone (`node/store/ledger/orphans.py`).
 """
 
@@ -12,7 +15,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import cache, partial
 from typing import Annotated, Any, Final, TypeVar
 
@@ -21,7 +24,8 @@ from tiercluster.common.codec import Range, Size, Unsigned
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_KEY_BYTES
-from tiercluster.values.serialization import COSTLY_S, unseal
+from tiercluster.values.result_keys import ResultKey
+from tiercluster.values.serialization import COSTLY_S, RAW, Metadata, in_envelope, unseal
 
 T = TypeVar("T")
 
@@ -33,10 +37,15 @@ MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 24  # CBOR items in an entry; a symbo
 LONG_RETENTION_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
 SHORT_RETENTION_S: Final = 600.0  # the same for a cheap result, of which there may be millions
 NO_VERSION: Final = ""  # the code version of a result with a custom key
+NO_TOKENS: Final = in_envelope(b"", RAW, Metadata())  # the `Record.tokens` of a result without tags
 
 MAX_UNSAMPLED_ROWS: Final = 32  # a batch up to this size has a record for each row
 QUICK_ROW_S: Final = 0.001  # so does a batch whose rows have each taken at least this long
 SAMPLE_ROWS: Final = 8  # the rows that get a record in any other batch
+
+# The hashes in the key of a version record, which no real call has.
+_NO_ARGUMENTS: Final = b"0" * 32
+_NO_INPUTS: Final = b"0" * 31
 
 _Seconds = Annotated[float, Range(0, 2**40)]
 Label = Annotated[str, Size(4 * MAX_LABEL_CHARS)]  # in UTF-8
@@ -90,6 +99,12 @@ class Record:
         return is_sampled(self.version, self.batch_size, self.cost_s)
 
     @property
+    def is_version_record(self) -> bool:
+        """Whether this stands for all rows of a code version, instead of for one result."""
+        key = ResultKey.parse(self.key)
+        return key is not None and key.arguments == _NO_ARGUMENTS
+
+    @property
     def age_s(self) -> float:
         return max(time.time() - self.stored_at, 0.0)
 
@@ -97,6 +112,15 @@ class Record:
     def retention_s(self) -> float:
         """How long the record outlives its result, so that a miss can be explained."""
         return LONG_RETENTION_S if self.cost_s >= COSTLY_S else SHORT_RETENTION_S
+
+
+def build_version_record(sample: Record) -> Record:
+    """Return a copy of a row's record that no invalidation of an item or a tag can affect."""
+    sample_key = ResultKey.parse(sample.key)
+    assert sample_key is not None  # rows with custom keys are never sampled
+
+    key = sample_key._replace(arguments=_NO_ARGUMENTS, inputs=_NO_INPUTS, variant=0)
+    return replace(sample, key=key.prefix + key.ending, arguments="", tokens=NO_TOKENS)
 
 
 def is_sampled(version: str, batch_size: int | None, cost_s: float) -> bool:

@@ -188,7 +188,7 @@ class Orphans(Job):
         asked = [
             (namespaced_key(record.namespace, record.key), row, record.retention_s)
             for row in rows
-            if (record := _record_in(row))
+            if (record := _record_in(row)) and not record.is_version_record
         ]
         results = yield from self._collector.inspect([key for key, _, _ in asked], heads=True)
         gone = {key for key, entry in results.items() if not (entry and entry[0] & PERSISTENT)}

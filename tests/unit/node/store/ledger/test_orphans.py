@@ -13,7 +13,7 @@ from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Retire
 from tiercluster.memoize.calls import claims
 from tiercluster.memoize.catalog import catalog
-from tiercluster.memoize.catalog.records import Record
+from tiercluster.memoize.catalog.records import NO_TOKENS, Record, build_version_record
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
 from tiercluster.operations.operations import Attachment, PeekOp
@@ -161,6 +161,18 @@ def test_a_record_cannot_ask_about_another_namespace(three: Nodes) -> None:
     store_result(three, "k", SMALL, namespace=b"other")
     three.wait(SOON_S)
     assert three.count("orphans_retired") == 0
+
+
+def test_a_version_record_stays_although_it_has_no_result(make: Make) -> None:
+    one = make(nodes=1, replicas=1)
+    version = "1" * 16
+    row_key = f"f:{{{'2' * 32}}}:{version}:{'3' * 31}0".encode()
+    sample = Record(b"", "f", row_key, version, "", 1, 0.0, 0.0, None, NO_TOKENS, ())
+    for record in (sample, build_version_record(sample)):
+        one.run(put_record(one.api, "f", record, PERSISTENT))
+
+    one.wait(3 * SOON_S)
+    assert one.count("orphans_retired") == 1
 
 
 def test_pages_cover_the_whole_ledger(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
