@@ -15,11 +15,13 @@ from tests.harness.cluster import wait_until
 from tests.harness.memory_node import Going, Memory
 from tiercluster import Client
 from tiercluster.client import background
+from tiercluster.embedded.engine import Engine
 from tiercluster.memoize.calls import batches, rows
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS, QUICK_ROW_S, SAMPLE_ROWS
 from tiercluster.operations.operations import OnceStoreOp
 from tiercluster.operations.steps import run
+from tiercluster.values.serialization import COSTLY_S
 
 from .test_batches import Batched
 
@@ -221,6 +223,22 @@ def test_a_hit_on_a_row_without_a_record_saves_its_time(
 
     wait_until(lambda: store.functions()[0].saved_s > 0, "the report of the hits")
     assert store.functions()[0].saved_s == pytest.approx(4 * ROW_COST_S, rel=0.01)
+
+
+@pytest.mark.parametrize(("batch_s", "is_synced"), [(COSTLY_S / 2, False), (COSTLY_S * 2, True)])
+def test_a_local_cache_waits_for_the_disk_only_after_a_costly_batch(
+    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, batch_s: float, is_synced: bool
+) -> None:
+    clock.step_s = batch_s
+    with tiercluster.local(tmp_path / "cache") as local:
+        cached = local.batched(batch_size=len(ITEMS))(scale)
+        cached([-1])
+        local.set("first", 1, persist=True)  # leaves nothing that a later write would have to sync
+
+        syncs = []
+        monkeypatch.setattr(Engine, "_sync", lambda *args: syncs.append(args))
+        cached(range(10 * len(ITEMS)))
+        assert bool(syncs) is is_synced
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f4", "i8", "u1", "?", "c16", ">f4", "U3", "M8[s]"])

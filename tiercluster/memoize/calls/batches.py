@@ -855,7 +855,7 @@ class BatchedCalls(CachedCalls):
             total_missing: The number of uncached items in the user's whole call.
         """
         batch_size = len(item_calls)
-        persist = self._persist_option(whole_call_cost_s=run.cost_s * total_missing)
+        persist = self._persist_option(run.cost_s, batch_size, total_missing)
         are_inputs_unchanged = bool(run.traces)  # a run that changed an input has no traces
 
         @cache  # The items mostly have the same tags and the same trace.
@@ -885,12 +885,17 @@ class BatchedCalls(CachedCalls):
             results.append(Storable(row, item_calls[index], row_metadata, batch_size))
         return results
 
-    def _persist_option(self, whole_call_cost_s: float) -> bool | None:
+    def _persist_option(
+        self, row_cost_s: float, batch_size: int, total_missing: int
+    ) -> bool | None:
         """Return True if the rows are costly enough to keep on disk; otherwise the user's option.
 
-        One item may take only milliseconds, so this goes by the cost of the whole call.
+        One item may take only milliseconds, so a cluster goes by the cost of the whole call. A
+        local cache waits for the disk after each persistent batch, so the batch must be worth that.
         """
-        if self._api.persists(self._caching.persist, whole_call_cost_s):
+        is_local = self._api.store.directory is not None
+        row_count = batch_size if is_local else total_missing
+        if self._api.persists(self._caching.persist, row_cost_s * row_count):
             return True
         return self._caching.persist
 
