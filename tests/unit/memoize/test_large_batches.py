@@ -212,6 +212,22 @@ def test_rows_without_records_are_exported(store: Client, tmp_path: Path) -> Non
         assert len(cached.results()) == len(ITEMS)
 
 
+@pytest.mark.parametrize("is_invalidated_first", [False, True])
+def test_imported_rows_are_listed_without_their_sample(
+    store: Client, tmp_path: Path, is_invalidated_first: bool
+) -> None:
+    cached = store.batched()(scale)
+    cached(ITEMS)
+    if is_invalidated_first:
+        cached.invalidate(ITEMS[:-1])
+    tiercluster.export_archive(store, tmp_path / "rows.tca")
+
+    with tiercluster.local(tmp_path / "other") as other:
+        tiercluster.import_archive(other, tmp_path / "rows.tca", into="")
+        other.batched()(scale).invalidate(ITEMS[:-1])
+        assert [function.results for function in other.functions()] == [1]
+
+
 def test_a_hit_on_a_row_without_a_record_saves_its_time(
     store: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

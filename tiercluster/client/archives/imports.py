@@ -313,6 +313,7 @@ class Importer:
         self._run(self._store_notes(api, batch))
         self._run(self._attach_metadata(api, _undecided(items)))
         self._run(self._store_values(api, _undecided(items)))
+        self._run(_store_version_records(api, items))
 
     def _refuse(self, item: _ImportItem, outcome: Outcome, reason: str) -> None:
         item.outcome = outcome
@@ -718,6 +719,21 @@ def _make_catalog_record(api: Api, item: _ImportItem) -> Attachment | None:
         tokens=in_envelope(b"", RAW, metadata_without_trace),
     )
     return catalog.attachment_of(record, item.entry.retention.remaining_ttl_s)
+
+
+def _store_version_records(api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
+    """Keep imported rows in the listings, even if the few of them that have records are removed."""
+    function_catalogs: dict[str, catalog.Catalog] = {}  # each skips a write that it has just made
+    for item in items:
+        if item.outcome is not Outcome.IMPORTED or item.record is None:
+            continue
+        record = parse_entry(Record, item.record.value)
+        if record is None or not record.is_sample or not parse_default_key(record.key):
+            continue
+
+        if record.function not in function_catalogs:
+            function_catalogs[record.function] = catalog.Catalog(api, f"{record.function}:")
+        yield from function_catalogs[record.function].add_version_record(record, item.flags)
 
 
 def _add_if_absent(api: Api, item: _ImportItem, data: bytes | Large) -> Procedure[int]:

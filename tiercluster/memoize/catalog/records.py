@@ -119,8 +119,13 @@ def build_version_record(sample: Record) -> Record:
     sample_key = ResultKey.parse(sample.key)
     assert sample_key is not None  # rows with custom keys are never sampled
 
-    key = sample_key._replace(arguments=_NO_ARGUMENTS, inputs=_NO_INPUTS, variant=0)
-    return replace(sample, key=key.prefix + key.ending, arguments="", tokens=NO_TOKENS)
+    return replace(sample, key=version_record_key(sample_key), arguments="", tokens=NO_TOKENS)
+
+
+def version_record_key(row_key: ResultKey) -> bytes:
+    """Return the `Record.key` of the version record for a row. No result has this key."""
+    key = row_key._replace(arguments=_NO_ARGUMENTS, inputs=_NO_INPUTS, variant=0)
+    return key.prefix + key.ending
 
 
 def is_sampled(version: str, batch_size: int | None, cost_s: float) -> bool:
