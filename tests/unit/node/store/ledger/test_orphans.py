@@ -164,15 +164,15 @@ def test_a_record_cannot_ask_about_another_namespace(three: Nodes) -> None:
 
 
 def test_a_version_record_stays_although_it_has_no_result(make: Make) -> None:
-    one = make(nodes=1, replicas=1)
+    nodes = make(nodes=1, replicas=1)
     version = "1" * 16
     row_key = f"f:{{{'2' * 32}}}:{version}:{'3' * 31}0".encode()
     sample = Record(b"", "f", row_key, version, "", 1, 0.0, 0.0, None, NO_TOKENS, ())
     for record in (sample, build_version_record(sample)):
-        one.run(put_record(one.api, "f", record, PERSISTENT))
+        nodes.run(put_record(nodes.api, "f", record, PERSISTENT))
 
-    one.wait(3 * SOON_S)
-    assert one.count("orphans_retired") == 1
+    nodes.wait(3 * SOON_S)
+    assert nodes.count("orphans_retired") == 1
 
 
 def test_pages_cover_the_whole_ledger(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
