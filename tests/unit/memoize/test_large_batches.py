@@ -15,11 +15,13 @@ from tests.harness.cluster import wait_until
 from tests.harness.memory_node import Going, Memory
 from tiercluster import Client
 from tiercluster.client import background
+from tiercluster.embedded.engine import Engine
 from tiercluster.memoize.calls import batches, rows
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS, QUICK_ROW_S, SAMPLE_ROWS
 from tiercluster.operations.operations import OnceStoreOp
 from tiercluster.operations.steps import run
+from tiercluster.values.serialization import COSTLY_S
 
 from .test_batches import Batched
 
@@ -135,6 +137,27 @@ def test_one_remaining_record_is_enough_for_a_listing(store: Client) -> None:
     assert function.results == len(cached.results()) == len(ITEMS) - len(recorded[:-1]) + 1
 
 
+def test_rows_are_found_after_their_whole_sample_was_invalidated(
+    store: Client, tmp_path: Path
+) -> None:
+    cached = store.batched()(scale)
+    cached(ITEMS)
+    cached.clear()
+    cached(ITEMS)
+    cached.invalidate(ITEMS[:-1])
+
+    (function,) = store.functions()
+    assert function.results == len(cached.results()) == 1
+    exported = tiercluster.export_archive(store, tmp_path / "rows.tca", functions=["scale"])
+    assert exported.values == 1
+
+    FACTOR[0] = 3
+    cached([-1])
+    assert cached.prune(older_than=0) == 1
+    cached.clear()
+    assert store.functions() == []
+
+
 @pytest.mark.parametrize(("max_keys", "is_partial"), [(100, False), (len(ITEMS) - 1, True)])
 def test_a_limited_listing_says_if_it_has_not_counted_all_rows(
     memory: Memory, max_keys: int, is_partial: bool
@@ -189,6 +212,22 @@ def test_rows_without_records_are_exported(store: Client, tmp_path: Path) -> Non
         assert len(cached.results()) == len(ITEMS)
 
 
+@pytest.mark.parametrize("is_invalidated_first", [False, True])
+def test_imported_rows_are_listed_without_their_sample(
+    store: Client, tmp_path: Path, is_invalidated_first: bool
+) -> None:
+    cached = store.batched()(scale)
+    cached(ITEMS)
+    if is_invalidated_first:
+        cached.invalidate(ITEMS[:-1])
+    tiercluster.export_archive(store, tmp_path / "rows.tca")
+
+    with tiercluster.local(tmp_path / "other") as other:
+        tiercluster.import_archive(other, tmp_path / "rows.tca", into="")
+        other.batched()(scale).invalidate(ITEMS[:-1])
+        assert [function.results for function in other.functions()] == [1]
+
+
 def test_a_hit_on_a_row_without_a_record_saves_its_time(
     store: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,6 +239,22 @@ def test_a_hit_on_a_row_without_a_record_saves_its_time(
 
     wait_until(lambda: store.functions()[0].saved_s > 0, "the report of the hits")
     assert store.functions()[0].saved_s == pytest.approx(4 * ROW_COST_S, rel=0.01)
+
+
+@pytest.mark.parametrize(("batch_s", "is_synced"), [(COSTLY_S / 2, False), (COSTLY_S * 2, True)])
+def test_a_local_cache_waits_for_the_disk_only_after_a_costly_batch(
+    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, batch_s: float, is_synced: bool
+) -> None:
+    clock.step_s = batch_s
+    with tiercluster.local(tmp_path / "cache") as local:
+        cached = local.batched(batch_size=len(ITEMS))(scale)
+        cached([-1])
+        local.set("first", 1, persist=True)  # leaves nothing that a later write would have to sync
+
+        syncs = []
+        monkeypatch.setattr(Engine, "_sync", lambda *args: syncs.append(args))
+        cached(range(10 * len(ITEMS)))
+        assert bool(syncs) is is_synced
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f4", "i8", "u1", "?", "c16", ">f4", "U3", "M8[s]"])
