@@ -83,7 +83,7 @@ def test_two_databases_share_no_result_with_or_without_the_advice(
 def test_an_engine_in_a_large_package_is_not_overlooked(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(packages, "MAX_WORK", 0)
+    monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
     module = "import driver, os\ndb = driver.Engine(os.environ['DB'])\n"
     files = LIBRARY | {"shop/__init__.py": module + "def read(): return db.execute('')"}
     for url in ("sql://staging", "sql://production"):
@@ -102,7 +102,7 @@ def test_an_engine_in_a_large_package_is_not_overlooked(
 def test_a_connection_in_a_large_package_needs_the_advice(
     project: Project, monkeypatch: pytest.MonkeyPatch, database: str, kind: str
 ) -> None:
-    monkeypatch.setattr(packages, "MAX_WORK", 0)
+    monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
     module = f"import driver, sqlite3\ndb = {database}\ndef read(): return bool(db)"
 
     def key_with(options: str) -> object:
@@ -137,7 +137,7 @@ class Settings:
 def test_an_address_that_a_large_package_takes_from_the_environment_is_an_input(
     project: Project, monkeypatch: pytest.MonkeyPatch, module: str
 ) -> None:
-    monkeypatch.setattr(packages, "MAX_WORK", 0)
+    monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
     files = {"driver.py": DRIVER + SETTINGS, "shop/__init__.py": f"from driver import *\n{module}"}
     for url in ("sql://staging", "sql://production"):
         monkeypatch.setenv("APP_DB", url)
