@@ -523,7 +523,7 @@ class Session:
         if exit_reason.unexpected_reply is not None:
             link = unanswered[0].link
             # The member did reply. A link that seems silent would never be asked for the map.
-            link.silent_since = 0.0
+            link.silent_since = None
             self._dispatch(link, exit_reason.unexpected_reply, now)
         if exit_reason.decode_error:
             self._handle_invalid_reply(unanswered[0].link, exit_reason.decode_error)
@@ -771,7 +771,7 @@ class Session:
         if subcall.large_bytes:
             self._note_large_write(link, subcall, now)
         elif now > subcall.sent_at + TARGET_S and self._is_part_of_burst(attempt, subcall):
-            link.pulse.progressed(now)
+            link.pulse.note_progress(now)
         if link.path.slack_s or link.pulse.loaded_at > attempt.began:  # distant, or busy
             self._note_slow_answer(link, reply, attempt, subcall, now)
         if isinstance(attempt.operation, GetOp) and reply.status is OK:
