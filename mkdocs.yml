@@ -107,6 +107,7 @@ nav:
       - Deploy a cluster: operate/deployment.md
       - Share a cluster among teams: operate/teams.md
       - Maintain a cluster: operate/maintenance.md
+      - Replace a disk: operate/replace-a-disk.md
       - Monitor a cluster: operate/observability.md
       - Dashboard: operate/dashboard.md
       - Troubleshooting: operate/troubleshooting.md

@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.pages import left_to
 from tiercluster.cluster.protocol.messages import Status
 from tiercluster.node.monitoring.health import findings
 from tiercluster.node.monitoring.health.findings import FindingKind, Level
@@ -52,6 +54,14 @@ def test_a_node_exports_every_metric_that_is_queried_and_the_docs_list_all(tmp_p
     for pattern in re.findall(r'events_total{[^}]*kind=~?"(.+?)"', asked):
         for wanted in pattern.split("|"):
             assert any(re.fullmatch(wanted, kind) for kind in kinds), wanted
+
+
+def test_the_guide_configures_prometheus_as_compose_does() -> None:
+    blocks = left_to("test_the_guide_configures_prometheus_as_compose_does")
+    guide = yaml.safe_load("".join(blocks).replace("10.0.0.", "n"))
+    compose = yaml.safe_load((COMPOSE / "prometheus.yaml").read_text())
+    assert guide["scrape_configs"] == compose["scrape_configs"]
+    assert guide["rule_files"] == compose["rule_files"]
 
 
 def test_every_grave_finding_that_a_node_can_make_has_an_alert() -> None:
