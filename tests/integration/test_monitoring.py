@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
@@ -57,11 +56,10 @@ def test_a_node_exports_every_metric_that_is_queried_and_the_docs_list_all(tmp_p
 
 
 def test_the_guide_configures_prometheus_as_compose_does() -> None:
-    blocks = left_to("test_the_guide_configures_prometheus_as_compose_does")
-    guide = yaml.safe_load("".join(blocks).replace("10.0.0.", "n"))
-    compose = yaml.safe_load((COMPOSE / "prometheus.yaml").read_text())
-    assert guide["scrape_configs"] == compose["scrape_configs"]
-    assert guide["rule_files"] == compose["rule_files"]
+    scrape_config, rule_files = left_to("test_the_guide_configures_prometheus_as_compose_does")
+    compose_config = (COMPOSE / "prometheus.yaml").read_text()
+    assert scrape_config.replace("10.0.0.", "n") in compose_config
+    assert rule_files in compose_config
 
 
 def test_every_grave_finding_that_a_node_can_make_has_an_alert() -> None:
