@@ -19,7 +19,7 @@ NO_DISK = {
     "tiers": (
         TierRecord(Tier.HOT),
         TierRecord(Tier.WARM),
-        TierRecord(Tier.COLD, Health.DOWN, reason="io_error"),
+        TierRecord(Tier.COLD, Health.DOWN, reason="io_error", evidence=(("kind", "io_error"),)),
     )
 }
 
