@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 
 from tiercluster.node.cold.ledger import _IS_UNCHECKED, LedgerTables
 from tiercluster.node.common.wall_clock import WallClock
-from tiercluster.node.maintenance.saved_index import Header, Holding, header_in, holding_in
+from tiercluster.node.maintenance.saved_index import Header, Holding, holding_in, read_header
 from tiercluster.node.store.ledger.batches import ROW_BITS, Commit, Committed, FoundLedger, Put
 from tiercluster.operations.selectors import selects
 
@@ -49,7 +49,7 @@ class Ledger(LedgerTables):
         self.processes = processes.split()
         self.used_bytes = self.size_bytes
         before = self._head
-        self._head = header_in(header) if header else None
+        self._head = read_header(header) if header else None
         if self._head and (before is None or self._head.holding != before.holding):
             self.holding = holding_in(header)
 

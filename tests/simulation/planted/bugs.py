@@ -195,7 +195,7 @@ BUGS: dict[str, Bug] = (
             lags=0.3,
         ),
         "a lease too long": Bug(
-            wrapped(ServingLease, "_recompute", _longer_lease), 52, only(NO_LEASE, OWNER)
+            wrapped(ServingLease, "_update_held_until", _longer_lease), 52, only(NO_LEASE, OWNER)
         ),
         "grants to the reported": Bug(
             wrapped(Heartbeats, "answer_ping", _grants_all),
@@ -269,14 +269,14 @@ BUGS: dict[str, Bug] = (
         ),
         "no minimum epochs": Bug(NO_MIN_EPOCHS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
         "a lease without voters": Bug(
-            wrapped(Heartbeats, "_needed", _those_up),
+            wrapped(Heartbeats, "_count_grants_needed", _those_up),
             2,
             only(NO_LEASE),
             ("alone",),
             every_s=2.0,
         ),
         "a lease that counts the first voters": Bug(
-            wrapped(Heartbeats, "_needed", _first_voters),
+            wrapped(Heartbeats, "_count_grants_needed", _first_voters),
             21,
             only(NO_LEASE),
             ("alone",),

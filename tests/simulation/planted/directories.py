@@ -18,7 +18,7 @@ def _without_saved_map(original: Any) -> Any:
     return lambda settings, found: original(settings, replace(found, saved=NO_STATE))
 
 
-NOBODY_CALLS = set_to(Heartbeats, "_call_the_missing", lambda self, now: None)
+NOBODY_CALLS = set_to(Heartbeats, "_contact_missing_members", lambda self, now: None)
 ANY_LOG_WILL_DO = set_to(Identity, "_is_ahead", staticmethod(lambda info, tier_map: False))
 FLAGS_ALONE = wrapped(node_model, "plan_start", _without_saved_map)
 

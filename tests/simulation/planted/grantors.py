@@ -21,7 +21,7 @@ GRANTOR_BUGS: dict[str, Bug] = {
         set_to(Grants, "_is_awaited", lambda self, process, now: False), 1, only(OWNER), lags=0.3
     ),
     "a grantor confirms while its grant runs": Bug(
-        set_to(Grants, "_has_ended", lambda self, process, holder, now: True),
+        set_to(Grants, "_has_lease_ended", lambda self, process, holder, now: True),
         0,
         only(OWNER),
         ("ousted",),

@@ -106,7 +106,7 @@ LEDGER_BUGS = {
         set_to(Barriers, "await_commit", lambda self, stream, message, lag: None), 0, CURRENT, 3
     ),
     "a crashed replica gives up its rows": _bug(
-        wrapped(Startup, "_baselines", _only_owned), 0, COMPLETE, 3, "wiped", user_every_s=1.0
+        wrapped(Startup, "_find_baselines", _only_owned), 0, COMPLETE, 3, "wiped", user_every_s=1.0
     ),
     "reads that do not wait for the ledger": _bug(
         wrapped(LedgerWriter, "holds", _only_writes), 0, CURRENT, 1, **BUSY
@@ -157,7 +157,7 @@ LEDGER_BUGS = {
         "left_behind",
     ),
     "a node that crashed alone wipes its disk": _bug(
-        wrapped(Startup, "_may_be_checked", _only_after_a_stop), 0, SPARED, 3, "alone"
+        wrapped(Startup, "_can_be_checked", _only_after_a_stop), 0, SPARED, 3, "alone"
     ),
     "lost slots are not counted": _bug(
         set_to(ReplicaState, "count_lost", lambda self, slots: None), 1, REPORTED, 3, "wiped"

@@ -40,7 +40,7 @@ SINGLE_SERVER_BUGS = {
         wrapped(MissedChanges, "encode", _without_changes), 0, STALE, "fail change change stop"
     ),
     "a stop saves no missed changes": _bug(
-        set_to(Shutdown, "_missed_changes", lambda self, now: None),
+        set_to(Shutdown, "_collect_missed_changes", lambda self, now: None),
         0,
         AWAITED,
         "fail change change stop",

@@ -37,7 +37,10 @@ STOP_BUGS = {
         wrapped(Startup, "adopt", _only_owned), 4, only(COMPLETE), has_stops=True
     ),
     "a stop during the start forgets the disk": Bug(
-        wrapped(restart.Shutdown, "_to_save", _forgets_its_disk), 25, only(LOST), has_stops=True
+        wrapped(restart.Shutdown, "_build_marker_and_index", _forgets_its_disk),
+        25,
+        only(LOST),
+        has_stops=True,
     ),
     "a change that one holder lacks is not sent again after a stop": Bug(
         set_to(ReplicationSender, "unreplicated", lambda self: []),

@@ -1,4 +1,4 @@
-"""The node's side of a drain: move the entries of a tier away, then stop using it.
+"""Drains a storage tier of this node: moves its entries elsewhere, and then stops using the tier.
 
     DRAINING in the map --> moving --> waiting for other copies --> closing --> closed, DrainDone
 
@@ -47,7 +47,7 @@ from tiercluster.tiermap import TIERS, AdminState, ReasonCode, relied_on
 REPORT_AGAIN_S = 2.0
 # Delay after a handover: each drained tier makes a new map, which would slow the new owners.
 AFTER_HAND_OVER_S = 1.0
-FORGET_A_TICK = 2000  # entries removed from a closed hot tier per tick
+ENTRIES_REMOVED_PER_TICK = 2000  # entries removed from a closed hot tier per tick
 
 _NOT_CARRIED_OUT = FailureKind.TIMEOUT, FailureKind.SHED
 
@@ -59,16 +59,16 @@ class _Drain:
     Attributes:
         tier_index: The tier, as an index into TIERS.
         generation: The generation of the tier that is being drained.
-        work: Moves the entries; None for cold.
-        reported_at: When ``done`` was last sent to the control worker.
+        evacuation: Moves the entries; None for cold.
+        reported_at: When ``result`` was last sent to the control worker.
     """
 
     tier_index: TierIndex
     generation: int
-    work: Evacuation | None
-    began: float
-    readable_at: float  # when the tier was last readable, or the drain began
-    done: DrainDone | None = None  # the result; set when the tier begins to close
+    evacuation: Evacuation | None
+    began_at: float
+    readable_at: float  # when the tier was last readable, or the drain began_at
+    result: DrainDone | None = None  # the result; set when the tier begins to close
     reported_at: float | None = None
 
 
@@ -92,65 +92,94 @@ class Drains(Job):
         self._throttle = self.background.throttle()
         self._is_moving = False  # whether the last step has moved entries
         self._drains: dict[TierIndex, _Drain] = {}
-        self._closed_with = 0  # the number of entries that tiers still held when closed
-        # The part of `_lost` that predates the drains, or that they have reported; None without a
-        # drain.
-        self._lost_reported: int | None = None
+        self._entries_in_closed_tiers = 0  # the number of entries that tiers still held when closed
+        # The part of `_loss_count` that predates the drains, or that they have already reported.
+        # None without a drain.
+        self._reported_loss_count: int | None = None
         self._is_opening = False
-        self._is_forgetting = False  # whether a closed tier still has entries to remove
+        self._is_emptying_closed_tier = False  # whether a closed tier still has entries to remove
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._drains or self._is_forgetting)
+        return bool(self._drains or self._is_emptying_closed_tier)
 
     def is_ready(self, now: float) -> bool:
         """Whether a drain can take a step now, so that the shard should not sleep."""
         return self._is_moving and self._throttle.allows(now)
 
     def update(self, now: float) -> None:
-        """Begin the drains that the map asks for, and drop those that it has ended.
-
-        No drain runs while the entries are still needed here: before the handover of a fully
-        drained node, during a stop, or while the map describes an earlier process of this node.
-        """
+        """Begin the drains that the tier map asks for, and drop those that it has ended."""
         me = self.view.me
-        is_needed = self.view.is_of_predecessor or (me is not None and me.is_going)
-        is_needed |= self.view.map.is_stopped or self.store.is_sealed
-        if me is None or all(record.admin is not AdminState.DRAINING for record in me.tiers):
-            self._lost_reported = None
-        elif self._lost_reported is None:
-            self._lost_reported = self._lost
-        for tier_index, local in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
-            record = local.record
-            if record is None or record.admin is not AdminState.DRAINING or is_needed:
+        has_draining_tier = me is not None and any(
+            record.admin is AdminState.DRAINING for record in me.tiers
+        )
+        if not has_draining_tier:
+            self._reported_loss_count = None
+        elif self._reported_loss_count is None:
+            # Losses from before the drain are not part of its report.
+            self._reported_loss_count = self._loss_count
+
+        may_drain = not self._are_entries_still_needed
+        for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
+            record = tier.record
+            if may_drain and record is not None and record.admin is AdminState.DRAINING:
+                self._begin_drain(tier_index, record.generation, now)
+            else:
                 self._drains.pop(tier_index, None)
-                continue
-            known = self._drains.get(tier_index)
-            if known is None or known.generation != record.generation:
-                if known and known.done and self._lost_reported is not None:
-                    self._lost_reported -= known.done.left_behind  # never committed: report again
-                work = self._evacuation(tier_index)
-                self._drains[tier_index] = _Drain(tier_index, record.generation, work, now, now)
 
     @property
-    def _lost(self) -> int:
+    def _are_entries_still_needed(self) -> bool:
+        """Whether no drain may run now, because this node still needs its entries.
+
+        That is so while the map describes an earlier process of this node, before a fully drained
+        node has handed over its slots, and during a stop.
+        """
+        me = self.view.me
+        awaits_handover = me is not None and me.is_going
+        is_stopping = self.view.map.is_stopped or self.store.is_sealed
+        return self.view.is_of_predecessor or awaits_handover or is_stopping
+
+    def _begin_drain(self, tier_index: TierIndex, generation: int, now: float) -> None:
+        """Begin to drain this generation of a tier, unless that drain is already running."""
+        previous = self._drains.get(tier_index)
+        if previous is not None:
+            if previous.generation == generation:
+                return
+            if previous.result is not None and self._reported_loss_count is not None:
+                # The previous drain's report was never committed, so report its losses again.
+                self._reported_loss_count -= previous.result.left_behind
+
+        self._drains[tier_index] = _Drain(
+            tier_index=tier_index,
+            generation=generation,
+            evacuation=self._make_evacuation(tier_index),
+            began_at=now,
+            readable_at=now,
+        )
+
+    @property
+    def _loss_count(self) -> int:
         """How many entries and parts this node has lost to failures, outside drained tiers.
 
         Values that other members have evicted to make room for this node's copies count, too. Any
         increase during a drain is reported to the operator as left behind.
         """
-        left = self.store.left
-        counts = self.store.parts.counts
-        parts = counts["parts_lost"] + counts["large_values_displaced"]
-        entries = left["unreadable"] + left["tier_lost"]
-        rows = self.store.ledger_index.counts["lost_in_handover"]
-        return entries + rows + parts - self._closed_with
+        removal_counts = self.store.left
+        lost_entries = removal_counts["unreadable"] + removal_counts["tier_lost"]
+        lost_rows = self.store.ledger_index.counts["lost_in_handover"]
 
-    def _evacuation(self, tier_index: TierIndex) -> Evacuation | None:
+        part_counts = self.store.parts.counts
+        lost_parts = part_counts["parts_lost"] + part_counts["large_values_displaced"]
+
+        return lost_entries + lost_rows + lost_parts - self._entries_in_closed_tiers
+
+    def _make_evacuation(self, tier_index: TierIndex) -> Evacuation | None:
         """Return the task that empties a memory tier; None for cold, which relies on replicas."""
         if tier_index == HOT:
             return HotEvacuation(self.store, self.tiering)
-        return WarmEvacuation(self.store, self.block_writer) if tier_index == WARM else None
+        if tier_index == WARM:
+            return WarmEvacuation(self.store, self.block_writer)
+        return None
 
     def held_up(self, seconds: float) -> None:
         """Extend the wait for an unreadable tier by a time in which the shard did not run.
@@ -161,64 +190,84 @@ class Drains(Job):
             drain.readable_at += seconds
 
     def tick(self, now: float) -> None:
-        """Advance all drains by one step.
-
-        Also close tiers that the map shows as drained, empty closed tiers, and reopen those whose
-        drain was cancelled.
-        """
+        """Advance all drains by one step, and look after the tiers that are already drained."""
         self._is_moving = False
         for drain in list(self._drains.values()):
             self._advance(drain, now)
-        self._is_forgetting = False
-        for tier_index, local in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
-            if local.closed_generation is None:
-                if self._tier_health.is_drained(tier_index) and not self.view.is_of_predecessor:
-                    self._close_tier(tier_index, lambda at: None, now)
+
+        self._is_emptying_closed_tier = False
+        for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
+            is_open = tier.closed_generation is None
+            if is_open:
+                self._close_if_already_drained(tier_index, now)
                 continue
-            if self._remove_closed_entries(tier_index):
-                self._reopen_if_called_off(tier_index, now)
+
+            is_empty = self._remove_closed_entries(tier_index)
+            if is_empty:
+                self._reopen_if_cancelled(tier_index, now)
             else:
-                self._is_forgetting = True
+                self._is_emptying_closed_tier = True
+
+    def _close_if_already_drained(self, tier_index: TierIndex, now: float) -> None:
+        """Close a tier that the cluster has declared drained without this node's help."""
+        if self._tier_health.is_drained(tier_index) and not self.view.is_of_predecessor:
+            self._close_tier(tier_index, on_closed=lambda closed_at: None, now=now)
 
     def _advance(self, drain: _Drain, now: float) -> None:
         """Take a drain's next step: move entries, close the tier, or repeat the report."""
         if self._tier_health.tiers[drain.tier_index].is_readable:
             drain.readable_at = now
+
         if drain.reported_at is not None:
+            # Repeat the report until the tier map shows that the drain is over.
             if now >= drain.reported_at + REPORT_AGAIN_S:
                 self._report(drain, now)
-        elif drain.done is None:
+            return
+
+        is_closing = drain.result is not None
+        if not is_closing:
             self._move(drain, now)
-            if self._is_moved(drain):
-                self._close_if_due(drain, now)
+            if self._has_finished_moving(drain):
+                self._close_if_ready(drain, now)
 
     def _move(self, drain: _Drain, now: float) -> None:
         """Move the next batch of entries, limited in size so that requests are still served."""
-        if drain.work is None or self._is_moved(drain) or not self._throttle.allows(now):
+        evacuation = drain.evacuation
+        if evacuation is None or self._has_finished_moving(drain) or not self._throttle.allows(now):
             return
-        if drain.work.moved:
-            self.background.progress.advance(
-                ("tier", drain.tier_index), self.store.count(drain.tier_index)
-            )
-        step = self._throttle.step(now)
-        if drain.tier_index == WARM:  # its blocks leave whole, and only when the disk has answered
-            drain.work.step(step.size_bytes, now)
-            self._throttle.spend(work_of(step.size_bytes), now)
-            return
-        hot = self.store.hot.policy
-        had_bytes = hot.size_bytes
-        had_entries = hot.count
-        entry_bytes = had_bytes // had_entries if had_entries else step.size_bytes
-        drain.work.step(min(step.size_bytes, step.entries * entry_bytes), now)
-        self._throttle.spend(
-            work_of(had_bytes - hot.size_bytes, checks=had_entries - hot.count), now
-        )
-        self._is_moving = hot.count < had_entries
 
-    def _is_moved(self, drain: _Drain) -> bool:
-        """Return whether the draining tier has nothing more to move down, or is unreadable now."""
+        if evacuation.moved:
+            remaining_count = self.store.count(drain.tier_index)
+            self.background.progress.advance(("tier", drain.tier_index), remaining_count)
+
+        if drain.tier_index == WARM:
+            # Blocks leave warm only once the disk has answered, so charge for the full step now.
+            step_bytes = self._throttle.step(now).size_bytes
+            evacuation.step(step_bytes, now)
+            self._throttle.spend(work_of(step_bytes), now)
+        else:
+            self._move_from_hot(evacuation, now)
+
+    def _move_from_hot(self, evacuation: Evacuation, now: float) -> None:
+        """Move as many entries out of the hot tier as the throttle allows, and charge for them."""
+        step_limit = self._throttle.step(now)
+        hot = self.store.hot.policy
+        bytes_before = hot.size_bytes
+        count_before = hot.count
+
+        mean_entry_bytes = bytes_before // count_before if count_before else step_limit.size_bytes
+        max_bytes = min(step_limit.size_bytes, step_limit.entries * mean_entry_bytes)
+        evacuation.step(max_bytes, now)
+
+        moved_bytes = bytes_before - hot.size_bytes
+        moved_count = count_before - hot.count
+        self._throttle.spend(work_of(moved_bytes, checks=moved_count), now)
+        self._is_moving = moved_count > 0
+
+    def _has_finished_moving(self, drain: _Drain) -> bool:
+        """Return whether the tier has nothing more to move down, or is unreadable now."""
         is_readable = self._tier_health.tiers[drain.tier_index].is_draining
-        return drain.work is None or drain.work.is_done or not is_readable
+        return drain.evacuation is None or drain.evacuation.is_done or not is_readable
 
     # --- closing ----------------------------------------------------------------------------------
 
@@ -226,11 +275,11 @@ class Drains(Job):
     def may_drop_entries(self) -> bool:
         """Whether a drain may discard entries at any moment.
 
-        This node must then not report itself as fully synced, or other members would rely on its
+        This node must on_closed not report itself as fully synced, or other members would rely on its
         copies.
         """
         return any(
-            drain.done is None and self._needs_copies(drain) and self._has_turn(drain)
+            drain.result is None and self._needs_copies(drain) and self._is_next_in_line(drain)
             for drain in self._drains.values()
         )
 
@@ -243,50 +292,56 @@ class Drains(Job):
         me = self.view.me
         if me is None or not me.serves or not self._has_replicas:
             return False
-        return self._is_moved(drain) and self.store.count(drain.tier_index) > 0
+        return self._has_finished_moving(drain) and self.store.count(drain.tier_index) > 0
 
     @property
     def _has_replicas(self) -> bool:
         """Whether other members store this node's data too, as replicas or to replace its disk."""
         return self.view.map.copies > 1 or self.view.node in self.view.map.unplaced
 
-    def _has_turn(self, drain: _Drain) -> bool:
-        """Whether this drain is next: no other serving member is leaving or began one earlier.
-
-        Drains finish one at a time, so that two nodes never each discard entries in reliance on the
-        other's copy.
-        """
-        me = self.view.me
-        leaving = self.sender.contact.handing_over
-        assert me is not None
+    def _is_next_in_line(self, drain: _Drain) -> bool:
+        """Return whether no other serving member is leaving, or began to drain a tier earlier."""
+        # Drains must finish one at a time:
         # 1. A and B have the only two copies of x, on their disks. Both disks are drained.
-        # 2. Each node hears from the other that it lacks nothing.
-        # 3. Without turns, each would close its disk and rely on the other, and x would be lost.
-        mine = me.tiers[drain.tier_index].since_version, me.id
-        return not any(
-            member.is_going
-            or member.id in leaving
-            or any(
-                record.admin is AdminState.DRAINING and (record.since_version, member.id) < mine
-                for record in member.tiers
-            )
-            for member in self.view.map.serving
-            if member is not me
-        )
+        # 2. Each node hears from the other that it has all its entries.
+        # 3. Each would close its disk and rely on the other, and x would be lost.
+        me = self.view.me
+        assert me is not None
+        # Drains are ordered by the map version in which they began, and then by the member's id.
+        our_position = (me.tiers[drain.tier_index].since_version, me.id)
 
-    def _others_have_all(self, drain: _Drain) -> bool:
+        for member in self.view.map.serving:
+            if member is me:
+                continue
+            if member.is_going or member.id in self.sender.contact.handing_over:
+                return False
+            for record in member.tiers:
+                position = (record.since_version, member.id)
+                if record.admin is AdminState.DRAINING and position < our_position:
+                    return False
+
+        return True
+
+    def _are_others_synced(self, drain: _Drain) -> bool:
         """Return whether the drained tier's entries are safe on other members.
 
-        Replication must be running, all other serving members must be fully synced and in sync with
-        this node, and it must be this drain's turn.
+        Replication must be running, the other serving members must have all their entries under
+        the current tier map, and no other drain may be ahead of this one.
         """
-        me = self.view.me
+        view = self.view
+        others = [member for member in view.map.serving if member is not view.me]
+        are_in_sync_with_us = all(view.node not in member.out_of_sync for member in others)
+
         fully_synced_in = self.sender.contact.fully_synced_in
-        others = [member for member in self.view.map.serving if member is not me]
-        are_in_sync = all(self.view.node not in member.out_of_sync for member in others)
-        versions = {fully_synced_in.get(member.id) for member in relied_on(others)}
-        have_all = are_in_sync and versions == {self.view.version}
-        return self.sender.is_on and have_all and self._has_turn(drain)
+        synced_versions = {fully_synced_in.get(member.id) for member in relied_on(others)}
+        are_fully_synced = synced_versions == {view.version}
+
+        return (
+            self.sender.is_on
+            and are_in_sync_with_us
+            and are_fully_synced
+            and self._is_next_in_line(drain)
+        )
 
     def _are_parts_moved(self, drain: _Drain) -> bool:
         """Return whether the drain need not wait for parts of large values to be copied.
@@ -294,87 +349,125 @@ class Drains(Job):
         A drain of the disk waits until the parts are on members that stay. It abandons those that
         no member accepts only if there are no replicas or no other live members.
         """
-        is_stuck = self.part_replicator.stranded and self._has_replicas and self.view.others_up
-        return drain.tier_index != COLD or not (self.part_replicator.pending or is_stuck)
+        if drain.tier_index != COLD:
+            return True  # Parts are stored only on disk.
+        if self.part_replicator.pending:
+            return False
 
-    def _close_if_due(self, drain: _Drain, now: float) -> None:
+        could_be_accepted_later = self._has_replicas and bool(self.view.others_up)
+        return not (self.part_replicator.stranded and could_be_accepted_later)
+
+    def _close_if_ready(self, drain: _Drain, now: float) -> None:
         """Finish a drain by closing its tier, once the entries are safe or waiting is pointless.
 
-        Waiting ends when a forced drain has timed out, or the tier has been unreadable for
+        Waiting is pointless if a forced drain has timed out, or the tier has been unreadable for
         OUTAGE_S.
-
-        The report counts the remaining entries as moved if this node has handed over its slots, or
-        if they are on disk and replicas have them. Otherwise it counts them as left behind, like
-        those lost during the drain.
         """
         record = self._tier_health.tiers[drain.tier_index].record
         is_given_up = record is not None and record.reason_code is ReasonCode.DRAIN_GIVEN_UP
-        is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
-        if (
-            drain.tier_index == COLD and self.reconciler.lacking
-        ):  # a complete slot may lack an evicted row
-            is_safe = False
-        if not (
-            (is_safe and self._are_parts_moved(drain))
-            or is_given_up
-            or now > drain.readable_at + OUTAGE_S
-        ):
+        is_tier_dead = now > drain.readable_at + OUTAGE_S
+        are_entries_safe = self._are_entries_safe(drain)
+        is_all_safe = are_entries_safe and self._are_parts_moved(drain)
+        if not (is_all_safe or is_given_up or is_tier_dead):
             return
-        is_handed_over = self.view.me is not None and self.view.me.handed_over and not is_given_up
-        if is_handed_over and now < drain.began + AFTER_HAND_OVER_S:
+
+        me = self.view.me
+        is_handed_over = me is not None and me.handed_over and not is_given_up
+        if is_handed_over and now < drain.began_at + AFTER_HAND_OVER_S:
             return
-        moved = drain.work.moved if drain.work else 0
-        left = self.store.count(drain.tier_index)
-        are_copied = is_safe and not self.store.completeness.passed_over
-        if is_handed_over or (drain.tier_index == COLD and self.sender.is_on and are_copied):
-            moved = moved + left
-            left = 0
-        if drain.tier_index == COLD:
-            sole = self.part_replicator.sole_parts
-            moved = moved + len(self.store.parts) - sole
-            left = left + sole
-        cold = self._drains.get(COLD, drain)  # an unfinished drain of cold reports the losses
-        if self._lost_reported is not None and (cold is drain or cold.done):
-            left = left + self._lost - self._lost_reported
-            self._lost_reported = self._lost
-        drain.done = DrainDone((TIERS[drain.tier_index],), moved, left)
+
+        is_replicated = (
+            drain.tier_index == COLD
+            and self.sender.is_on
+            and are_entries_safe
+            and not self.store.completeness.passed_over
+        )
+        drain.result = self._count_result(drain, has_other_copies=is_handed_over or is_replicated)
         self._close_tier(drain.tier_index, partial(self._report, drain), now)
 
-    def _close_tier(self, tier_index: TierIndex, then: Callable[[float], None], now: float) -> None:
-        """Discard a tier's entries and stop using it. ``then`` is called once it is closed."""
-        self._closed_with += self.store.count(tier_index)
+    def _are_entries_safe(self, drain: _Drain) -> bool:
+        """Return whether the drain need not wait for other members to get copies of its entries."""
+        # Even a member whose slots are complete may be missing a persistent value that it evicted.
+        if drain.tier_index == COLD and self.reconciler.lacking:
+            return False
+        return not self._needs_copies(drain) or self._are_others_synced(drain)
+
+    def _count_result(self, drain: _Drain, *, has_other_copies: bool) -> DrainDone:
+        """Count what a finished drain has moved, and what it leaves behind.
+
+        Entries that are still in the tier count as moved if other members have copies of them.
+        """
+        moved = drain.evacuation.moved if drain.evacuation is not None else 0
+        left_behind = 0
+
+        if has_other_copies:
+            moved += self.store.count(drain.tier_index)
+        else:
+            left_behind += self.store.count(drain.tier_index)
+
+        if drain.tier_index == COLD:
+            uncopied_parts = self.part_replicator.sole_parts
+            moved += len(self.store.parts) - uncopied_parts
+            left_behind += uncopied_parts
+
+        left_behind += self._take_unreported_losses(drain)
+        return DrainDone((TIERS[drain.tier_index],), moved, left_behind)
+
+    def _take_unreported_losses(self, drain: _Drain) -> int:
+        """Return how much was lost during the drains and not yet reported, and mark it as reported.
+
+        If the disk is still being drained, the losses are left for that drain to report.
+        """
+        disk_drain = self._drains.get(COLD)
+        if disk_drain is not None and disk_drain is not drain and disk_drain.result is None:
+            return 0
+        if self._reported_loss_count is None:
+            return 0
+
+        unreported_count = self._loss_count - self._reported_loss_count
+        self._reported_loss_count = self._loss_count
+        return unreported_count
+
+    def _close_tier(
+        self, tier_index: TierIndex, on_closed: Callable[[float], None], now: float
+    ) -> None:
+        """Discard a tier's entries and stop using it. Then call ``on_closed`` with the time."""
+        self._entries_in_closed_tiers += self.store.count(tier_index)
         self.store.abandon(tier_index)
         self._tier_health.close(tier_index)
         self.store.watch_tiers()
         if tier_index == COLD:
-            self._close_store(then, now)
+            self._close_store(on_closed, now)
         else:
-            then(now)
+            on_closed(now)
 
-    def _close_store(self, then: Callable[[float], None], now: float) -> None:
+    def _close_store(self, on_closed: Callable[[float], None], now: float) -> None:
         """Wipe and close the cold store, so that the operator can remove the disk.
 
         The wipe keeps old entries invisible if the disk comes back. If the close is not carried
         out, the cold process is killed: a process that hangs at the disk releases its files only
-        then.
+        on_closed.
         """
 
-        def closed(outcome: ColdResult, now: float) -> None:
+        def finish(outcome: ColdResult, now: float) -> None:
+            on_closed(now)
+
+        def finish_or_kill(outcome: ColdResult, now: float) -> None:
             if isinstance(outcome, Failure) and outcome.kind in _NOT_CARRIED_OUT:
-                self.cold_queue.submit(ColdKill, lambda outcome, at: then(at), now)
+                self.cold_queue.submit(ColdKill, finish, now)
             else:
-                then(now)
+                on_closed(now)
 
         self.cold_queue.submit(partial(ColdOpen, wipe=True), _ignore, now)
-        self.cold_queue.submit(ColdClose, closed, now)
+        self.cold_queue.submit(ColdClose, finish_or_kill, now)
 
     def _report(self, drain: _Drain, now: float) -> None:
         """Send the drain's result to the control worker, which proposes `Drained`."""
         drain.reported_at = now
-        assert drain.done is not None
-        self.outbox.control(drain.done)
+        assert drain.result is not None
+        self.outbox.control(drain.result)
 
-    def _reopen_if_called_off(self, tier_index: TierIndex, now: float) -> None:
+    def _reopen_if_cancelled(self, tier_index: TierIndex, now: float) -> None:
         """Put a closed tier back into use, empty, if its drain was cancelled just as it ended."""
         if not self._tier_health.is_called_off(tier_index):
             return
@@ -382,9 +475,9 @@ class Drains(Job):
             self._tier_health.reopen(tier_index)
         elif not self._is_opening:
             self._is_opening = True
-            self.cold_queue.submit(partial(ColdOpen, wipe=True), self._opened, now)
+            self.cold_queue.submit(partial(ColdOpen, wipe=True), self._finish_reopening, now)
 
-    def _opened(self, outcome: ColdResult, now: float) -> None:
+    def _finish_reopening(self, outcome: ColdResult, now: float) -> None:
         """Finish reopening the cold tier, and trip its breaker if the store did not open."""
         self._is_opening = False
         if not self._tier_health.is_called_off(COLD):
@@ -401,7 +494,7 @@ class Drains(Job):
         if tier_index != HOT:
             return True
         policy = self.store.hot.policy
-        for _ in range(FORGET_A_TICK):
+        for _ in range(ENTRIES_REMOVED_PER_TICK):
             if not policy.count:
                 return True
             key = policy.keys[policy.victim()]
@@ -427,25 +520,32 @@ class HotEvacuation:
         self._store = store
         self._tiering = tiering
         # A snapshot: keys that arrive later stay behind.
-        self._order: Iterator[bytes] | None = iter(list(store.hot.policy.hottest_first()))
+        self._remaining_keys: Iterator[bytes] | None = iter(list(store.hot.policy.hottest_first()))
         self.moved = 0
 
-    def step(self, allowance: int, now: float) -> None:
-        """Demote about ``allowance`` bytes, or fewer if the lower tiers cannot take more now."""
-        while self._order is not None and allowance > 0 and not self._tiering.is_full:
-            key = next(self._order, None)
+    def step(self, max_bytes: int, now: float) -> None:
+        """Demote about ``max_bytes`` of entries, or fewer if the lower tiers are full for now."""
+        while self._remaining_keys is not None and max_bytes > 0 and not self._tiering.is_full:
+            key = next(self._remaining_keys, None)
             if key is None:
-                self._order = None
-            # None if it left hot.
-            elif entry := self._store.directory.get(key, slot := slot_of(key)):
-                allowance -= entry.cost
-                if not self._store.clean(entry.key, slot, now):
-                    self.moved += self._tiering.demote(entry, slot, now)
+                self._remaining_keys = None
+                break
+
+            slot = slot_of(key)
+            entry = self._store.directory.get(key, slot)
+            if not entry:
+                continue  # It has left the hot tier since the snapshot was taken.
+
+            max_bytes -= entry.cost
+            was_removed = self._store.clean(entry.key, slot, now)
+            if not was_removed:
+                self.moved += self._tiering.demote(entry, slot, now)
+
         self._tiering.make_room(now)
 
     @property
     def is_done(self) -> bool:
-        return self._order is None
+        return self._remaining_keys is None
 
 
 class WarmEvacuation:
@@ -461,10 +561,10 @@ class WarmEvacuation:
     def moved(self) -> int:
         return self._writer.written - self._written_before
 
-    def step(self, allowance: int, now: float) -> None:
-        """Start to write about ``allowance`` bytes of warm's blocks to disk, oldest first."""
+    def step(self, max_bytes: int, now: float) -> None:
+        """Start to write about ``max_bytes`` of warm's blocks to disk, oldest first."""
         self._blocks.seal()
-        self._writer.write(min(self._blocks.size_bytes, allowance), now)
+        self._writer.write(min(self._blocks.size_bytes, max_bytes), now)
 
     @property
     def is_done(self) -> bool:
@@ -472,5 +572,5 @@ class WarmEvacuation:
 
 
 # Moves the entries of a memory tier down for a drain or a clean stop. Each `step` begins to move
-# about ``allowance`` bytes, until nothing is left that can be moved (`is_done`).
+# about ``max_bytes`` bytes, until nothing is left that can be moved (`is_done`).
 Evacuation = HotEvacuation | WarmEvacuation

@@ -1,6 +1,6 @@
-"""Keeps the changes that the ledger on a failed disk has missed, through a clean stop.
+"""Saves, at a clean stop, the changes that the ledger (the database on disk) has not received.
 
-They are saved beside Raft's log, with a new header and the ledger's index. The ledger and its
+The changes are saved beside Raft's log, with a new header and the ledger's index. A ledger and its
 missed changes together are up to date, and are trusted by the same rules as a ledger after a crash.
 With the index, the next process can go on where this one ended, even while the disk is out. So a
 healthy stop saves missed changes too: its disk may be missing at the next start.
@@ -26,7 +26,7 @@ from tiercluster.values.keys import is_internal
 
 # Follows the id under which a process with missed changes opens the ledger. Until its first commit,
 # the ledger then counts only together with the file. Otherwise:
-# 1. A delete of x fails on a sick disk, and the node stops before the ledger is void.
+# 1. A delete of x fails on a failing disk, and the node stops before the ledger is void.
 # 2. The next process acknowledges the retry at once, because the missed changes have it, and
 #    crashes.
 # 3. The file is lost. The ledger seems valid, and has x.
@@ -60,62 +60,104 @@ class MissedChanges(NamedTuple):
     def of(
         cls, store: EntryStore, header: bytes, process: str, owned: Container[int], now: float
     ) -> MissedChanges:
-        """Collect the missed changes of a closed store, which is of no use afterwards."""
-        table = store.ledger_index
-        unsaved = _count_unsaved(store, owned, now)
+        """Collect the ledger's index and its uncommitted changes from a closed store.
+
+        This takes the index out of the store, which cannot be used afterwards.
+        """
+        ledger_index = store.ledger_index
+        unsaved_count = _count_unsaved(store, owned, now)
+
+        # Finish the prefix deletes in progress, so that the saved index includes their effect.
         for tombstone in store.clears:
             while tombstone.ledger_cut:
-                table.release(tombstone.ledger_cut.pop(), now)
-        slots = table.unload()
-        expiries = {id: expires for id, (_, expires) in table.expiries.items()}
-        deferred = {
-            key: None if expires is None else expires - table.index.shift_s
-            for changes in table.deferred.values()
-            for key, expires in changes.items()
-        }
-        ledger = _summary(store, header, process)
-        parts = [part.pack() for part in store.parts.unsettled()]
-        return cls(ledger, table.commit, slots, expiries, [*table.gaps], deferred, parts, unsaved)
+                ledger_index.release(tombstone.ledger_cut.pop(), now)
+
+        slots = ledger_index.unload()
+        expiries = {row_id: expires for row_id, (_, expires) in ledger_index.expiries.items()}
+        deferred = _collect_deferred_changes(store)
+
+        return cls(
+            ledger=_summarize_ledger(store, header, process),
+            next_commit=ledger_index.commit,
+            slots=slots,
+            expiries=expiries,
+            gaps=list(ledger_index.gaps),
+            deferred=deferred,
+            unrecorded=[part.pack() for part in store.parts.unsettled()],
+            unsaved=unsaved_count,
+        )
 
     def encode(self) -> bytes:
         return cbor2.dumps(self)
 
     @classmethod
     def decode(cls, encoded: bytes) -> MissedChanges:
-        ledger, next_commit, slots, *changes = cbor2.loads(encoded)
-        return cls(FoundLedger(*ledger), next_commit, [*map(SlotRows._make, slots)], *changes)
+        """Decode the result of `encode`."""
+        plain = cls._make(cbor2.loads(encoded))
+        # CBOR has turned the nested records into lists.
+        return plain._replace(
+            ledger=FoundLedger._make(plain.ledger),
+            slots=[SlotRows._make(fields) for fields in plain.slots],
+        )
 
-    def belong_to(self, found: FoundLedger) -> bool:
-        return self.ledger.commit <= found.commit < self.next_commit
+    def belong_to(self, ledger: FoundLedger) -> bool:
+        """Return whether this ledger is at a commit to which these changes apply."""
+        return self.ledger.commit <= ledger.commit < self.next_commit
 
-    def amended(self, found: FoundLedger) -> FoundLedger:
+    def amended(self, on_disk: FoundLedger) -> FoundLedger:
         """Return the summary of the ledger on disk, as it is together with these missed changes."""
-        processes = [process.removesuffix(WITH_MISSED_CHANGES) for process in found.processes]
-        if not self.belong_to(found):
-            return found._replace(processes=processes)
-        ours = self.ledger
-        processes += ours.processes
-        return found._replace(header=ours.header, last_row=ours.last_row, processes=processes)
+        processes = [process.removesuffix(WITH_MISSED_CHANGES) for process in on_disk.processes]
+        if not self.belong_to(on_disk):
+            return on_disk._replace(processes=processes)
+
+        return on_disk._replace(
+            header=self.ledger.header,
+            last_row=self.ledger.last_row,
+            processes=[*processes, *self.ledger.processes],
+        )
 
     def apply(self, store: EntryStore) -> None:
         """Load the index of a ledger that was just adopted, and queue the missed changes."""
-        store.parts.record_again(map(read_part, self.unrecorded))
-        table = store.ledger_index
-        table.resume(self.ledger.commit, self.next_commit, self.slots)
-        table.redo(self.gaps, self.expiries, self.deferred)
+        store.parts.record_again(read_part(packed) for packed in self.unrecorded)
+
+        ledger_index = store.ledger_index
+        ledger_index.resume(self.ledger.commit, self.next_commit, self.slots)
+        ledger_index.redo(self.gaps, self.expiries, self.deferred)
         if self.unsaved:
-            table.missing.lost[Loss.GIVEN_UP] += self.unsaved
+            ledger_index.missing.lost[Loss.GIVEN_UP] += self.unsaved
 
 
-def _count_unsaved(store: EntryStore, owned: Container[int], now: float) -> int:
-    table = store.ledger_index
-    keys = {key for key in table.displaced if not table.find(key, slot_of(key))}
-    keys.update(put.key for put in table.pending.values())
-    ours = [key for key in keys if slot_of(key) in owned and not is_internal(key)]
-    return sum(store.tier_of(key, slot_of(key), now) != GONE for key in ours)
+def _count_unsaved(store: EntryStore, owned_slots: Container[int], now: float) -> int:
+    """Count the users' persistent values that exist only in memory, and are lost by the stop."""
+    ledger_index = store.ledger_index
+    unwritten_keys = {
+        key for key in ledger_index.displaced if not ledger_index.find(key, slot_of(key))
+    }
+    unwritten_keys.update(put.key for put in ledger_index.pending.values())
+
+    count = 0
+    for key in unwritten_keys:
+        slot = slot_of(key)
+        is_owned_user_key = slot in owned_slots and not is_internal(key)
+        if is_owned_user_key and store.tier_of(key, slot, now) != GONE:
+            count += 1
+    return count
 
 
-def _summary(store: EntryStore, header: bytes, process: str) -> FoundLedger:
+def _collect_deferred_changes(store: EntryStore) -> dict[bytes, float | None]:
+    """Return the deferred changes of all slots by key, with expiry times on the ledger's clock."""
+    ledger_index = store.ledger_index
+    clock_shift_s = ledger_index.index.shift_s
+
+    deferred: dict[bytes, float | None] = {}
+    for slot_changes in ledger_index.deferred.values():
+        for key, expires in slot_changes.items():
+            deferred[key] = None if expires is None else expires - clock_shift_s
+    return deferred
+
+
+def _summarize_ledger(store: EntryStore, header: bytes, process: str) -> FoundLedger:
+    """Describe the ledger as if its disk had received one more commit, with this header."""
     ranking = store.budget.ranking
     return FoundLedger(
         commit=store.ledger_index.durable,

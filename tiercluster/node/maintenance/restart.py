@@ -1,4 +1,4 @@
-"""A restart: one process saves its entries on disk, and the next one adopts them.
+"""Saves a node's cached entries on its disk when it stops, and reuses them when it starts again.
 
     Shutdown: sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
     Startup:  OPENING --> SAVED, CRASHED or BARE --this process is in a running map--> DECIDED
@@ -18,11 +18,11 @@ continues where it ended. Otherwise the disk is valid only for the slots that th
 After a crash there is no marker, but there may be a ledger. Its *header* is an index without any
 blocks, and is adopted in the same way. It is valid only for the slots that the node owned. The last
 writes may have reached only that ledger, or only a replica, so one of them must give way: the
-ledger if a replica is *whole* (`Member.whole_in`), and otherwise the replicas.
+ledger if a replica has kept all its entries (`Member.whole_in`), and otherwise the replicas.
 
-Where a disk is not valid, its rows are *suspended*. Those whose keys have not changed are restored
-later, if the slot's owner lacks entries (`replication/peering.py`). That is how the ledgers of
-replicas make up for an owner's disk that has not survived the crash.
+Where a disk is not valid, the rows of its ledger are *suspended*. Those whose keys have not changed
+are restored later, if the slot's owner is missing entries (`replication/peering.py`). That is how
+the ledgers of replicas make up for an owner's disk that has not survived the crash.
 
 A stop also saves the ledger's *missed changes* elsewhere (`missed_changes.py`). If the next process
 finds no marker of that stop, it starts from them as after a crash, with or without the disk.
@@ -39,7 +39,7 @@ from enum import Enum, auto
 from functools import cached_property, partial
 from itertools import compress
 from math import inf
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
 import cbor2
 
@@ -85,20 +85,20 @@ from tiercluster.tiermap import Loss, Member, Tier, TierMap, process_of
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
 from .missed_changes import WITH_MISSED_CHANGES, MissedChanges
 from .saved_index import (
+    DecodedIndex,
     Header,
     Holding,
-    Unpacked,
     Unreplicated,
-    header_in,
+    decode_index,
+    encode_index,
     holding_in,
     plain_log,
+    read_header,
+    read_unreplicated,
     restore,
-    saved,
-    unpacked,
-    unreplicated_in,
 )
 
-SWEEP_A_TICK = 128  # slots swept for expired entries per tick
+SLOTS_SWEPT_PER_TICK = 128  # slots swept for expired entries per tick
 STOP_STEP_BYTES = 4 * 2**20  # per tick
 PROCESS_START_S = 60.0  # time for the cold process to load its code
 OPEN_S = 60.0  # time for a store with a marker to check its files, on top of reading the marker
@@ -108,8 +108,9 @@ OPEN_REQUEST_ID = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 
 # These are retried for all of OPEN_S: space may come back, and the cold process of a killed node
 # releases its lock when its last sync returns.
-_TRANSIENT = FailureKind.NO_SPACE, FailureKind.TIMEOUT
+_TRANSIENT_FAILURES = FailureKind.NO_SPACE, FailureKind.TIMEOUT
 _NOT_OPEN = Failure(FailureKind.TIMEOUT, "the store has not opened")
+_EMPTY_DISK = ColdOpened(OPEN_REQUEST_ID, marker=None, index=b"", oldest=0, size_bytes=0)
 
 
 class _Phase(Enum):
@@ -126,6 +127,28 @@ class _Phase(Enum):
 # These are read in every turn, and globals are faster than members of an enum.
 _SERVING = _Phase.SERVING
 _OVER = _Phase.OVER
+
+
+class _CleanStop(NamedTuple):
+    """What is written when the disk store is closed. Without a marker, it looks like a crash.
+
+    Attributes:
+        marker: The node's incarnation and the generation of its cold tier.
+        index: The encoded index of the entries on disk.
+    """
+
+    marker: tuple[str, int] | None
+    index: bytes
+
+
+_NO_CLEAN_STOP = _CleanStop(marker=None, index=b"")
+
+
+class _Sealed(NamedTuple):
+    """The slots and the unreplicated changes that a running process had when its store froze."""
+
+    holding: Holding
+    unreplicated: Unreplicated
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -151,16 +174,28 @@ class Shutdown(Job):
 
     def __post_init__(self) -> None:
         self._phase = _Phase.SERVING
-        self._deadline = self._grace_s = 0.0
-        self._swept = 0  # slots that have been swept for expired entries
-        self._moved = self._written = 0  # the progress that `_is_late` last saw
-        self._left_before = 0  # entries that had left the store before the seal
-        self._work: list[Evacuation] = []
-        self.holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
+        self._deadline = 0.0
+        self._grace_s = 0.0
+        self._swept_slots = 0
+        self._evacuations: list[Evacuation] = []
+        self.closed: StoreClosed | None = None
+
+        # The progress that `_has_stalled` last saw.
+        self._moved_count = 0
+        self._written_count = 0
+
+        # These are recorded by `seal`.
+        self.holding = Holding(
+            map=TierMap(),
+            incarnation="",
+            slots=frozenset(),
+            owned=frozenset(),
+            incomplete=frozenset(),
+        )
+        self._removed_before_seal = 0  # the number of entries that had left the store
         self._unreplicated: Unreplicated = []
         self._unsettled: Mapping[int, ChangedKeys] = {}
-        self._logs: list[SlotHistory] = []
-        self.closed: StoreClosed | None = None
+        self._change_logs: list[SlotHistory] = []
 
     @property
     def is_begun(self) -> bool:
@@ -184,20 +219,33 @@ class Shutdown(Job):
         Args:
             tier_map: The map under which this node holds the slots.
             incarnation: This node's incarnation in that map.
-            unreplicated: The changes that other holders may lack, to be resent after the start.
-            unsettled: The keys of such changes, by slot.
+            unreplicated: The changes that other nodes may be missing, to be resent after the start.
+            unsettled: The keys of those changes, by slot.
         """
-        self._unsettled = unsettled
         store = self.store
         slots = frozenset(slot for slot, epoch in enumerate(store.min_epochs) if epoch != NOBODYS)
-        owned = frozenset(slot for slot in slots if store.owned[slot])
-        lacking = frozenset(filter(store.completeness.may_lack, range(SLOTS)))
-        self.holding = Holding(tier_map, incarnation, slots, owned, lacking)
-        logs = store.change_log.slots
-        self._logs = [logs[slot].history(slot) for slot in sorted(owned.intersection(logs))]
+        owned_slots = frozenset(slot for slot in slots if store.owned[slot])
+        self.holding = Holding(
+            map=tier_map,
+            incarnation=incarnation,
+            slots=slots,
+            owned=owned_slots,
+            incomplete=self._incomplete_slots(),
+        )
+
+        change_logs = store.change_log.slots
+        logged_slots = sorted(owned_slots.intersection(change_logs))
+        self._change_logs = [change_logs[slot].history(slot) for slot in logged_slots]
         self._unreplicated = unreplicated
-        self._left_before = store.left.total()
+        self._unsettled = unsettled
+        self._removed_before_seal = store.left.total()
+
         store.seal()
+
+    def _incomplete_slots(self) -> frozenset[int]:
+        """Return the slots in which this node may be missing entries."""
+        completeness = self.store.completeness
+        return frozenset(slot for slot in range(SLOTS) if completeness.may_lack(slot))
 
     def unseal(self) -> None:
         """Unfreeze the store, because the cluster resumes while this process is still running.
@@ -205,7 +253,7 @@ class Shutdown(Job):
         `Startup` then resumes from the entries in memory.
         """
         self.store.unseal()
-        self.startup.in_memory = self.holding, self._unreplicated
+        self.startup.in_memory = _Sealed(self.holding, self._unreplicated)
 
     def begin(self, now: float, grace_s: float) -> None:
         """Start saving; call `seal` first. Saving ends after ``grace_s`` without progress."""
@@ -221,13 +269,19 @@ class Shutdown(Job):
         """
         self._deadline += seconds
 
-    def _is_late(self, now: float) -> bool:
-        """Whether saving has made no progress for the grace period. Progress restarts it."""
-        written = self.block_writer.written + self.ledger_writer.commits
-        moved = (sum(work.moved for work in self._work), written)
-        if moved != (self._moved, self._written):
-            self._moved, self._written = moved
+    def _has_stalled(self, now: float) -> bool:
+        """Return whether saving has made no progress for the grace period.
+
+        If there has been progress since the last call, the grace period starts again.
+        """
+        moved_count = sum(evacuation.moved for evacuation in self._evacuations)
+        written_count = self.block_writer.written + self.ledger_writer.commits
+
+        if moved_count != self._moved_count or written_count != self._written_count:
+            self._moved_count = moved_count
+            self._written_count = written_count
             self._deadline = now + self._grace_s
+
         return now >= self._deadline
 
     def tick(self, now: float) -> None:
@@ -240,54 +294,59 @@ class Shutdown(Job):
             case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
                 pass
             case _Phase.SWEEPING if self.startup.is_reading(now):
+                # Reading the saved index counts as progress.
                 self._deadline = now + self._grace_s
-            case _Phase.SWEEPING if self.startup.is_opening and not self._is_late(now):
-                pass
+            case _Phase.SWEEPING if self.startup.is_opening and not self._has_stalled(now):
+                pass  # Keep waiting for the disk.
             case _Phase.SWEEPING:
-                self._sweep_some(now)
+                self._sweep_next_slots(now)
             case _Phase.MOVING:
-                self._move_some(now)
+                self._move_next_batch(now)
             case _Phase.FLUSHING:
                 self._flush(now)
 
-    def _sweep_some(self, now: float) -> None:
+    def _sweep_next_slots(self, now: float) -> None:
         """Remove expired entries from the next slots, so that no time is spent on saving them."""
-        for _ in range(SWEEP_A_TICK):
+        for _ in range(SLOTS_SWEPT_PER_TICK):
             self.sweep.sweep_slot(now)
-        self._swept += SWEEP_A_TICK
+        self._swept_slots += SLOTS_SWEPT_PER_TICK
         if not self.store.is_disk_writable:
             self._close(now)
-        elif self._swept >= SLOTS:
+        elif self._swept_slots >= SLOTS:
             self._begin_to_move()
 
     def _begin_to_move(self) -> None:
         """Start to move the entries of both memory tiers to disk, where they survive the exit."""
         self._phase = _Phase.MOVING
-        self._work = [
+        self._evacuations = [
             HotEvacuation(self.store, self.tiering),
             WarmEvacuation(self.store, self.block_writer),
         ]
 
-    def _move_some(self, now: float) -> None:
-        """Move the next batch towards the disk, until all have left memory or no more can."""
-        for work in self._work:
-            work.step(STOP_STEP_BYTES, now)
-        is_done = all(work.is_done for work in self._work)
-        if is_done or self._is_late(now) or not self.store.is_disk_writable:
+    def _move_next_batch(self, now: float) -> None:
+        """Move a batch of entries to the disk. Start flushing once no more can be moved."""
+        for evacuation in self._evacuations:
+            evacuation.step(STOP_STEP_BYTES, now)
+
+        is_done = all(evacuation.is_done for evacuation in self._evacuations)
+        if is_done or self._has_stalled(now) or not self.store.is_disk_writable:
             self._phase = _Phase.FLUSHING
 
     def _flush(self, now: float) -> None:
-        """Close the store once all pending writes are on disk, or can no longer be expected."""
+        """Close the store once all pending writes are on disk, or the disk has stopped working."""
         store = self.store
-        if self._is_late(now) or not self.store.is_disk_writable:
+        if self._has_stalled(now) or not store.is_disk_writable:
             self._close(now)
-        elif store.count(HOT) or store.warm.blocks.size_bytes:  # a late read promoted one
+            return
+
+        has_entries_in_memory = store.count(HOT) > 0 or store.warm.blocks.size_bytes > 0
+        if has_entries_in_memory:
+            # A read that finished late has brought an entry back from the disk.
             self._begin_to_move()
-        elif (
-            not self.block_writer.is_busy
-            and self.cold_queue.is_empty
-            and self.ledger_writer.is_flushed
-        ):
+            return
+
+        are_blocks_written = not self.block_writer.is_busy and self.cold_queue.is_empty
+        if are_blocks_written and self.ledger_writer.is_flushed:
             self._trim_or_close(now)
 
     def _trim_or_close(self, now: float) -> None:
@@ -297,61 +356,108 @@ class Shutdown(Job):
         have exceeded the limit. The log must shrink before its index is saved, or the disk would
         stay too full until the next start.
         """
-        packed = self.store.packed
         budget = self.store.budget
-        is_over = budget.is_shared and budget.used_bytes > budget.capacity
-        if not (is_over and budget.log_bytes > budget.log_target):
+        is_disk_over_limit = budget.is_shared and budget.used_bytes > budget.capacity
+        must_shrink_log = is_disk_over_limit and budget.log_bytes > budget.log_target
+        if not must_shrink_log:
             self._close(now)
-        elif not packed.unreleased:  # else live entries could go in place of dead ones
+            return
+
+        # Wait until the space of removed entries is released, or live ones could be evicted for it.
+        if not self.store.packed.unreleased:
             self.block_writer.make_way_for_files(now)
 
     def _close(self, now: float) -> None:
-        """Close the disk store, saving its index and a clean-shutdown marker if possible.
-
-        Afterwards, tell the control worker how many entries were saved and how many were lost.
-        """
+        """Close the disk store, saving its index and a clean-shutdown marker if possible."""
         self._phase = _Phase.CLOSING
         self.ledger_writer.stop()
-        store = self.store
-        marker, index = self._to_save(now)
-        on_disk = self.startup.entries or store.log.count + self._in_ledger
-        entries = on_disk if marker or self.startup.has_crashed else 0
-        held = store.held + store.left.total() - self._left_before + self.startup.entries
-
-        def closed(outcome: ColdResult, now: float) -> None:
-            saved = 0 if isinstance(outcome, Failure) else entries
-            if isinstance(outcome, ColdWritten):
-                saved -= store.log.evict(min(outcome.oldest, store.log.end))
-            has_marker = marker is not None and not isinstance(outcome, Failure)
-            missed_changes = self.startup.missed_changes
-            if new := self._missed_changes(now):
-                missed_changes = new._replace(has_marker=has_marker)
-                saved = saved if has_marker else self._in_ledger
-            lost = max(0, held - saved)
-            is_whole = has_marker and not lost
-            complete_in = holding_in(index).complete_in if is_whole else 0
-            is_replicated = is_whole and self._is_replicated
-            encoded = missed_changes.encode() if missed_changes else b""
-            losses = tuple(store.missing.lost.items())
-            self.closed = StoreClosed(
-                saved, lost, complete_in, is_replicated, encoded, losses, has_marker
-            )
-            self._phase = _Phase.OVER
-            self.outbox.control(self.closed)
-
-        # A disk that hangs is not awaited twice: `docker stop` kills the process after 10 s.
-        stalled_s = now - (self._deadline - self._grace_s)
-        deadline_s = max(SYNC_S, SERVICE_DEADLINE_S - stalled_s) + len(index) / SLOWEST_BYTES_PER_S
-        self.cold_queue.submit(
-            partial(ColdClose, marker=marker, index=index), closed, now, deadline_s
+        clean_stop = self._build_marker_and_index(now)
+        on_closed = partial(
+            self._report_closed,
+            clean_stop=clean_stop,
+            saved_count=self._count_saved_entries(clean_stop),
+            total_count=self._count_entries_to_save(),
         )
 
-    def _missed_changes(self, now: float) -> MissedChanges | None:
-        """Return what the next process needs to resume the ledger, if it is to do so."""
+        # Do not wait twice for a disk that hangs: `docker stop` kills the process after 10 s.
+        last_progress_at = self._deadline - self._grace_s
+        stalled_s = now - last_progress_at
+        index_write_s = len(clean_stop.index) / SLOWEST_BYTES_PER_S
+        timeout_s = max(SYNC_S, SERVICE_DEADLINE_S - stalled_s) + index_write_s
+
+        make_request = partial(ColdClose, marker=clean_stop.marker, index=clean_stop.index)
+        self.cold_queue.submit(make_request, on_closed, now, timeout_s)
+
+    def _count_saved_entries(self, clean_stop: _CleanStop) -> int:
+        """Return how many entries the next process will find, if closing the store succeeds."""
+        if clean_stop.marker is None and not self.startup.has_crashed:
+            return 0
+
+        if self.startup.entries:
+            # The previous process's entries were never loaded, and are still on the disk.
+            return self.startup.entries
+        return self.store.log.count + self._committed_rows
+
+    def _count_entries_to_save(self) -> int:
+        """Return how many entries a stop without any loss would save."""
+        removed_since_seal = self.store.left.total() - self._removed_before_seal
+        return self.store.held + removed_since_seal + self.startup.entries
+
+    def _report_closed(
+        self,
+        outcome: ColdResult,
+        now: float,
+        *,
+        clean_stop: _CleanStop,
+        saved_count: int,
+        total_count: int,
+    ) -> None:
+        """Finish the shutdown once the disk has answered the request to close."""
+        has_failed = isinstance(outcome, Failure)
+        has_marker = clean_stop.marker is not None and not has_failed
+        if has_failed:
+            saved_count = 0
+        elif isinstance(outcome, ColdWritten):
+            # The oldest blocks may have been evicted to make room for the index.
+            log = self.store.log
+            saved_count -= log.evict(min(outcome.oldest, log.end))
+
+        missed_changes = self._collect_missed_changes(now)
+        if missed_changes is None:
+            missed_changes = self.startup.missed_changes
+        else:
+            missed_changes = missed_changes._replace(has_marker=has_marker)
+            if not has_marker:
+                saved_count = self._committed_rows
+
+        lost_count = max(0, total_count - saved_count)
+        is_intact = has_marker and lost_count == 0
+        self.closed = StoreClosed(
+            entries=saved_count,
+            lost=lost_count,
+            complete_in=holding_in(clean_stop.index).complete_in if is_intact else 0,
+            is_replicated=is_intact and self._is_replicated,
+            missed_changes=missed_changes.encode() if missed_changes else b"",
+            losses=tuple(self.store.missing.lost.items()),
+            has_marker=has_marker,
+        )
+        self._phase = _Phase.OVER
+        self.outbox.control(self.closed)
+
+    def _collect_missed_changes(self, now: float) -> MissedChanges | None:
+        """Collect what the next process needs to resume the ledger, even without its disk.
+
+        Returns:
+            None if this process has no ledger, or the cluster does not keep missed changes.
+        """
         header = self.ledger_headers.make(now)
-        has_ledger = any(self.ledger_writer.commits_on_disk) and not self.startup.is_undecided
-        if not (header and has_ledger and header.map.keeps_missed_changes):
+        if header is None or not header.map.keeps_missed_changes:
             return None
+
+        has_ledger = any(self.ledger_writer.commits_on_disk) and not self.startup.is_undecided
+        if not has_ledger:
+            return None
+
         return MissedChanges.of(
             self.store, header.encoded, self.process_id, self.holding.owned, now
         )
@@ -359,49 +465,88 @@ class Shutdown(Job):
     @property
     def _is_replicated(self) -> bool:
         """Whether the replicas had confirmed all writes to this node's slots when it stopped."""
-        slots = {op.slot for _, ops, _ in self._unreplicated for op in ops}
-        slots.update(*[clear[1] for _, _, clear in self._unreplicated if clear])
-        return bool(self.holding.slots) and slots.isdisjoint(self.holding.owned)
+        if not self.holding.slots:
+            return False
+
+        unconfirmed_slots: set[int] = set()
+        for change in self._unreplicated:
+            unconfirmed_slots.update(op.slot for op in change.ops)
+            if change.clear is not None:
+                unconfirmed_slots.update(change.clear.slots)
+
+        return unconfirmed_slots.isdisjoint(self.holding.owned)
 
     @property
-    def _in_ledger(self) -> int:
+    def _committed_rows(self) -> int:
+        """The number of persistent entries that the ledger has committed to disk."""
         return max(0, self.store.ledger_index.row_count - len(self.store.ledger_index.pending))
 
-    def _to_save(self, now: float) -> tuple[tuple[str, int] | None, bytes]:
+    def _build_marker_and_index(self, now: float) -> _CleanStop:
         """Return the clean-stop marker and the index to write when the store is closed.
 
-        The index leaves out blocks that are still being written. If any entry has not reached the
-        disk, all slots are saved as incomplete.
-
-        Returns:
-            The pair, or (None, b"") if cold is unreadable or the ledger is not up to date. The next
-            process then starts as after a crash.
+        There are none if the disk is unreadable or the ledger is not up to date. The next process
+        then starts as after a crash.
         """
-        store = self.store
-        holding = self.holding
-        cold = store.tier_health.tiers[COLD]
-        found = self.startup.undecided
-        # A store that is still opening would get an empty index, which disowns its ledger.
+        # A store that is still opening would get an empty index, which would invalidate its ledger.
         is_unopened = self.startup.is_opening or self.startup.has_crashed
         if is_unopened or self.ledger_writer.has_stale_rows:
-            return None, b""
-        if found is not None and found.marker is not None and not cold.is_barred:
-            # Stopped before the disk was adopted, so keep the previous process's index.
-            return found.marker, found.index
-        if not cold.is_readable:
-            return None, b""
-        on_disk = store.log.count + self._in_ledger
-        lacking = (
-            holding.slots
-            if store.held > on_disk
-            else filter(store.completeness.may_lack, range(SLOTS))
+            return _NO_CLEAN_STOP
+
+        tier_health = self.store.tier_health
+        cold_tier = tier_health.tiers[COLD]
+        unused_disk = self.startup.undecided
+        if unused_disk is not None and unused_disk.marker is not None and not cold_tier.is_barred:
+            # The node stops before it has loaded the disk, so keep the previous process's index.
+            return _CleanStop(unused_disk.marker, unused_disk.index)
+
+        if not cold_tier.is_readable:
+            return _NO_CLEAN_STOP
+
+        incarnation = self.holding.incarnation or self.process_id
+        marker = (incarnation, tier_health.generation(COLD))
+        return _CleanStop(marker, self._build_index(now))
+
+    def _build_index(self, now: float) -> bytes:
+        """Encode the index of the entries on disk, without blocks that are still being written."""
+        store = self.store
+        entries_on_disk = store.log.count + self._committed_rows
+        if store.held > entries_on_disk:
+            # Some entries have not reached the disk, and they could be in any slot.
+            incomplete_slots = self.holding.slots
+        else:
+            incomplete_slots = self._incomplete_slots()
+
+        holding = replace(
+            self.holding,
+            incomplete=self.holding.incomplete | incomplete_slots,
+            entries=entries_on_disk,
         )
-        holding = replace(holding, incomplete=holding.incomplete.union(lacking), entries=on_disk)
-        marker = holding.incarnation or self.process_id, store.tier_health.generation(COLD)
         header = Header.of(store, holding.encode(), self.wall.stamp(now), self._unsettled)
-        logs = [*map(plain_log, self._logs)]
-        header = header._replace(commits=self.ledger_writer.commits_on_disk, logs=logs)
-        return marker, saved(store, header, self._unreplicated)
+        header = header._replace(
+            commits=self.ledger_writer.commits_on_disk,
+            logs=[plain_log(log) for log in self._change_logs],
+        )
+        return encode_index(store, header, self._unreplicated)
+
+
+class _Ownership(NamedTuple):
+    """The slots that this node owned under one tier map. ``is_owned`` has a byte for each slot."""
+
+    tier_map: TierMap
+    incarnation: str
+    is_owned: bytes
+
+    def encode_as_holding(self) -> bytes:
+        """Encode the owned slots as a `Holding` in which all of them are incomplete."""
+        owned_slots = frozenset(compress(range(SLOTS), self.is_owned))
+        holding = Holding(
+            map=self.tier_map,
+            incarnation=self.incarnation,
+            slots=owned_slots,
+            owned=owned_slots,
+            incomplete=owned_slots,
+        )
+        return holding.encode()
 
 
 class LedgerHeaders:
@@ -415,8 +560,8 @@ class LedgerHeaders:
         self._store = store
         self._peering = peering
         self._wall = wall
-        self._last: tuple[TierMap, str, bytes] | None = None
-        self._holding = b""  # encoded for the first commit under that map
+        self._ownership: _Ownership | None = None  # under the last map in which the node had slots
+        self._encoded_holding: bytes | None = None  # cached at the first commit under that map
 
     def use_map(self, tier_map: TierMap, incarnation: str) -> None:
         """Remember this map for the next headers, if this node holds slots in it.
@@ -424,8 +569,8 @@ class LedgerHeaders:
         ``incarnation`` is empty if it holds none.
         """
         if incarnation:
-            self._last = tier_map, incarnation, self._store.owned
-            self._holding = b""
+            self._ownership = _Ownership(tier_map, incarnation, self._store.owned)
+            self._encoded_holding = None
 
     def make(self, now: float) -> NewHeader | None:
         """Return the crash-recovery metadata to save with the ledger's next commit.
@@ -433,16 +578,17 @@ class LedgerHeaders:
         The result is None if this node has not stored any slot yet. The header lists all owned
         slots as incomplete, because a crash loses the entries that are not persistent.
         """
-        if self._last is None:
+        if self._ownership is None:
             return None
-        tier_map, incarnation, is_owned = self._last
-        if not self._holding:
-            owned = frozenset(compress(range(SLOTS), is_owned))
-            self._holding = Holding(tier_map, incarnation, owned, owned, owned).encode()
-        unsettled = self._peering.unsettled(only_rows=True)
-        header = Header.of(self._store, self._holding, self._wall.stamp(now), unsettled)
-        is_provisional = bool(unsettled) and not self._store.is_sealed
-        return NewHeader(header.encode(), tier_map, is_provisional)
+
+        if self._encoded_holding is None:
+            self._encoded_holding = self._ownership.encode_as_holding()
+
+        unsettled_keys = self._peering.unsettled(only_rows=True)
+        stamp = self._wall.stamp(now)
+        header = Header.of(self._store, self._encoded_holding, stamp, unsettled_keys)
+        is_provisional = bool(unsettled_keys) and not self._store.is_sealed
+        return NewHeader(header.encode(), self._ownership.tier_map, is_provisional)
 
 
 class DiskState(Enum):
@@ -500,7 +646,7 @@ class _OpenedDisk:
 
     @cached_property
     def header(self) -> Header:
-        return header_in(self.opened.index)
+        return read_header(self.opened.index)
 
     @cached_property
     def holding(self) -> Holding:
@@ -536,18 +682,20 @@ class Startup(Job):
         # Until when the cold process may take to load its code, or to read the saved index.
         self._reads_until = 0.0
         self._reopen_at = inf
+
         # Why the last attempt to open the store failed; cleared when the tier is marked as failed.
-        self._failure: Failure | None = None
+        self._open_failure: Failure | None = None
         # The ledger that was found on the disk, until it is adopted or rejected.
-        self._found: FoundLedger | None = None
+        self._found_ledger: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
         self.missed_changes: MissedChanges | None = None
-        self._opens_as = self.view.process_id
+        self._ledger_process_id = self.view.process_id
+        # Whether the node has resumed from its missed changes alone, before the disk opened.
         self._is_resumed_unopened = False
         self.entries = 0
         # The saved index, if it was decoded ahead of the join.
-        self._unpacked: Unpacked | None = None
-        self.in_memory: tuple[Holding, Unreplicated] | None = None
+        self._decoded_index: DecodedIndex | None = None
+        self.in_memory: _Sealed | None = None
 
     @property
     def is_undecided(self) -> bool:
@@ -571,31 +719,34 @@ class Startup(Job):
     @property
     def is_late(self) -> bool:
         """Whether the disk store has failed to open, and this node may delay joining to retry."""
-        return self._failure is not None and self.is_awaited
+        return self._open_failure is not None and self.is_awaited
 
     @property
     def has_crashed(self) -> bool:
         return self.state is DiskState.CRASHED
 
     def use_missed_changes(self, encoded: bytes) -> None:
+        """Load the uncommitted ledger changes of the last stop, and tell the control worker."""
         self.missed_changes = MissedChanges.decode(encoded)
-        self._opens_as += WITH_MISSED_CHANGES
+        self._ledger_process_id += WITH_MISSED_CHANGES
+
         ledger = self.missed_changes.ledger
-        then = holding_in(ledger.header).map
+        saved_map = holding_in(ledger.header).map
         self.outbox.control(
-            MissedChangesFound(then, tuple(ledger.processes), self.missed_changes.has_marker)
+            MissedChangesFound(saved_map, tuple(ledger.processes), self.missed_changes.has_marker)
         )
 
     def begin(self) -> None:
         """Ask the cold process to open the store, keeping its contents."""
         self.state = DiskState.OPENING
         self._reopen_at = inf
-        self.outbox.cold(ColdOpen(OPEN_REQUEST_ID, wipe=False, process=self._opens_as))
+        self.outbox.cold(ColdOpen(OPEN_REQUEST_ID, wipe=False, process=self._ledger_process_id))
 
     def tick(self, now: float) -> None:
         """Retry opening the cold store, or fail its tier once the node runs without it."""
         if self.state is DiskState.MISSING and not self.is_awaited:
-            failure, self._failure = self._failure, None
+            failure = self._open_failure
+            self._open_failure = None
             if failure is not None:
                 self.store.tier_health.trip(COLD, failure, now)
         elif now >= self._reopen_at:
@@ -629,8 +780,9 @@ class Startup(Job):
 
         The disk evidently works, and joining without it would lose its entries.
         """
-        if self.is_reading(now):  # a further attempt
-            return
+        if self.is_reading(now):
+            return  # An earlier attempt to open the store has already set the deadline.
+
         self._reads_until = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
         self.outbox.control(ColdAwaited(self._reads_until))
 
@@ -653,29 +805,34 @@ class Startup(Job):
         disk.
         """
         self._attempts_left -= 1
-        if self._attempts_left <= 0 or self.replica_state.incarnation:
-            self._give_up(Failure(FailureKind.DEAD, died.reason), now)
-            if not self.is_awaited:
-                self.cold_queue.receive(died, now)
-        else:
+        has_joined = bool(self.replica_state.incarnation)
+        if self._attempts_left > 0 and not has_joined:
             self.begin()
+            return
 
-    def _open_failed(self, failure: Failure, now: float) -> None:
-        """Retry opening a disk that has saved entries, or give up if time or attempts are over.
+        self._give_up(Failure(FailureKind.DEAD, died.reason), now)
+        if not self.is_awaited:
+            self.cold_queue.receive(died, now)
 
-        Joining without the disk would invalidate those entries.
+    def _retry_or_give_up(self, failure: Failure, now: float) -> None:
+        """Schedule another attempt to open the disk, unless time or attempts have run out.
+
+        Retrying is worthwhile, because joining without the disk would invalidate its entries.
         """
-        if failure.kind not in _TRANSIENT:
+        if failure.kind not in _TRANSIENT_FAILURES:
             self._attempts_left -= 1
-        if self._attempts_left > 0 and self.is_reading(now + 2 * REOPEN_S):
+
+        has_time_to_retry = self.is_reading(now + 2 * REOPEN_S)
+        if self._attempts_left > 0 and has_time_to_retry:
             self._reopen_at = now + REOPEN_S
         else:
             self._give_up(failure, now)
 
     def _give_up(self, failure: Failure, now: float) -> None:
+        """Treat the disk as missing, and tell the control worker that it has failed to open."""
         self.state = DiskState.MISSING
         self._reopen_at = now + REOPEN_S
-        self._failure = failure
+        self._open_failure = failure
         self.outbox.control(
             ColdReady(keepable=False, incarnation="", generation=0, failure=failure)
         )
@@ -685,55 +842,81 @@ class Startup(Job):
         """Process the result of opening the disk store, and tell the control worker what it has."""
         if self._is_resumed_unopened:
             if isinstance(answer, ColdOpened):
-                self._opened_late(answer, now)
+                self._use_late_disk(answer, now)
         elif isinstance(answer, ColdFailed):
-            self._open_failed(answer.failure, now)
+            self._retry_or_give_up(answer.failure, now)
         else:
-            self._use_opened(answer, _ledger_in(answer))
+            self._use_opened_disk(answer, _decode_ledger(answer))
 
-    def _opened_late(self, opened: ColdOpened, now: float) -> None:
-        """Keep only the ledger of a store that opens after the missed changes were applied."""
-        found = _ledger_in(opened)
-        if found is None or found.commit not in range(*self.ledger_writer.commits_on_disk):
+    def _use_late_disk(self, opened: ColdOpened, now: float) -> None:
+        """Handle a disk that opens after the node has already resumed without it.
+
+        Only its ledger is kept, and only if that is at a commit which this process expects.
+        """
+        ledger = _decode_ledger(opened)
+        expected_commits = range(*self.ledger_writer.commits_on_disk)
+
+        if ledger is None or ledger.commit not in expected_commits:
             self.wipe(now)
-        elif opened.size_bytes:
+        elif opened.size_bytes > 0:
             self._empty_log(now)
 
-    def _use_opened(self, answer: ColdOpened, ledger: FoundLedger | None) -> None:
-        if ledger and self.missed_changes:
-            ledger = self.missed_changes.amended(ledger)
-        if not (ledger and self.missed_changes and self.missed_changes.belong_to(ledger)):
+    def _use_opened_disk(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
+        """Combine the opened disk with the changes saved by the last stop, if they belong to it."""
+        missed_changes = self.missed_changes
+        if ledger is None or missed_changes is None:
             self.missed_changes = None
-        elif (
-            answer.marker
-            and process_of(answer.marker[0]) not in self.missed_changes.ledger.processes
-        ):
-            # A later process has run without this disk. Opening it has used up the outdated
-            # marker, so a second attempt finds only the ledger.
-            self.begin()
-            return
-        self.state = DiskState.BARE if answer.marker is None else DiskState.SAVED
+        else:
+            ledger = missed_changes.amended(ledger)
+            if not missed_changes.belong_to(ledger):
+                self.missed_changes = None
+            elif _has_outdated_marker(opened, missed_changes):
+                # Opening the disk has removed the marker, so a second attempt finds only the
+                # ledger.
+                self.begin()
+                return
+
+        self._record_disk_contents(opened, ledger)
+
+    def _record_disk_contents(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
+        """Remember what the disk has, for `adopt_or_wipe`, and report it to the control worker."""
         self._reopen_at = inf
-        self._found = ledger
-        ready = ColdReady(answer.marker is not None, *answer.marker or ("", 0), None)
-        if answer.marker is None and ledger and ledger.header:
+        self._found_ledger = ledger
+        report = ColdReady(keepable=False, incarnation="", generation=0, failure=None)
+
+        if opened.marker is not None:
+            self.state = DiskState.SAVED
+            incarnation, generation = opened.marker
+            report = replace(report, keepable=True, incarnation=incarnation, generation=generation)
+            if opened.index:
+                self.entries = holding_in(opened.index).entries
+        elif ledger is not None and ledger.header:
+            # After a crash, the ledger's header takes the place of the saved index.
             self.state = DiskState.CRASHED
-            header = header_in(ledger.header)
+            opened = replace(opened, index=ledger.header)
+            header = read_header(ledger.header)
             self.entries = header.rows
-            answer = replace(answer, index=ledger.header)
-            then = Holding.decode(header.holding).map
-            ready = replace(ready, ledger_map=then, processes=tuple(ledger.processes))
-        if ledger and answer.index:
+            saved_map = Holding.decode(header.holding).map
+            report = replace(report, ledger_map=saved_map, processes=tuple(ledger.processes))
+        else:
+            self.state = DiskState.BARE
+
+        self.undecided = opened
+        if opened.index:
+            self._prepare_index(opened.index, ledger)
+        self.outbox.control(report)
+
+    def _prepare_index(self, index: bytes, ledger: FoundLedger | None) -> None:
+        """Tell the ledger's writer what was found, and decode the index before the node joins."""
+        if ledger is not None:
             self.ledger_writer.note_found(ledger)
-        self.undecided = answer
-        if answer.index and answer.marker is not None:
-            self.entries = holding_in(answer.index).entries
-        # This takes seconds for millions of entries, so the join waits for it. Otherwise:
-        # 1. The node joins, and its shard unpacks the index. It pings nobody meanwhile.
+
+        # Decoding takes seconds for millions of entries, so the join waits for it. Otherwise:
+        # 1. The node joins, and its shard decodes the index. It pings nobody meanwhile.
         # 2. It is voted out, and joins again without its entries.
-        if answer.index and not self.replica_state.incarnation:
-            self._unpacked = unpacked(self.store, answer.index, ledger)
-        self.outbox.control(ready)
+        has_joined = bool(self.replica_state.incarnation)
+        if not has_joined:
+            self._decoded_index = decode_index(self.store, index, ledger)
 
     def found_empty(self, has_ledger: bool) -> bool:
         """Handle a probe's finding that the disk has no blocks, so that its saved index is wrong.
@@ -748,19 +931,24 @@ class Startup(Job):
         if self.state is DiskState.MISSING:
             self.state = DiskState.DECIDED
             self._reopen_at = inf
+
         if has_ledger:
-            self.undecided = self.undecided and replace(self.undecided, oldest=0, size_bytes=0)
+            if self.undecided is not None:
+                self.undecided = replace(self.undecided, oldest=0, size_bytes=0)
             return False
-        # That index must be neither adopted nor saved again:
-        # 1. The cluster is stopped. A drain empties our disk, and an operator restores it.
-        # 2. It resumes. We offer the versions in the index, so the owners do not send them.
+
+        if self.entries == 0 and self._found_ledger is None:
+            return False
+
+        # The index must be neither adopted nor saved again:
+        # 1. The cluster is stopped. A drain empties our disk, and an operator restores the tier.
+        # 2. The cluster resumes. We offer the versions in the index, so the owners do not send the
+        #    values.
         # 3. The backfill ends, and we own keys whose values are nowhere.
-        if not (self.entries or self._found):
-            return False
-        self.undecided = ColdOpened(OPEN_REQUEST_ID, None, b"", 0, 0)
+        self.undecided = _EMPTY_DISK
         self.state = DiskState.BARE
         self.entries = 0
-        self._unpacked = None
+        self._decoded_index = None
         self._reject_ledger()
         return True
 
@@ -770,171 +958,248 @@ class Startup(Job):
         The decision waits until the store is open and this incarnation is in a map that is not
         stopped. Call this before the shard takes over the slots of that map.
         """
-        me = self.view.me
-        kept, self.in_memory = self.in_memory, None
-        if kept and me and me.disk_of:
-            holding, unreplicated = kept
-            if me.disk_of == holding.incarnation and self._is_seal_valid(holding):
-                self._resume_replication(holding, unreplicated, self.store.min_epochs)
-        if me is None:
-            return
-        # Two empty incarnations are no match. A process that has not joined has none, and neither
+        self._resume_from_memory()
+
+        # Two empty incarnations do not match. A process that has not joined has none, and neither
         # has a restored member in one of the old maps that a starting node applies.
-        if not me.incarnation or me.incarnation != ownership.incarnation:
+        me = self.view.me
+        if me is None or not me.incarnation or me.incarnation != ownership.incarnation:
             return
         if self.view.map.is_stopped or self.store.is_sealed:
             return
-        if me.disk_of and me.has_crashed and self.state in (DiskState.OPENING, DiskState.MISSING):
+
+        is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
+        if is_disk_closed and me.disk_of and me.has_crashed:
             self._resume_unopened(now)
-        if self.undecided is None:
+
+        if self.undecided is not None:
+            self._decide_on_disk(me, _OpenedDisk(self.undecided), now)
+
+    def _resume_from_memory(self) -> None:
+        """Resume replication if this process has kept its entries in memory through a cluster stop.
+
+        Nothing happens unless the new tier map says that those entries are still valid.
+        """
+        sealed = self.in_memory
+        self.in_memory = None
+        me = self.view.me
+        if sealed is None or me is None or not me.disk_of:
             return
-        disk = _OpenedDisk(self.undecided)
-        standing = self._standing(me, disk)
-        if self.entries and self.view.map.copies == 1 and not me.is_placed:
-            self._count_uncopied(disk.holding, standing)
+
+        if me.disk_of == sealed.holding.incarnation and self._is_seal_valid(sealed.holding):
+            self._resume_replication(sealed.holding, sealed.unreplicated, self.store.min_epochs)
+
+    def _decide_on_disk(self, me: Member, disk: _OpenedDisk, now: float) -> None:
+        """Reuse or discard the contents of the disk, as the table `FATES` says."""
+        standing = self._judge_standing(me, disk)
+        has_only_copies = self.entries > 0 and self.view.map.copies == 1
+        if has_only_copies and not me.is_placed:
+            self._count_uncopied_slots(disk.holding, standing)
+
         match FATES[self.state, standing]:
             case Fate.ADOPT:
                 self._resume(disk, now)
             case Fate.CHECK:
-                self._check(disk, now)
+                self._load_unchecked(disk, now)
             case Fate.KEEP_PARTS:
-                self._keep_parts(now)
+                self._keep_only_parts(now)
             case Fate.WIPE:
                 self.wipe(now)
             case fate:
                 assert_never(fate)
+
         self.state = DiskState.DECIDED
-        self.undecided = self.missed_changes = None
+        self.undecided = None
+        self.missed_changes = None
         self.entries = 0
 
-    def _count_uncopied(self, holding: Holding, standing: Standing) -> None:
-        """Report the slots that a failed disk leaves to members which could never read its rows."""
-        kept = self._valid_slots(holding) if standing is Standing.CURRENT else frozenset()
-        if standing is not Standing.UNWANTED and (slots := holding.owned - kept):
-            self.store.missing.lost[Loss.UNACCOUNTED] += len(slots)
+    def _count_uncopied_slots(self, holding: Holding, standing: Standing) -> None:
+        """Report a loss for each slot that moved away before this failed disk could be copied."""
+        if standing is Standing.UNWANTED:
+            return
+
+        uncopied_slots = holding.owned
+        if standing is Standing.CURRENT:
+            uncopied_slots -= self._valid_slots(holding)
+
+        if uncopied_slots:
+            self.store.missing.lost[Loss.UNACCOUNTED] += len(uncopied_slots)
 
     def _resume_unopened(self, now: float) -> None:
-        """Go on as if the disk had opened, and failed. Its probe checks that it has that ledger."""
-        if self.missed_changes:
-            self._is_resumed_unopened = True
-            self.store.tier_health.trip(COLD, self._failure or _NOT_OPEN, now)
-            self._use_opened(
-                ColdOpened(OPEN_REQUEST_ID, None, b"", 0, 0), self.missed_changes.ledger
-            )
+        """Resume without the disk, from the ledger's index that the last stop has saved elsewhere.
 
-    def _standing(self, me: Member, disk: _OpenedDisk) -> Standing:
-        if me.disk_of and self.state is not DiskState.BARE and self._is_disk_of(me, disk):
-            holding = disk.holding
-            has_slots = self._still_owned(holding) or self._valid_slots(holding)
-            if has_slots and self._is_seal_valid(holding):
-                return Standing.CURRENT
-        is_foreign = disk.opened.index and disk.holding.map.founded != self.view.map.founded
-        if is_foreign or self.store.tier_health.is_drained(COLD):
+        The node continues as if the disk had opened and then failed. A later probe checks that the
+        disk really has that ledger.
+        """
+        if self.missed_changes is None:
+            return
+
+        self._is_resumed_unopened = True
+        self.store.tier_health.trip(COLD, self._open_failure or _NOT_OPEN, now)
+        self._use_opened_disk(_EMPTY_DISK, self.missed_changes.ledger)
+
+    def _judge_standing(self, me: Member, disk: _OpenedDisk) -> Standing:
+        """Work out from the tier map how far the entries on the disk can still be trusted."""
+        if self._is_disk_current(me, disk):
+            return Standing.CURRENT
+
+        tier_health = self.store.tier_health
+        has_index = bool(disk.opened.index)
+        is_of_other_cluster = has_index and disk.holding.map.founded != self.view.map.founded
+        if is_of_other_cluster or tier_health.is_drained(COLD):
             return Standing.UNWANTED
-        # A key in hot must not also be in the packed index. If the disk opened late, the store may
-        # hold keys already, so the index cannot be restored.
-        is_restorable = self.store.tier_health.tiers[COLD].is_usable and not self.store.held
-        if is_restorable and self._may_be_checked(disk):
+
+        # If the disk opened late, the store may hold keys already. The saved index cannot be loaded
+        # then, because a key must not be both in memory and in that index.
+        can_load_index = tier_health.tiers[COLD].is_usable and self.store.held == 0
+        if can_load_index and self._can_be_checked(disk):
             return Standing.OUTDATED
+
         return Standing.UNCHECKABLE
 
-    def _is_disk_of(self, me: Member, disk: _OpenedDisk) -> bool:
-        """Return whether the opened disk is the one that the tier map records as still current."""
-        if not (self.has_crashed and self._found):
-            return disk.opened.marker == (me.disk_of, me.tier(Tier.COLD).generation)
-        is_void = self.view.map.voids_ledger(me.id, disk.holding.map)
-        return me.has_crashed and process_of(me.disk_of) in self._found.processes and not is_void
+    def _is_disk_current(self, me: Member, disk: _OpenedDisk) -> bool:
+        """Return whether the disk has slots of this node, and has missed no acknowledged write."""
+        if not me.disk_of or self.state is DiskState.BARE:
+            return False
+        if not self._is_expected_disk(me, disk):
+            return False
 
-    def _check(self, disk: _OpenedDisk, now: float) -> None:
+        holding = disk.holding
+        has_slots = bool(self._still_owned_slots(holding) or self._valid_slots(holding))
+        return has_slots and self._is_seal_valid(holding)
+
+    def _is_expected_disk(self, me: Member, disk: _OpenedDisk) -> bool:
+        """Return whether the opened disk is the one that the tier map records as still current."""
+        if self.has_crashed and self._found_ledger is not None:
+            # A crash leaves no marker, so the ledger identifies the disk.
+            is_from_last_process = process_of(me.disk_of) in self._found_ledger.processes
+            is_invalidated = self.view.map.voids_ledger(me.id, disk.holding.map)
+            return me.has_crashed and is_from_last_process and not is_invalidated
+
+        expected_marker = (me.disk_of, me.tier(Tier.COLD).generation)
+        return disk.opened.marker == expected_marker
+
+    def _load_unchecked(self, disk: _OpenedDisk, now: float) -> None:
         """Load the entries on disk, but hide them until their owners confirm that they are current.
 
         Confirmed entries need not be transferred again.
         """
-        if self._restore(disk.opened, range(SLOTS), now):
-            self._doubt(disk, range(SLOTS))
+        if self._restore_index(disk.opened, range(SLOTS), now):
+            self._hide_until_checked(disk, range(SLOTS))
         else:
-            self._keep_parts(now)
+            self._keep_only_parts(now)
 
-    def _doubt(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
-        """Hide the entries of these slots until they are validated.
+    def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
+        """Hide the entries of these slots until other nodes have validated them.
 
-        Persistent values are also set aside for restoring, if it is known until when they were
-        current. Another node's log of the keys that changed since then will show which are still
-        good.
+        Persistent values are also set aside ("suspended"), unless the cluster has declared their
+        ledger invalid. Another node's log of changed keys will show which of them can be restored.
         """
         store = self.store
         header = disk.header
-        holding = disk.holding
-        void_until = self.view.members[self.view.node].ledger_void_until
-        if not self.has_crashed or holding.map.version > void_until:
-            for slot, (baseline, changed) in header.suspended.items():
-                store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed)})
-            store.suspend(self._baselines(holding, slots), header.unsettled_changes)
+        me = self.view.members[self.view.node]
+        is_ledger_invalid = self.has_crashed and disk.holding.map.version <= me.ledger_void_until
+
+        if not is_ledger_invalid:
+            # Values that the previous process had already set aside stay so.
+            for slot, (baseline, changed_keys) in header.suspended.items():
+                store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed_keys)})
+            store.suspend(self._find_baselines(disk.holding, slots), header.unsettled_changes)
+
         store.doubt(slots)
 
-    def _baselines(self, holding: Holding, slots: Sequence[int]) -> dict[int, Baseline]:
+    def _find_baselines(self, holding: Holding, slots: Sequence[int]) -> dict[int, Baseline]:
         """Return, by slot, the tier map version and commit up to which this disk is current.
 
         Slots that the previous process did not store are left out.
         """
         node = self.view.node
-        # `emptied_in` does not always show that this node was DOWN:
-        # 1. We are voted out before our next commit. The owner deletes x.
-        # 2. All crash, and no other disk survives. We serve at once, so `emptied_in` stays.
-        # 3. The new log begins at the stop, so we would restore x.
-        is_current = self._has_held_on(holding) and node in self.view.previous.stop.served
-        last_map = self.view.previous if is_current else holding.map
-        baseline = Baseline(last_map.version, self.store.ledger_index.durable)
-        if not self.has_crashed:
-            return {slot: baseline for slot in slots if slot in holding.slots}
-        table = holders_and_guests(holding.map)
-        return {slot: baseline for slot in slots if node in table[slot]}
+        stopped_map = self.view.previous
 
-    def _may_be_checked(self, disk: _OpenedDisk) -> bool:
+        # The map's record of resets (`emptied_in`) does not always show that this node was DOWN:
+        # 1. We are voted out before our next commit. The owner deletes the key x.
+        # 2. All crash, and no other disk survives. We serve at once, so no reset is recorded.
+        # 3. The new log of changes begins at the stop, so we would restore x.
+        has_served_until_stop = node in stopped_map.stop.served
+        if has_served_until_stop and self._held_slots_until_stop(holding):
+            current_until = stopped_map.version
+        else:
+            current_until = holding.map.version
+        baseline = Baseline(current_until, self.store.ledger_index.durable)
+
+        if self.has_crashed:
+            # After a crash ``holding`` lists only the owned slots, so look the others up.
+            saved_holders = holders_and_guests(holding.map)
+            return {slot: baseline for slot in slots if node in saved_holders[slot]}
+        return {slot: baseline for slot in slots if slot in holding.slots}
+
+    def _can_be_checked(self, disk: _OpenedDisk) -> bool:
         """Return whether other nodes can tell which entries on this disk are still current.
 
         The disk must be from an earlier map of the same history. A cluster that was founded anew,
         reconfigured by force or restored from a backup may reuse a version for another value.
         """
-        is_backfilling = self.view.me is not None and self.view.me.is_backfilling
-        if not (disk.opened.index and (is_backfilling or self._found)):
+        if not disk.opened.index:
             return False
-        then = disk.holding.map
-        now = self.view.map
-        is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
-        return is_same_history and then.version < now.version
+
+        is_backfilling = self.view.me is not None and self.view.me.is_backfilling
+        if not is_backfilling and self._found_ledger is None:
+            return False
+
+        saved_map = disk.holding.map
+        current_map = self.view.map
+        return (
+            saved_map.founded == current_map.founded
+            and saved_map.recovery == current_map.recovery
+            and saved_map.version < current_map.version
+        )
 
     def _resume(self, disk: _OpenedDisk, now: float) -> None:
         """Load the entries of a disk that is still current, and resume their replication.
 
         Entries outside `_valid_slots` stay hidden until they are validated.
         """
-        holding = disk.holding
         store = self.store
-        slots = self._valid_slots(holding)
-        lacks_ledger = disk.header.ledger_commits and not self._is_ledger_current(disk.header)
-        left_before = store.left.total()
-        self.adopt(disk.opened, range(SLOTS), now)
-        if lacks_ledger or store.left.total() > left_before:
-            holding = replace(holding, incomplete=holding.slots)
-        self._doubt(disk, [slot for slot in range(SLOTS) if slot not in slots])
         header = disk.header
-        owned = self._still_owned(holding)
-        is_same_history = holding.map.recovery == self.view.map.recovery
-        logs = [log for log in header.histories if is_same_history and log.slot in owned]
-        self.peering.inherit(holding.map.version, header.unsettled_changes, logs)
-        # The rows that give way to a replica must be hidden on the disk, too:
+        holding = disk.holding
+        valid_slots = self._valid_slots(holding)
+        is_ledger_missing = bool(header.ledger_commits) and not self._is_ledger_current(header)
+
+        # Load the entries. If any are lost on the way, they could be from any slot.
+        removed_before = store.left.total()
+        self.adopt(disk.opened, range(SLOTS), now)
+        if is_ledger_missing or store.left.total() > removed_before:
+            holding = replace(holding, incomplete=holding.slots)
+
+        self._hide_until_checked(disk, [slot for slot in range(SLOTS) if slot not in valid_slots])
+        owned_slots = self._still_owned_slots(holding)
+        self._inherit_change_logs(disk, owned_slots)
+
+        # If a replica's values take precedence over ours, ours must be hidden on the disk, too:
         # 1. x = 2 reaches the replica but not our ledger, which has x = 1. We crash, and resume.
         # 2. A client reads x = 2, which we fetch from the replica.
         # 3. All crash before our next commit. The ledger is still valid, and has x = 1.
-        if owned - slots:
+        if owned_slots - valid_slots:
             store.ledger_index.hold_all_keys()
+
         store.resume_checks(holding.incomplete)
-        self._resume_replication(
-            holding, unreplicated_in(disk.opened.index, self.wall, now), [0] * SLOTS
-        )
-        if lacks_ledger:
-            store.completeness.note_unknown(slots)
+        unreplicated = read_unreplicated(disk.opened.index, self.wall, now)
+        self._resume_replication(holding, unreplicated, min_epochs=[0] * SLOTS)
+        if is_ledger_missing:
+            store.completeness.note_unknown(valid_slots)
+
+    def _inherit_change_logs(self, disk: _OpenedDisk, owned_slots: frozenset[int]) -> None:
+        """Continue the previous process's logs of changed keys, for the slots that we still own.
+
+        The logs are dropped if the cluster has been reconfigured by force since they were saved.
+        """
+        saved_map = disk.holding.map
+        if saved_map.recovery == self.view.map.recovery:
+            change_logs = [log for log in disk.header.histories if log.slot in owned_slots]
+        else:
+            change_logs = []
+
+        self.peering.inherit(saved_map.version, disk.header.unsettled_changes, change_logs)
 
     def _is_seal_valid(self, holding: Holding) -> bool:
         """Return whether the cluster has not reset this node to empty since it saved these slots.
@@ -943,158 +1208,247 @@ class Startup(Job):
         """
         return self.view.me is not None and self.view.me.emptied_in <= holding.map.version
 
-    def _is_unbroken(self, holding: Holding) -> bool:
+    def _has_missed_no_write(self, holding: Holding) -> bool:
         """Return whether the saved slots have missed no acknowledged write.
 
         That is so if this node stored them until the whole cluster stopped, and has not crashed.
         """
-        return self._has_held_on(holding) and not self.has_crashed
+        return self._held_slots_until_stop(holding) and not self.has_crashed
 
-    def _has_held_on(self, holding: Holding) -> bool:
+    def _held_slots_until_stop(self, holding: Holding) -> bool:
         """Return whether this node held the saved slots right up to the last cluster stop."""
-        stopped = self.view.previous
-        then = holding.map
-        is_last = stopped.stop.since == then.version + 1
-        has_held = is_last or stopped.leaves_slots_with(self.view.node, then)
-        is_next = stopped.is_stopped and self.view.map.follows(stopped)
-        return has_held and is_next and self._is_seal_valid(holding)
+        previous_map = self.view.previous
+        is_first_map_after_stop = previous_map.is_stopped and self.view.map.follows(previous_map)
+        if not is_first_map_after_stop or not self._is_seal_valid(holding):
+            return False
 
-    def _still_owned(self, holding: Holding) -> frozenset[int]:
+        was_saved_just_before_stop = previous_map.stop.since == holding.map.version + 1
+        if was_saved_just_before_stop:
+            return True
+        return previous_map.leaves_slots_with(self.view.node, holding.map)
+
+    def _still_owned_slots(self, holding: Holding) -> frozenset[int]:
         """Return the slots that this node owned when it saved its store, and still owns."""
-        table = holders(self.view.map)
-        return frozenset(slot for slot in holding.owned if table[slot][:1] == (self.view.node,))
+        current_holders = holders(self.view.map)
+        node = self.view.node
+        return frozenset(slot for slot in holding.owned if _owner(current_holders[slot]) == node)
 
     def _valid_slots(self, holding: Holding) -> frozenset[int]:
         """Return the slots whose saved entries may be served without validation."""
-        tier_map = self.view.map
-        node = self.view.node
-        were = holders_and_guests(holding.map)
-        are = holders_and_guests(tier_map)
-        whole = {m.id for m in tier_map.members if m.whole_in}
-        owned = self._still_owned(holding)
         if self.has_crashed:
-            # A whole replica that the header does not name was backfilled after the last commit. It
-            # lacks nothing that the ledger has, so both may stay.
-            alone = {s for s in owned if not whole.intersection(were[s], are[s])}
-            return owned & (alone | self._settled_slots())
-        # Two replicas may differ by their owner's last writes, so only the first stands in for it.
-        valid = owned.union(s for s in holding.slots if _first_in(were[s], whole) == node)
-        if not self._is_unbroken(holding):
-            return valid
-        # An owner that has crashed does not know which of its writes its replicas lack, unless it
-        # had reported that they lack none.
-        crashed = {m.id for m in tier_map.members if m.disk_of and m.has_crashed}
-        unsure = crashed.difference(self.view.previous.stop.replicated)
-        return valid.union(s for s in holding.slots if unsure.isdisjoint(were[s][:1]))
+            return self._valid_slots_after_crash(holding)
+        return self._valid_slots_after_clean_stop(holding)
+
+    def _valid_slots_after_crash(self, holding: Holding) -> frozenset[int]:
+        """Return the owned slots in which the ledger's values may be served after a crash.
+
+        The last writes may have reached only the ledger or only a replica. If that replica has kept
+        all its entries, its values take precedence, unless the two are known to agree.
+        """
+        saved_holders = holders_and_guests(holding.map)
+        current_holders = holders_and_guests(self.view.map)
+        intact_members = self._intact_members()
+        owned_slots = self._still_owned_slots(holding)
+
+        # A replica that is not among the saved holders was filled after the ledger's last commit.
+        # It has everything that the ledger has, so both may stay.
+        slots_without_intact_replica = {
+            slot
+            for slot in owned_slots
+            if not intact_members.intersection(saved_holders[slot], current_holders[slot])
+        }
+        return owned_slots & (slots_without_intact_replica | self._settled_slots())
+
+    def _valid_slots_after_clean_stop(self, holding: Holding) -> frozenset[int]:
+        """Return the slots, owned or replicated, that may be served after a clean stop."""
+        saved_holders = holders_and_guests(holding.map)
+        intact_members = self._intact_members()
+
+        # Two replicas may differ by their owner's last writes, so only the first one is trusted.
+        valid_slots = self._still_owned_slots(holding).union(
+            slot
+            for slot in holding.slots
+            if _first_among(saved_holders[slot], intact_members) == self.view.node
+        )
+        if not self._has_missed_no_write(holding):
+            return valid_slots
+
+        # The other replicated slots are valid too, unless their owner has crashed. Such an owner
+        # does not know which writes its replicas are missing, except if it had reported none.
+        crashed_members = {
+            member.id for member in self.view.map.members if member.disk_of and member.has_crashed
+        }
+        unsure_owners = crashed_members.difference(self.view.previous.stop.replicated)
+        return valid_slots.union(
+            slot for slot in holding.slots if _owner(saved_holders[slot]) not in unsure_owners
+        )
+
+    def _intact_members(self) -> set[str]:
+        """Return the ids of the members that have kept all their entries through the last stop."""
+        return {member.id for member in self.view.map.members if member.whole_in}
 
     def _settled_slots(self) -> set[int]:
-        """Return the slots in which the missed changes show that the ledger and the replicas agree.
+        """Return the slots in which the ledger and the replicas are known to agree.
 
-        There the ledger must not give way: a replica that was filled during the outage lacks rows.
+        Only the changes that the last stop has saved can show that. In these slots the ledger must
+        be kept, because a replica that was filled while the disk was failing is missing values.
         """
-        last = process_of(self.view.members[self.view.node].disk_of)
-        if self.missed_changes is None or last not in self.missed_changes.ledger.processes:
+        if self.missed_changes is None:
             return set()
-        return set(range(SLOTS)).difference(header_in(self.missed_changes.ledger.header).unsettled)
 
-    def _held_until(self, holding: Holding) -> int:
+        ledger = self.missed_changes.ledger
+        me = self.view.members[self.view.node]
+        if process_of(me.disk_of) not in ledger.processes:
+            return set()
+
+        unsettled_slots = read_header(ledger.header).unsettled
+        return set(range(SLOTS)).difference(unsettled_slots)
+
+    def _last_held_version(self, holding: Holding) -> int:
         """Return the last map version under which this node certainly held the saved slots.
 
         `ReplicaState` compares it with the current version to tell whether the node may have missed
         writes.
         """
-        before = self.view.version - 1
-        if self._is_unbroken(holding):
-            return before
-        return min(before, self.view.me.whole_in if self.view.me else 0)
+        previous_version = self.view.version - 1
+        if self._has_missed_no_write(holding):
+            return previous_version
+
+        me = self.view.me
+        last_intact_version = me.whole_in if me is not None else 0
+        return min(previous_version, last_intact_version)
 
     def _resume_replication(
         self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
     ) -> None:
-        """Resume replication of the saved slots, as if there had been no restart.
-
-        The saved tier map is updated with the new incarnations (membership ids) of the members that
-        are back with their disks. Otherwise their restarts would suggest missed writes, and the
-        saved entries would be hidden.
-        """
+        """Resume replication of the saved slots, as if there had been no restart."""
         store = self.store
-        state = self.replica_state
-        new = self.view.map
-        names = {m.disk_of: m.incarnation for m in new.members if m.disk_of}
-        names[holding.incarnation] = self.view.incarnation  # starts in between may have crashed
-        members = tuple(
-            replace(m, incarnation=names.get(m.incarnation, m.incarnation))
-            for m in holding.map.members
-        )
-        version = self._held_until(holding)
-        saved = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
-        store.completeness.note_known(saved.keys() - (holding.incomplete - holding.owned))
-        state.resume(
-            replace(holding.map, members=members, version=version), saved, holding.incomplete
-        )
+        replica_state = self.replica_state
+        new_incarnations = self._new_incarnations(holding)
+        resumed_map = self._map_to_resume_from(holding, new_incarnations)
+        min_epoch_by_slot = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
+        valid_slots = min_epoch_by_slot.keys()
+
+        incomplete_replica_slots = holding.incomplete - holding.owned
+        store.completeness.note_known(valid_slots - incomplete_replica_slots)
+        replica_state.resume(resumed_map, min_epoch_by_slot, holding.incomplete)
         self.peering.suspend()
-        store.set_min_epochs(state.min_epochs, state.epoch)
+
+        store.set_min_epochs(replica_state.min_epochs, replica_state.epoch)
         if not store.is_disk_readable:
             store.completeness.lose(store.kept, COLD)
         self.receiver.use_min_epochs()
-        # A change that only some holders have must be sent again:
+
+        self._resend_changes(unreplicated, new_incarnations)
+        # Do not resend in a slot whose owner may have gone on without us: that would undo writes.
+        self.sender.uncommitted.pop(set(range(SLOTS)) - valid_slots)
+
+    def _new_incarnations(self, holding: Holding) -> dict[str, str]:
+        """Map the old incarnation of each member that is back with its disk to its new one."""
+        new_incarnations = {
+            member.disk_of: member.incarnation for member in self.view.map.members if member.disk_of
+        }
+        # Our own `disk_of` may name a process that has started and crashed since the save.
+        new_incarnations[holding.incarnation] = self.view.incarnation
+        return new_incarnations
+
+    def _map_to_resume_from(self, holding: Holding, new_incarnations: Mapping[str, str]) -> TierMap:
+        """Return the saved tier map, changed so that it shows no restart of the returning members.
+
+        Each restart gives a member a new incarnation (membership id). Replication would take that
+        as a sign of missed writes, and hide the saved entries.
+        """
+        members = []
+        for member in holding.map.members:
+            incarnation = new_incarnations.get(member.incarnation, member.incarnation)
+            members.append(replace(member, incarnation=incarnation))
+
+        version = self._last_held_version(holding)
+        return replace(holding.map, members=tuple(members), version=version)
+
+    def _resend_changes(self, changes: Unreplicated, new_incarnations: Mapping[str, str]) -> None:
+        """Queue the changes that only some nodes had at the stop, to be replicated again."""
+        # Without this, a read could go back in time:
         # 1. A applies x = 2, and the cluster stops before its replica B has that.
         # 2. After the start a client reads x = 2 from A's disk.
-        # 3. A dies, and B answers with x = 1 from its own.
-        renamed = [
-            change._replace(source=names.get(change.source, change.source))
-            for change in unreplicated
+        # 3. A dies, and B answers with x = 1 from its own disk.
+        updated_changes = [
+            change._replace(source=new_incarnations.get(change.source, change.source))
+            for change in changes
         ]
-        self.sender.inherit(state.incarnation, renamed)
-        # But not in a slot whose owner may have gone on without us: it would undo later writes.
-        self.sender.uncommitted.pop(set(range(SLOTS)) - saved.keys())
+        self.sender.inherit(self.replica_state.incarnation, updated_changes)
 
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
         """Make the saved entries of these slots readable, or give them up if none can be restored.
 
         Call this before anything is stored.
         """
-        if self._restore(opened, slots, now):
+        if self._restore_index(opened, slots, now):
             self._close_if_drained(now)
         else:
-            self._keep_parts(now)
+            self._keep_only_parts(now)
 
-    def _restore(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
+    def _restore_index(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
         """Load the saved index for these slots into the store; False if nothing was restored."""
-        found = self._unpacked or unpacked(self.store, opened.index, self._found)
-        self._unpacked = None
-        shift_s = self.wall.shift_s(found.header.stamp, now)
-        has_ledger = self._is_ledger_current(found.header)
-        if not restore(self.store, found, slots, shift_s, has_ledger):
+        index = self._decoded_index
+        self._decoded_index = None
+        if index is None:
+            index = decode_index(self.store, opened.index, self._found_ledger)
+
+        header = index.header
+        clock_shift_s = self.wall.shift_s(header.stamp, now)
+        has_ledger = self._is_ledger_current(header)
+        if not restore(self.store, index, slots, clock_shift_s, has_ledger):
             return False
+
         if has_ledger:
-            self._take_ledger(found.header.rows, found.header.ledger_shift_s + shift_s)
-        self._reject_ledger()
+            self._adopt_ledger(header.rows, header.ledger_shift_s + clock_shift_s)
+        else:
+            self._reject_ledger()
+
+        self._forget_missing_blocks(opened)
+        return True
+
+    def _forget_missing_blocks(self, opened: ColdOpened) -> None:
+        """Remove from the loaded index the blocks that the disk no longer has."""
         log = self.store.log
         budget = self.store.budget
-        if log.oldest < opened.oldest <= log.end:  # blocks evicted to make room for the marker
+
+        if log.oldest < opened.oldest <= log.end:
+            # The last stop has evicted the oldest blocks to make room for the index.
             log.evict(opened.oldest)
             budget.note_log(opened.size_bytes)
-        elif budget.log_bytes and not opened.size_bytes:  # see `found_empty`
+        elif budget.log_bytes and not opened.size_bytes:
+            # A probe has found the disk without any blocks; see `found_empty`.
             self.store.abandon_log()
-        return True
 
     def _is_ledger_current(self, header: Header) -> bool:
         """Return whether the ledger on disk is at the commit that the index expects."""
-        found = self._found
-        return found is not None and (self.has_crashed or found.commit in header.ledger_commits)
+        if self._found_ledger is None:
+            return False
+        return self.has_crashed or self._found_ledger.commit in header.ledger_commits
 
-    def _take_ledger(self, count: int, shift_s: float) -> None:
-        found, self._found = self._found, None
-        assert found is not None
-        claim = holding_in(found.header).map if found.header else None
-        self.ledger_writer.adopt(found, claim, count, shift_s)
-        if self.missed_changes and self.has_crashed:
-            self.missed_changes.apply(self.store)
-        elif (
-            self.missed_changes
-        ):  # the disk has missed nothing, and can load its index without a pause
-            self.missed_changes._replace(slots=(), expiries={}).apply(self.store)
+    def _adopt_ledger(self, row_count: int, shift_s: float) -> None:
+        """Start to use the ledger that was found on disk, with the changes that it has missed.
+
+        Args:
+            row_count: The number of persistent entries in the ledger.
+            shift_s: The offset from the ledger's clock to this process's.
+        """
+        ledger = self._found_ledger
+        assert ledger is not None
+        self._found_ledger = None
+
+        saved_map = holding_in(ledger.header).map if ledger.header else None
+        self.ledger_writer.adopt(ledger, saved_map, row_count, shift_s)
+
+        missed_changes = self.missed_changes
+        if missed_changes is None:
+            return
+        if not self.has_crashed:
+            # The disk was closed cleanly, so it has missed nothing, and can load its own index.
+            missed_changes = missed_changes._replace(slots=(), expiries={})
+        missed_changes.apply(self.store)
 
     def _reject_ledger(self) -> None:
         """Discard the ledger that was found on disk, unless it has been taken into use.
@@ -1102,43 +1456,48 @@ class Startup(Job):
         The tier map must declare that store invalid before any key changes, in case deleting it
         fails.
         """
-        if self._found is not None:
-            self._take_ledger(0, 0.0)
+        if self._found_ledger is not None:
+            self._adopt_ledger(row_count=0, shift_s=0.0)
             self.store.abandon_ledger()
 
-    def _keep_parts(self, now: float) -> None:
+    def _keep_only_parts(self, now: float) -> None:
         """Discard the entries on disk, but keep the parts of large values.
 
         Parts are immutable, so they cannot be stale. If the ledger lists none, the whole disk is
         wiped.
         """
-        parts = SavedParts(self._found.parts if self._found else None)
+        ledger = self._found_ledger
+        part_records = ledger.parts if ledger is not None else None
+        parts = SavedParts(part_records)
         if not parts.held:
             self.wipe(now)
             return
+
         self._forget_disk()
         self.store.parts.restore(parts)
         self.store.budget.restored()
         self._empty_log(now)
 
     def _empty_log(self, now: float) -> None:
-        # The marker is gone by now, so this empties the log. The ledger keeps the files, also
-        # through another crash, until a new ledger takes its place.
-        reopen = partial(ColdOpen, wipe=False, process=self._opens_as)
-        self.cold_queue.submit(reopen, self._wiped, now)
+        """Discard the cached blocks on disk, but keep the ledger and the files of large values."""
+        # The clean-stop marker is gone by now, so reopening the store empties the log. The ledger
+        # protects the files, even through another crash, until a new ledger replaces it.
+        reopen = partial(ColdOpen, wipe=False, process=self._ledger_process_id)
+        self.cold_queue.submit(reopen, self._finish_reopening, now)
 
     def wipe(self, now: float) -> None:
         """Discard everything on the disk, and reopen the cold store empty."""
         self._forget_disk()
-        self.cold_queue.submit(partial(ColdOpen, wipe=True), self._wiped, now)
+        self.cold_queue.submit(partial(ColdOpen, wipe=True), self._finish_reopening, now)
 
     def _forget_disk(self) -> None:
-        self._unpacked = None
+        """Drop everything that this process has in memory about the contents of the disk."""
+        self._decoded_index = None
         if self.store.count(COLD) or self.store.parts:
             self.store.abandon(COLD)
         self._reject_ledger()
 
-    def _wiped(self, outcome: ColdResult, now: float) -> None:
+    def _finish_reopening(self, outcome: ColdResult, now: float) -> None:
         """Handle the result of reopening. An error counts as a failed write of the cold tier."""
         if isinstance(outcome, Failure):
             self.store.tier_health.failed(COLD, outcome, now, is_write=True)
@@ -1151,9 +1510,25 @@ class Startup(Job):
             self.cold_queue.close_store(now)
 
 
-def _ledger_in(opened: ColdOpened) -> FoundLedger | None:
+def _decode_ledger(opened: ColdOpened) -> FoundLedger | None:
+    """Return the summary of the ledger on the opened disk, or None if the disk has no ledger."""
     return FoundLedger(*cbor2.loads(opened.ledger)) if opened.ledger else None
 
 
-def _first_in(nodes: Sequence[str], among: Container[str]) -> str:
-    return next((node for node in nodes if node in among), "")
+def _has_outdated_marker(opened: ColdOpened, missed_changes: MissedChanges) -> bool:
+    """Return whether a later process has run without this disk since its marker was written."""
+    if opened.marker is None:
+        return False
+
+    incarnation, _generation = opened.marker
+    return process_of(incarnation) not in missed_changes.ledger.processes
+
+
+def _owner(slot_holders: Sequence[str]) -> str | None:
+    """Return the owner among a slot's holders, which comes first; None if nobody holds the slot."""
+    return slot_holders[0] if slot_holders else None
+
+
+def _first_among(nodes: Sequence[str], candidates: Container[str]) -> str | None:
+    """Return the first of ``nodes`` that is one of the ``candidates``, or None."""
+    return next((node for node in nodes if node in candidates), None)

@@ -1,4 +1,4 @@
-"""The saved index: what one process writes on its disk, so that the next one can use the entries.
+"""Encodes and decodes the index of the entries on disk, so that a restarted node can reuse them.
 
     with each commit of the ledger:  header
     at a clean stop:                 header | unreplicated changes | the log's table | columns
@@ -14,7 +14,7 @@ import struct
 from array import array
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import astuple, dataclass
-from itertools import compress, starmap
+from itertools import compress
 from typing import Any, NamedTuple
 
 import cbor2
@@ -33,11 +33,18 @@ from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.tiermap import TierMap, decode_map, encode_map
 
 _LENGTH = struct.Struct("<Q")  # of a section
-_OF_BLOCKS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
-_COLUMNS = *_OF_BLOCKS, "run_numbers", "run_serials", "run_sizes"  # attributes of the log
+_BLOCK_COLUMNS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
+_COLUMNS = *_BLOCK_COLUMNS, "run_numbers", "run_serials", "run_sizes"  # attributes of the log
 
 Unreplicated = list[Change]  # see `ReplicationSender.unreplicated`
-_LeafShape = tuple[int, float, int]  # `Leaf.first`, `Leaf.earliest`, and the number of entries
+
+
+class _LeafShape(NamedTuple):
+    """The metadata of a `Leaf`, which is saved apart from its arrays."""
+
+    first: int
+    earliest: float
+    entry_count: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,15 +73,31 @@ class Holding:
         return 0 if self.incomplete & self.slots else self.map.version
 
     def encode(self) -> bytes:
-        sets = self.slots, self.owned, self.incomplete
-        masks = [bytes([slot in slots for slot in range(SLOTS)]) for slots in sets]
+        """Encode the snapshot. Each set of slots becomes a mask, with one byte for each slot."""
+        masks = [_to_mask(self.slots), _to_mask(self.owned), _to_mask(self.incomplete)]
         return cbor2.dumps((encode_map(self.map), self.incarnation, masks, self.entries))
 
     @classmethod
     def decode(cls, encoded: bytes) -> Holding:
+        """Decode the result of `encode`."""
         encoded_map, incarnation, masks, entries = cbor2.loads(encoded)
-        slots, owned, incomplete = (frozenset(compress(range(SLOTS), mask)) for mask in masks)
-        return cls(decode_map(encoded_map), incarnation, slots, owned, incomplete, entries)
+        slots_mask, owned_mask, incomplete_mask = masks
+        return cls(
+            map=decode_map(encoded_map),
+            incarnation=incarnation,
+            slots=_from_mask(slots_mask),
+            owned=_from_mask(owned_mask),
+            incomplete=_from_mask(incomplete_mask),
+            entries=entries,
+        )
+
+
+def _to_mask(slots: frozenset[int]) -> bytes:
+    return bytes([slot in slots for slot in range(SLOTS)])
+
+
+def _from_mask(mask: bytes) -> frozenset[int]:
+    return frozenset(compress(range(SLOTS), mask))
 
 
 class Header(NamedTuple):
@@ -112,22 +135,26 @@ class Header(NamedTuple):
     def of(
         cls, store: EntryStore, holding: bytes, stamp: Stamp, unsettled: Mapping[int, ChangedKeys]
     ) -> Header:
-        """Build a header from the current state of the store."""
+        """Build a header from the current state of the store, using only types that CBOR has."""
+        ledger_index = store.ledger_index
+        tombstones = [
+            (tombstone.selector, bytes(tombstone.slots), tombstone.version)
+            for tombstone in store.clears
+        ]
+        suspended = {
+            slot: (rows.baseline, rows.changed.plain)
+            for slot, rows in ledger_index.suspended.items()
+        }
+
         return cls(
             holding=holding,
             stamp=stamp,
             version=store.version,
-            rows=store.ledger_index.row_count,
-            ledger_shift_s=store.ledger_index.index.shift_s,
-            tombstones=[
-                (tombstone.selector, bytes(tombstone.slots), tombstone.version)
-                for tombstone in store.clears
-            ],
-            suspended={
-                slot: (rows.baseline, rows.changed.plain)
-                for slot, rows in store.ledger_index.suspended.items()
-            },
-            unsettled={slot: changes.plain for slot, changes in unsettled.items()},
+            rows=ledger_index.row_count,
+            ledger_shift_s=ledger_index.index.shift_s,
+            tombstones=tombstones,
+            suspended=suspended,
+            unsettled={slot: changed_keys.plain for slot, changed_keys in unsettled.items()},
         )
 
     @property
@@ -137,22 +164,32 @@ class Header(NamedTuple):
 
     @property
     def unsettled_changes(self) -> dict[int, ChangedKeys]:
+        """The decoded form of ``unsettled``."""
         return {slot: ChangedKeys.of(plain) for slot, plain in self.unsettled.items()}
 
     @property
     def histories(self) -> list[SlotHistory]:
-        return [
-            SlotHistory(slot, since, intervals, tuple(starmap(Departure, departures)), *flags)
-            for slot, since, intervals, departures, *flags in self.logs
-        ]
+        """The decoded form of ``logs``: the log of changed keys of each owned slot."""
+        histories = []
+        for slot, since, intervals, departures, lacks, is_partial in self.logs:
+            history = SlotHistory(
+                slot=slot,
+                since=since,
+                intervals=intervals,
+                departures=tuple(Departure(*fields) for fields in departures),
+                lacks=lacks,
+                is_partial=is_partial,
+            )
+            histories.append(history)
+        return histories
 
     def encode(self) -> bytes:
-        return _section(self)
+        return _encode_section(self)
 
 
 def plain_log(log: SlotHistory) -> Sequence[Any]:
     """Convert a slot's log of changed keys to plain tuples, to be saved in `Header.logs`."""
-    departures = [*map(astuple, log.departures)]
+    departures = [astuple(departure) for departure in log.departures]
     return log.slot, log.since, log.intervals, departures, log.lacks, log.is_partial
 
 
@@ -190,7 +227,7 @@ class _SavedLog(NamedTuple):
     dead: list[Leaf]
 
 
-class Unpacked(NamedTuple):
+class DecodedIndex(NamedTuple):
     """A decoded index, ready for `restore`. After a crash it has no ``log``."""
 
     header: Header
@@ -201,37 +238,50 @@ class Unpacked(NamedTuple):
 # --- writing --------------------------------------------------------------------------------------
 
 
-def saved(store: EntryStore, header: Header, unreplicated: Unreplicated) -> bytes:
+def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) -> bytes:
     """Serialize the index of the entries on disk at a clean stop, for the next process to load."""
-    packed = store.packed
-    leaves = packed.index.leaves
-    dead = [*packed.unreleased, *(leaf for tombstone in store.clears for leaf in tombstone.cut)]
-    columns = [getattr(store.log, name) for name in _COLUMNS]
+    live_leaves = store.packed.index.leaves
+    dead_leaves = list(store.packed.unreleased)
+    for tombstone in store.clears:
+        dead_leaves.extend(tombstone.cut)
+
+    # The table describes the arrays, which follow it as raw bytes.
+    arrays = [getattr(store.log, name) for name in _COLUMNS]
     table = _LogTable(
         parts=store.parts.saved(),
-        shift_s=packed.index.shift_s,
-        last_block=packed.numbers.last,
+        shift_s=store.packed.index.shift_s,
+        last_block=store.packed.numbers.last,
         figures=store.log.saved_figures(),
-        lengths=list(map(len, columns)),
-        leaves={slot: list(map(_shape_of, group)) for slot, group in leaves.items()},
-        dead=list(map(_shape_of, dead)),
+        lengths=[len(column) for column in arrays],
+        leaves={slot: _shapes_of(leaves) for slot, leaves in live_leaves.items()},
+        dead=_shapes_of(dead_leaves),
     )
-    for group in (*leaves.values(), dead):
-        columns += [column for leaf in group for column in leaf.columns]
-    changes = [
-        (source, [op._replace(value=bytes(op.value)) for op in ops], clear)
-        for source, ops, clear in unreplicated
-    ]
-    return b"".join([header.encode(), _section(changes), _section(table), *columns])
+    for leaves in (*live_leaves.values(), dead_leaves):
+        for leaf in leaves:
+            arrays.extend(leaf.columns)
+
+    return b"".join(
+        [header.encode(), _encode_changes(unreplicated), _encode_section(table), *arrays]
+    )
 
 
-def _section(plain: object) -> bytes:
+def _encode_changes(changes: Unreplicated) -> bytes:
+    """Encode the section with the changes that other nodes may be missing."""
+    plain_changes = []
+    for change in changes:
+        ops = [op._replace(value=bytes(op.value)) for op in change.ops]
+        plain_changes.append((change.source, ops, change.clear))
+    return _encode_section(plain_changes)
+
+
+def _encode_section(plain: object) -> bytes:
+    """Encode an object as CBOR, preceded by its length."""
     encoded = cbor2.dumps(plain)
     return _LENGTH.pack(len(encoded)) + encoded
 
 
-def _shape_of(leaf: Leaf) -> _LeafShape:
-    return leaf.first, leaf.earliest, len(leaf.key_hashes)
+def _shapes_of(leaves: Sequence[Leaf]) -> list[_LeafShape]:
+    return [_LeafShape(leaf.first, leaf.earliest, len(leaf.key_hashes)) for leaf in leaves]
 
 
 # --- reading --------------------------------------------------------------------------------------
@@ -243,28 +293,37 @@ class _Reader:
     def __init__(self, index: bytes) -> None:
         self.rest = memoryview(index)
 
-    def section(self) -> bytes:
+    def read_section(self) -> bytes:
+        """Read the next section, which is still encoded as CBOR."""
         (size_bytes,) = _LENGTH.unpack(self._take(_LENGTH.size))
         return bytes(self._take(size_bytes))
 
-    def header(self) -> Header:
-        holding, stamp, *others = cbor2.loads(self.section())
-        return Header(holding, Stamp(*stamp), *others)
+    def read_header(self) -> Header:
+        """Read and decode the header, which is the first section."""
+        holding, stamp, *other_fields = cbor2.loads(self.read_section())
+        return Header(holding, Stamp(*stamp), *other_fields)
 
-    def log(self, store: EntryStore) -> _SavedLog:
-        table = _LogTable(*cbor2.loads(self.section()))
+    def read_log(self, store: EntryStore) -> _SavedLog:
+        """Read the index of the block log: first its table, and then the arrays that it lists."""
+        table = _LogTable(*cbor2.loads(self.read_section()))
+
         columns = [array(getattr(store.log, name).typecode) for name in _COLUMNS]
         for column, length in zip(columns, table.lengths, strict=True):
             self._fill(column, length)
-        leaves = {slot: list(map(self._leaf, shapes)) for slot, shapes in table.leaves.items()}
-        return _SavedLog(table, columns, leaves, list(map(self._leaf, table.dead)))
 
-    def _leaf(self, shape: _LeafShape) -> Leaf:
-        first, earliest, length = shape
-        leaf = Leaf(first, earliest)
-        for column in leaf.columns:
-            self._fill(column, length)
-        return leaf
+        live_leaves = {slot: self._read_leaves(shapes) for slot, shapes in table.leaves.items()}
+        dead_leaves = self._read_leaves(table.dead)
+        return _SavedLog(table, columns, live_leaves, dead_leaves)
+
+    def _read_leaves(self, shapes: Sequence[_LeafShape]) -> list[Leaf]:
+        """Read the arrays of the leaves (sections of the key index) that ``shapes`` describes."""
+        leaves = []
+        for first, earliest, entry_count in shapes:
+            leaf = Leaf(first, earliest)
+            for column in leaf.columns:
+                self._fill(column, entry_count)
+            leaves.append(leaf)
+        return leaves
 
     def _fill(self, column: array[Any], length: int) -> None:
         column.frombytes(self._take(length * column.itemsize))
@@ -275,70 +334,87 @@ class _Reader:
         return taken
 
 
-def header_in(index: bytes) -> Header:
+def read_header(index: bytes) -> Header:
     """Read the header, without decoding the large remainder."""
-    return _Reader(index).header()
+    return _Reader(index).read_header()
 
 
 def holding_in(index: bytes) -> Holding:
     """Read from a saved index which slots the node stored, and under which tier map."""
-    return Holding.decode(header_in(index).holding)
+    return Holding.decode(read_header(index).holding)
 
 
-def unreplicated_in(index: bytes, wall: WallClock, now: float) -> Unreplicated:
-    """Read the unreplicated changes, with expiry times on this process's clock."""
+def read_unreplicated(index: bytes, wall: WallClock, now: float) -> Unreplicated:
+    """Read the changes that other nodes may be missing, with expiry times on our own clock."""
     reader = _Reader(index)
-    shift_s = wall.shift_s(reader.header().stamp, now)
+    clock_shift_s = wall.shift_s(reader.read_header().stamp, now)
     if not reader.rest:
-        return []
-    return [
-        Change(
-            source,
-            tuple(op._replace(expires=op.expires + shift_s) for op in map(Op._make, ops)),
-            Clear(clear[0], tuple(clear[1]), clear[2]) if clear else None,
-        )
-        for source, ops, clear in cbor2.loads(reader.section())
-    ]
+        return []  # After a crash there is only a header.
+
+    changes = []
+    for source, plain_ops, plain_clear in cbor2.loads(reader.read_section()):
+        saved_ops = [Op._make(fields) for fields in plain_ops]
+        ops = tuple(op._replace(expires=op.expires + clock_shift_s) for op in saved_ops)
+
+        prefix_delete = None
+        if plain_clear:
+            selector, slots, version = plain_clear
+            prefix_delete = Clear(selector, tuple(slots), version)
+
+        changes.append(Change(source, ops, prefix_delete))
+    return changes
 
 
-def unpacked(store: EntryStore, index: bytes, ledger: FoundLedger | None) -> Unpacked:
+def decode_index(store: EntryStore, index: bytes, ledger: FoundLedger | None) -> DecodedIndex:
     """Decode a saved index for `restore`, without changing the store.
 
     This is the step whose time grows with the number of entries. It is separate so that it can be
     done before the node joins.
     """
     reader = _Reader(index)
-    header = reader.header()
-    recorded = ledger.parts if ledger else ()
+    header = reader.read_header()
+    parts_in_ledger = ledger.parts if ledger is not None else ()
+
     if not reader.rest:
-        return Unpacked(header, SavedParts(recorded if ledger else None, recorded), None)
-    reader.section()  # the unreplicated changes
-    log = reader.log(store)
-    return Unpacked(header, SavedParts(log.table.parts, recorded), log)
+        # After a crash there is only a header, and only the ledger lists the large values' parts.
+        known_parts = parts_in_ledger if ledger is not None else None
+        return DecodedIndex(header, SavedParts(known_parts, parts_in_ledger), log=None)
+
+    reader.read_section()  # Skip the unreplicated changes.
+    log = reader.read_log(store)
+    return DecodedIndex(header, SavedParts(log.table.parts, parts_in_ledger), log)
 
 
 def restore(
-    store: EntryStore, found: Unpacked, slots: Container[int], shift_s: float, has_ledger: bool
+    store: EntryStore, index: DecodedIndex, slots: Container[int], shift_s: float, has_ledger: bool
 ) -> bool:
     """Install a decoded index in the store, keeping only the entries of these slots.
 
-    Return False, with no entry restored, if there are neither entries of those slots nor parts of
-    large values nor a ledger, or the store has already made blocks of its own. ``shift_s``
-    translates expiry times (`WallClock.shift_s`).
+    ``shift_s`` translates the saved expiry times to this process's clock.
+
+    Returns:
+        False if there is nothing to restore, or the store has already made blocks of its own.
     """
-    store.raise_version(found.header.version)
-    has_blocks = found.log is not None and any(slot in slots for slot in found.log.leaves)
-    if not (has_ledger or has_blocks or found.parts.held) or store.packed.numbers.last:
+    store.raise_version(index.header.version)
+
+    log = index.log
+    has_saved_blocks = log is not None and any(slot in slots for slot in log.leaves)
+    has_anything_saved = has_ledger or has_saved_blocks or bool(index.parts.held)
+    has_new_blocks = store.packed.numbers.last > 0
+    if not has_anything_saved or has_new_blocks:
         return False
-    if (log := found.log) is not None:
+
+    if log is not None:
         store.log.restore(log.table.figures, zip(_COLUMNS, log.columns, strict=True))
         store.packed.restore(log.table.last_block, log.dead)
         store.packed.index.adopt(log.leaves, log.table.shift_s + shift_s)
-    store.parts.restore(found.parts)
+
+    store.parts.restore(index.parts)
     store.budget.restored()
-    for selector, covered, version in found.header.tombstones:
-        store.clears.add(Tombstone(selector, bytearray(covered), version))
-    others = [slot for slot in range(SLOTS) if slot not in slots]
-    store.forget_packed(others)
-    store.clears.forget_slots(others)
+    for selector, slot_mask, version in index.header.tombstones:
+        store.clears.add(Tombstone(selector, bytearray(slot_mask), version))
+
+    other_slots = [slot for slot in range(SLOTS) if slot not in slots]
+    store.forget_packed(other_slots)
+    store.clears.forget_slots(other_slots)
     return True

@@ -1,4 +1,4 @@
-"""A grantor's record of its leases, from which it decides when a new owner may serve. Pure.
+"""Tracks the leases to serve that this node has granted, to tell when old owners have stopped.
 
     confirms --a new ring, other grantors, or a new incarnation of this node--> awaits
        ^--each member has applied that map, or is out and has no lease from us----'
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from tiercluster.common.addresses import is_name
 from tiercluster.node.common.invariants import require
@@ -28,17 +29,29 @@ from .timeout_multiplier import MAX_MULTIPLIER
 DRIFT_S = 0.01  # between two clocks, within one lease
 ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
 
-_Process = tuple[str, str]  # a member's id, and that of its process
+
+class _Process(NamedTuple):
+    """One run of a member: a restarted member has the same ``node`` and a new ``process_id``."""
+
+    node: str
+    process_id: str
 
 
 @dataclass(slots=True)
-class _Holder:
-    """A member's process to which this node may have granted a lease to serve requests."""
+class _LeaseRecord:
+    """What this node knows about the lease of one process of a member.
+
+    Attributes:
+        address: Where the process listens.
+        version: The newest tier map version that the process has applied.
+        granted_until: When this node's last grant to the process ends.
+        unknown_lease_until: Until when it may have a lease that this incarnation did not grant.
+    """
 
     address: str
-    version: int = 0  # of the newest map that it has applied
+    version: int = 0
     granted_until: float = -math.inf
-    doubted_until: float = -math.inf  # it may have a lease that this incarnation did not grant
+    unknown_lease_until: float = -math.inf
 
 
 class Grants:
@@ -54,153 +67,211 @@ class Grants:
 
     def __init__(self, settings: DetectorSettings, view: MapView, now: float) -> None:
         self._view = view
-        self._longest_s = max(MAX_MULTIPLIER * settings.lease_s + DRIFT_S, ETCD_BLIND_S)
-        self._holders: dict[_Process, _Holder] = {}
+        self._longest_lease_s = max(MAX_MULTIPLIER * settings.lease_s + DRIFT_S, ETCD_BLIND_S)
+        self._records: dict[_Process, _LeaseRecord] = {}
+        # Members that were removed or replaced while UP, each with the latest end of its lease.
+        self._removed_while_up: list[tuple[Member, float]] = []
+
+        self.is_grantor = False
+        self._incarnation: str | None = None  # the last one with which this process was a grantor
+        self._grantors_changed_at = now  # initially, when this process started
+        self._granting_since_version = 0  # the map version at the last `_begin_granting`
+
+        self.confirms = False
         # The processes that may still serve under an earlier ring. Empty whenever `confirms`.
         self._awaited: set[_Process] = set()
-        # Members that were removed or replaced while UP, each with the latest end of its lease.
-        self._ousted: list[tuple[Member, float]] = []
-        self._incarnation = ""  # the last one with which this process was a grantor
-        self._changed_at = now  # when this process began, or saw the grantors change
-        self._began_in = 0  # the map version at the last `_begin`
-        self._required = 0  # the map version that the awaited processes must apply
-        self.is_grantor = self.confirms = False
+        self._required_version = 0  # the map version that the awaited processes must apply
 
     def use_map(self, now: float) -> None:
         """Update the lease records for a new tier map.
 
-        If the hash ring or the set of lease-granting nodes has changed, withhold this node's
-        confirmation, for which new owners wait. It is given again once every possible lease holder
-        has applied the map, or is out and has no lease.
+        If slots may have new owners, this node stops confirming the map. It confirms again once
+        every process that may hold a lease has applied the map, or has lost its lease.
         """
         view = self._view
         if view.has_new_grantors:
-            self._changed_at = now
-        if self._incarnation:
-            self._note_ousted(now)
+            self._grantors_changed_at = now
+        if self._incarnation is not None:
+            self._note_removed_members(now)
+
         self.is_grantor = bool(view.incarnation) and view.node in view.grantors
         if not self.is_grantor:
             self.confirms = False
             self._awaited.clear()
             return
+
         for node in view.others_up:
-            self._holder(view.members[node])
-        begins = view.has_new_grantors or view.incarnation != self._incarnation
-        if begins:
-            self._begin(now)
-        self._holders = {
-            process: holder
-            for process, holder in self._holders.items()
-            if self._is_up(process) or not self._has_ended(process, holder, now)
+            self._record_for(view.members[node])
+        is_starting_afresh = view.has_new_grantors or view.incarnation != self._incarnation
+        if is_starting_afresh:
+            self._begin_granting(now)
+        self._forget_ended_leases(now)
+
+        if is_starting_afresh:
+            self._await_all(view.version)
+        elif view.map.ring_version != view.previous.ring_version:
+            self._await_all(max(view.map.ring_version, self._granting_since_version))
+        self._update_awaited(now)
+
+    def _forget_ended_leases(self, now: float) -> None:
+        """Drop the records of processes that are no longer UP, and whose leases have ended."""
+        self._records = {
+            process: record
+            for process, record in self._records.items()
+            if self._is_up(process) or not self._has_lease_ended(process, record, now)
         }
-        if begins or view.map.ring_version != view.previous.ring_version:
-            self._required = view.version
-            self._awaited = set(self._holders)
-            self.confirms = False
-            if not begins:
-                self._required = max(view.map.ring_version, self._began_in)
+
+    def _await_all(self, version: int) -> None:
+        """Withhold this node's confirmation until all known processes have applied this map."""
+        self._required_version = version
+        self._awaited = set(self._records)
+        self.confirms = False
+
+    def _update_awaited(self, now: float) -> None:
         self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
 
-    def _note_ousted(self, now: float) -> None:
-        """Remember the processes that were removed or replaced while they were UP.
+    def _note_removed_members(self, now: float) -> None:
+        """Remember the members that the new tier map has removed or replaced while they were UP.
 
-        A later `_begin` must still wait for their leases to end.
+        Their leases may still be running, and a later `_begin_granting` must wait for them to end.
         """
-        # No vote has ended their leases, which may rest on the grants of others:
-        # 1. A is cut off from the map, has the grants of B and C, and is removed by force.
-        # 2. A has no grant of ours, so we confirm. One of three grantors is too few for A's
-        #    successor.
-        # 3. C ceases to be a grantor. One of two is enough, and the successor would serve beside A.
-        self._ousted = [(member, until) for member, until in self._ousted if now < until]
-        for was in self._view.previous.up:
-            member = self._view.members.get(was.id)
-            if member is None or member.state is NodeState.LEFT or member.process != was.process:
-                self._ousted.append((was, now + self._longest_s))
+        self._removed_while_up = [
+            (member, lease_end) for member, lease_end in self._removed_while_up if now < lease_end
+        ]
 
-    def _holder(self, member: Member) -> _Holder:
+        # No vote has ended their leases, which other nodes may have granted:
+        # 1. A stops receiving maps, has leases from B and C, and is removed by force.
+        # 2. A has no lease from us, so we confirm the map. That is one of three grantors, which is
+        #    too few for A's successor to serve.
+        # 3. C stops being a grantor. One of two is enough, and the successor would serve beside A.
+        for old_member in self._view.previous.up:
+            member = self._view.members.get(old_member.id)
+            if member is None or member.state is NodeState.LEFT:
+                is_gone = True
+            else:
+                is_gone = member.process != old_member.process
+            if is_gone:
+                self._removed_while_up.append((old_member, now + self._longest_lease_s))
+
+    def _record_for(self, member: Member) -> _LeaseRecord:
         """Return the lease record of the member's process, creating it on first use."""
-        return self._holders.setdefault((member.id, member.process), _Holder(member.address))
+        process = _Process(member.id, member.process)
+        return self._records.setdefault(process, _LeaseRecord(member.address))
 
-    def _begin(self, now: float) -> None:
+    def _begin_granting(self, now: float) -> None:
         """Start granting leases, after this node has rejoined or the set of grantors has changed.
 
         Each process is assumed to hold the longest possible lease, until it reports that it has
         applied the current map.
         """
         # Until a member has applied this map, it may hold a lease of which we know nothing:
-        # 1. On a busy host our last process grants A three seconds, and is restarted.
-        # 2. A is cut off. We do not hear it, and would report it after half a second.
-        # 3. A is voted out, and its successor serves while A still counts on that grant.
-        # The same holds for the grants of earlier grantors. And on etcd a node that is alone needs
-        # no grants, until it notices that it is cut off from the map that brings us in.
+        # 1. On a busy host our previous process grants A three seconds, and is restarted.
+        # 2. A is cut off. We do not hear from A, and would report it after half a second.
+        # 3. A is voted out, and its successor serves while A still relies on the old lease.
+        # The same holds for leases from earlier grantors. And on etcd, a node that is alone serves
+        # without any grants, until it notices that it no longer receives new maps.
         view = self._view
-        until = self._changed_at + self._longest_s
-        for member in self._may_serve():
-            holder = self._holder(member)
-            ends = now + self._longest_s if member.id == view.node else until
-            holder.doubted_until = max(ends, holder.granted_until, holder.doubted_until)
-        self._incarnation = view.incarnation
-        self._began_in = view.version
+        for member in self._possible_lease_holders():
+            is_own_predecessor = member.id == view.node
+            last_grant_at = now if is_own_predecessor else self._grantors_changed_at
 
-    def _may_serve(self) -> list[Member]:
-        """Return the members that may hold a lease of which this grantor has no record.
+            record = self._record_for(member)
+            record.unknown_lease_until = max(
+                last_grant_at + self._longest_lease_s,
+                record.granted_until,
+                record.unknown_lease_until,
+            )
+
+        self._incarnation = view.incarnation
+        self._granting_since_version = view.version
+
+    def _possible_lease_holders(self) -> list[Member]:
+        """Return the members that may hold a lease of which this node has no record.
 
         They are UP, were UP in the previous map, or were removed without a vote.
         """
         view = self._view
-        is_recovery = view.map.recovered_in != view.previous.recovered_in  # which ends no lease
-        members = view.map.members + (() if is_recovery else view.previous.members)
-        members += tuple(member for member, _ in self._ousted)
-        is_first = not self._incarnation
-        return [
-            m
-            for m in members
-            if m.state is NodeState.UP
-            or (is_first and m.reason_code is ReasonCode.REMOVED_BY_FORCE)
-            if m.id != view.node or (m.process == view.predecessor and len(view.grantors) > 1)
-        ]
+        candidates = list(view.map.members)
+        is_forced_reconfiguration = view.map.recovered_in != view.previous.recovered_in
+        if not is_forced_reconfiguration:
+            candidates.extend(view.previous.members)
+        candidates.extend(member for member, _lease_end in self._removed_while_up)
+
+        return [member for member in candidates if self._may_hold_unknown_lease(member)]
+
+    def _may_hold_unknown_lease(self, member: Member) -> bool:
+        """Return whether this entry of a tier map describes a process that may still be serving."""
+        view = self._view
+        if member.id == view.node:
+            # Only our previous process counts, and only if other nodes could grant it a lease.
+            is_predecessor = member.process == view.predecessor
+            if not is_predecessor or len(view.grantors) <= 1:
+                return False
+
+        if member.state is NodeState.UP:
+            return True
+
+        # A process that has never granted leases has not kept track of earlier removals.
+        has_granted_before = self._incarnation is not None
+        return not has_granted_before and member.reason_code is ReasonCode.REMOVED_BY_FORCE
 
     def _is_up(self, process: _Process) -> bool:
-        member = self._view.members.get(process[0])
-        return member is not None and member.state is NodeState.UP and member.process == process[1]
+        """Return whether the current tier map shows this very process as UP."""
+        member = self._view.members.get(process.node)
+        if member is None:
+            return False
+        return member.state is NodeState.UP and member.process == process.process_id
 
-    def _has_ended(self, process: _Process, holder: _Holder, now: float) -> bool:
+    def _has_lease_ended(self, process: _Process, record: _LeaseRecord, now: float) -> bool:
         """Return whether a process that is no longer UP has certainly stopped using our lease.
 
         That is so if the lease has expired, the process has stopped cleanly, or a successor has
         bound its port.
         """
-        member = self._view.members.get(process[0])
-        if now >= max(holder.granted_until, holder.doubted_until):
+        if now >= max(record.granted_until, record.unknown_lease_until):
             return True
+
+        member = self._view.members.get(process.node)
         if member is None or not member.incarnation:
             return False
-        if member.process == process[1]:
+        if member.process == process.process_id:
             return member.has_stopped_cleanly
-        # The next process could bind the port, so this one has exited. That does not follow for a
-        # host name, which may now point to another machine.
-        return member.address == holder.address and not is_name(holder.address)
+
+        # If the member's next process could bind the same port, this process has exited. That does
+        # not follow for a host name, which may now point to another machine.
+        return member.address == record.address and not is_name(record.address)
 
     def _is_awaited(self, process: _Process, now: float) -> bool:
         """Return whether new owners must wait for a process that may still serve its old slots."""
-        holder = self._holders.get(process)
-        # A map newer than ours does not count: it may have given the member its slots back.
-        if holder is None or self._required <= holder.version <= self._view.version:
+        record = self._records.get(process)
+        if record is None:
             return False
+
+        # A map newer than ours does not count: it may have given the member its slots back.
+        has_applied_map = self._required_version <= record.version <= self._view.version
+        if has_applied_map:
+            return False
+
         # A member that is UP must report the map even if its lease is over:
         # 1. Map 6 moves a slot from A to B, and A is late. B serves, and acknowledges a write.
         # 2. B dies, and map 9 gives the slot back to A.
-        # 3. A gets map 9 by a snapshot. It was and is the owner, so it serves its old value.
-        return self._is_up(process) or not self._has_ended(process, holder, now)
+        # 3. A skips to map 9 by a snapshot. It sees no change of owner, and serves its old value.
+        if self._is_up(process):
+            return True
+        return not self._has_lease_ended(process, record, now)
 
     def heard(self, node: str, incarnation: str, version: int, now: float) -> None:
         """Record that a process has applied map ``version``, which may end the wait for it."""
-        process = node, process_of(incarnation)
-        if (holder := self._holders.get(process)) is None:
+        process = _Process(node, process_of(incarnation))
+        record = self._records.get(process)
+        if record is None:
             return
-        holder.version = max(holder.version, version)
-        if version >= self._began_in:
-            holder.doubted_until = -math.inf
+
+        record.version = max(record.version, version)
+        if version >= self._granting_since_version:
+            # Under this map, the process no longer relies on grants from before we began.
+            record.unknown_lease_until = -math.inf
+
         if process in self._awaited and not self._is_awaited(process, now):
             self._awaited.remove(process)
 
@@ -209,15 +280,15 @@ class Grants:
 
         If the member is removed, this node does not approve the takeover of its slots before then.
         """
-        holder = self._holder(member)
-        holder.granted_until = max(holder.granted_until, until + DRIFT_S)
+        record = self._record_for(member)
+        record.granted_until = max(record.granted_until, until + DRIFT_S)
 
     def tick(self, now: float) -> None:
         """Stop waiting for processes that are no longer UP and whose leases have expired.
 
         Otherwise a dead member would block the confirmation of the map, and so the lease handoff.
         """
-        self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
+        self._update_awaited(now)
 
     def begins_to_confirm(self) -> bool:
         """Approve the tier map's new owners, if no process can still be serving its old slots.
@@ -225,18 +296,20 @@ class Grants:
         Returns:
             True only from the call that makes this change, so that the members are told once.
         """
-        is_due = self.is_grantor and not self.confirms and not self._awaited
-        self.confirms |= is_due
+        is_newly_confirmed = self.is_grantor and not self.confirms and not self._awaited
+        if is_newly_confirmed:
+            self.confirms = True
+
         require(
             not self.confirms or (self.is_grantor and not self._awaited),
             "only a grantor that awaits nobody confirms a map",
         )
-        return is_due
+        return is_newly_confirmed
 
     @property
     def awaited(self) -> list[str]:
         """The live members that have not yet reported applying the new tier map, and need pings."""
-        return sorted(process[0] for process in self._awaited if self._is_up(process))
+        return sorted(process.node for process in self._awaited if self._is_up(process))
 
     def is_doubted(self, node: str, now: float) -> bool:
         """Return whether the member may hold a lease that this process has not granted.
@@ -245,5 +318,8 @@ class Grants:
         detector knows nothing of such a lease, so the member must not be reported yet.
         """
         member = self._view.members.get(node)
-        holder = self._holders.get((node, member.process)) if member else None
-        return holder is not None and now < holder.doubted_until
+        if member is None:
+            return False
+
+        record = self._records.get(_Process(node, member.process))
+        return record is not None and now < record.unknown_lease_until

@@ -1,4 +1,4 @@
-"""The pings that members exchange, and everything that travels with them. Pure.
+"""Sends and answers the pings that show which members are alive, and renew their leases to serve.
 
     A --Ping(its map, its clock)--> B       if B is a grantor, its failure detector hears A
     A <--Pong(its map, a grant)---- B       A's serving lease grows, and A has contact with B
@@ -16,9 +16,9 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from contextlib import suppress
 from heapq import nsmallest
 from itertools import islice
+from typing import NamedTuple
 from zlib import crc32
 
 from tiercluster.cluster.protocol.messages import (
@@ -61,11 +61,23 @@ from .timeout_multiplier import MANY, MAX_MULTIPLIER
 MAX_ASKED = 16
 # The most missing members that one heartbeat contacts. If there are more, they take turns.
 MAX_CALLED = 16
-IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
+ROTATION_INTERVAL_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
 QUIET_S = 5.0  # without data requests of clients; then the heartbeats slow down
-ROUNDED_S = 0.001  # leases travel as whole milliseconds
-FAR_SHARE = 0.25  # of a lease: with a longer round trip, one late answer ends the lease
+ROUNDING_ERROR_S = 0.001  # leases travel as whole milliseconds
+MAX_ROUND_TRIP_SHARE = 0.25  # of a lease: with a longer round trip, one late answer ends the lease
 LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet pace
+
+
+class _Rotation(NamedTuple):
+    """The extra pings of one heartbeat, which go to all members in rotation.
+
+    Attributes:
+        members: The members to ping.
+        wants_ping_back: Whether they should ping back, to say if they have all their entries.
+    """
+
+    members: list[str]
+    wants_ping_back: bool
 
 
 class Heartbeats:
@@ -101,21 +113,33 @@ class Heartbeats:
         self._view = view
         self._grants = Grants(settings.detector, view, now)
         self._renewals = Renewals(settings.detector)
+
+        # Whom to ping, from the current tier map.
         self._grantors: list[str] = []  # the other grantors that are UP
         self._out_of_sync: list[str] = []  # members that are out of sync with this node
         self._neighbours: list[str] = []  # all others that are UP, the nearest first
-        self._out: list[str] = []  # the others that are not UP, but may come back
-        self._called = 0  # rotates through the missing members, if they are too many
-        self._before_move: set[str] = set()  # incarnations from before this node changed address
-        self._is_waiting_for_all = self._tells_all = self.has_news = False
-        self._in_turn_at = now + IN_TURN_S
+        self._absent_members: list[str] = []  # the others that are not UP, but may come back
+        self._missing_offset = 0  # rotates through the missing members, if they are too many
+        self._incarnations_before_move: set[str] = (
+            set()
+        )  # incarnations from before this node changed address
+        self._is_waiting_for_all = False
+
+        # Pings outside the regular ones.
+        self.has_news = False
+        self._must_ping_all = False  # whether the news is for all members, not only the grantors
+        self._next_rotation_at = now + ROTATION_INTERVAL_S
+
+        # Leases.
         self._round_trips = defaultdict[str, RoundTrip](RoundTrip)
         self._timeout_multiplier = 1.0
         self._timeout_multiplier_of: dict[str, float] = {}  # by grantor, from its last grant
         self.withheld: frozenset[str] = frozenset()
         self.may_grant = False
-        self.is_leaving = self.hands_over = False
-        # Each ping has these four in the `Ping` fields of that name.
+
+        # What each ping reports about this node; see the fields of `Ping`.
+        self.is_leaving = False
+        self.hands_over = False
         self._sole_parts = 0
         self._progress = 0
         self._keeps_last_copies = False
@@ -147,52 +171,93 @@ class Heartbeats:
         See `MapSteps.in_order` for the order of the calls.
         """
         view = self._view
-        new = self._view.map
-        node = self._settings.id
-        before = {m.id: m.incarnation for m in view.previous.members}
-        for gone in self._round_trips.keys() - {m.id for m in new.present}:
-            del self._round_trips[gone]
-        joined = [m for m in new.members if before.get(m.id) != m.incarnation]
-        self._grantors = [other for other in view.others_up if other in view.grantors]
-        self._out_of_sync = [
-            other for other in view.others_up if node in view.members[other].out_of_sync
+        rejoined = self._members_with_new_incarnation()
+        self._update_ping_targets()
+        self._forget_old_measurements(rejoined)
+
+        for member in rejoined:
+            self._lease.joined(member.id, member.since_version)
+        needed_count = self._count_grants_needed()
+        self._lease.use_map(view.version, self._grantors, needed_count, now, view.map.is_on_etcd)
+
+        self._grants.use_map(now)
+        self._confirm_map_if_safe(now)
+
+        # The grantors should hear at once that we have applied such a map.
+        has_new_ring = view.map.ring_version != view.previous.ring_version
+        has_grantor_rejoined = any(member.id in self._grantors for member in rejoined)
+        if has_new_ring or view.has_new_grantors or has_grantor_rejoined:
+            self.has_news = True
+
+    def _members_with_new_incarnation(self) -> list[Member]:
+        """Return the members that have joined, or joined again, since the previous tier map."""
+        old_incarnations = {member.id: member.incarnation for member in self._view.previous.members}
+        return [
+            member
+            for member in self._view.map.members
+            if member.incarnation != old_incarnations.get(member.id)
         ]
-        self._out = [m.id for m in new.members if m.id != node and _is_missed(m, new)]
+
+    def _update_ping_targets(self) -> None:
+        """Recompute from the current tier map the lists of members that this node contacts."""
+        view = self._view
+        own_id = self._settings.id
+        self._grantors = [node for node in view.others_up if node in view.grantors]
+        self._out_of_sync = [
+            node for node in view.others_up if own_id in view.members[node].out_of_sync
+        ]
+        self._absent_members = [
+            member.id
+            for member in view.map.members
+            if member.id != own_id and _is_worth_contacting(member, view.map)
+        ]
+        self._neighbours = neighbours(own_id, view.others_up)
+        self._is_waiting_for_all = self._leads_planned_work()
+
         if view.me is not None and view.me.address != self._settings.address:
             # The whole cluster may have moved, and another cluster may now use its old addresses.
-            self._before_move = {m.incarnation for m in new.members}
-        self._neighbours = neighbours(node, view.others_up)
-        self._is_waiting_for_all = self._waits_for_all()
+            self._incarnations_before_move = {member.incarnation for member in view.map.members}
+
+    def _forget_old_measurements(self, rejoined: list[Member]) -> None:
+        """Drop the timings that were recorded for members which have left or restarted."""
+        present_ids = {member.id for member in self._view.map.present}
+        for node in self._round_trips.keys() - present_ids:
+            del self._round_trips[node]
+
         self._timeout_multiplier_of = {
-            n: f for n, f in self._timeout_multiplier_of.items() if n in self._grantors
+            node: multiplier
+            for node, multiplier in self._timeout_multiplier_of.items()
+            if node in self._grantors
         }
-        self._renewals.keep(set(view.others_up).difference(m.id for m in joined))
-        for member in joined:
-            self._lease.joined(member.id, member.since_version)
-        self._lease.use_map(new.version, self._grantors, self._needed(), now, new.is_on_etcd)
-        self._grants.use_map(now)
-        self._confirm(now)
-        self.has_news |= view.has_new_grantors or new.ring_version != view.previous.ring_version
-        self.has_news |= any(member.id in self._grantors for member in joined)
 
-    def _needed(self) -> int:
+        rejoined_ids = {member.id for member in rejoined}
+        self._renewals.keep(set(self._view.others_up) - rejoined_ids)
+
+    def _count_grants_needed(self) -> int:
         """Return how many other nodes must grant this node's lease before it may serve."""
-        view = self._view
-        if self._settings.joins_through and not view.map.voters:
-            return len(view.grantors) + 1  # none of the voters has joined yet
-        return grants_needed(len(view.grantors), self._settings.id in view.grantors)
+        grantors = self._view.grantors
+        if self._settings.joins_through and not self._view.map.voters:
+            # None of the voters has joined yet, so require more grants than there can be.
+            return len(grantors) + 1
 
-    def _waits_for_all(self) -> bool:
+        return grants_needed(len(grantors), is_grantor=self._settings.id in grantors)
+
+    def _leads_planned_work(self) -> bool:
         """Return whether this node leads planned work that needs all other members fully synced.
 
         Such work is a drain of one of its tiers, or the move to a new ring.
         """
         me = self._view.me
-        tier_map = self._view.map
         if me is None or not me.serves:
             return False
-        is_draining = any(record.admin is AdminState.DRAINING for record in me.tiers)
-        return is_draining or (bool(tier_map.old_ring) and tier_map.serving[0] is me)
+
+        if any(record.admin is AdminState.DRAINING for record in me.tiers):
+            return True
+
+        # A move to a new ring is led by the first serving member.
+        tier_map = self._view.map
+        is_rebalancing = bool(tier_map.old_ring)
+        return is_rebalancing and tier_map.serving[0] is me
 
     def set_timeout_multiplier(self, factor: float) -> None:
         """Set the factor by which timeouts and granted leases are lengthened on a busy host.
@@ -201,8 +266,11 @@ class Heartbeats:
         therefore uses the largest of its own factor and theirs for its lease.
         """
         self._timeout_multiplier = factor
-        lent = () if self._grants.is_grantor else self._timeout_multiplier_of.values()
-        self._lease.use_timeout_multiplier(max([factor, *lent]))
+
+        factors = [factor]
+        if not self._grants.is_grantor:
+            factors.extend(self._timeout_multiplier_of.values())
+        self._lease.use_timeout_multiplier(max(factors))
 
     def reportable(self, now: float) -> frozenset[str]:
         """Return the suspected members that may be reported as unreachable.
@@ -212,13 +280,15 @@ class Heartbeats:
         """
         return frozenset(node for node in self.withheld if not self._grants.is_doubted(node, now))
 
-    def _confirm(self, now: float) -> None:
+    def _confirm_map_if_safe(self, now: float) -> None:
         """As a lease grantor, approve the new slot owners once no previous owner can still serve.
 
         This node's `SlotOwnership` is told at once, and the other members with the next pings.
         """
         if self._grants.begins_to_confirm():
-            self._tells_all = self.has_news = True
+            self.has_news = True
+            self._must_ping_all = True
+
         if self._grants.confirms:
             view = self._view
             self._ownership.confirm(view.node, view.incarnation, view.version, now)
@@ -235,10 +305,11 @@ class Heartbeats:
         The pings tell the lease-granting nodes that this node has applied the new tier map. If this
         node grants leases itself, they may tell all members that the previous owners have stopped.
         """
-        self._ping(
-            self._view.others_up if self._tells_all else self._grantors, now, is_fully_synced
-        )
-        self.has_news = self._tells_all = False
+        recipients = self._view.others_up if self._must_ping_all else self._grantors
+        self._ping(recipients, now, is_fully_synced)
+
+        self.has_news = False
+        self._must_ping_all = False
 
     def ping_due(self, now: float, next_beat: float, is_fully_synced: bool) -> None:
         """Send the pings of one heartbeat.
@@ -252,25 +323,40 @@ class Heartbeats:
             is_fully_synced: Whether this node has all entries of its slots.
         """
         self._grants.tick(now)
-        self._confirm(now)
-        timeout_multiplier = self._lease.timeout_multiplier
-        late = self._sender.awaited(now - self._settings.detector.heartbeat_s * timeout_multiplier)
-        # A silent member may be starting, and must learn that the cluster runs (`resumption`).
-        silent = sorted(self.withheld.intersection(self._view.others_up)) if self.withheld else ()
-        needed = [*self._grantors, *self._out_of_sync, *late, *self._grants.awaited, *silent]
-        # An owner without writes sends its replicas nothing else that would open their windows.
-        needed += islice(self._replica_state.dedup_window.closed(), MAX_ASKED)
-        watched = self._sender.contact.watched(needed)
-        is_large = len(self._view.others_up) > MANY
-        due = self._renewals.due(watched, timeout_multiplier, next_beat, is_large)
-        count, asks = self._in_turn(now)
-        asked = self._least_known(count, asks) if count else []
-        self._ping([node for node in due if node not in asked], now, is_fully_synced)
-        self._ping(asked, now, is_fully_synced, asks)
-        self._call_the_missing(now)
+        self._confirm_map_if_safe(now)
+
+        due_members = self._renewals.due(
+            self._members_to_watch(now),
+            self._lease.timeout_multiplier,
+            next_beat,
+            is_large=len(self._view.others_up) > MANY,
+        )
+        rotation = self._choose_rotation(now)
+
+        regular_members = [node for node in due_members if node not in rotation.members]
+        self._ping(regular_members, now, is_fully_synced)
+        self._ping(rotation.members, now, is_fully_synced, wants_ping_back=rotation.wants_ping_back)
+        self._contact_missing_members(now)
+
+    def _members_to_watch(self, now: float) -> list[str]:
+        """Return the members that this node pings regularly: the grantors, and those it awaits."""
+        heartbeat_s = self._settings.detector.heartbeat_s * self._lease.timeout_multiplier
+        late_replicas = self._sender.awaited(now - heartbeat_s)
+        members = [*self._grantors, *self._out_of_sync, *late_replicas, *self._grants.awaited]
+
+        # A silent member may be starting, and must learn that the cluster is running.
+        if self.withheld:
+            members.extend(sorted(self.withheld.intersection(self._view.others_up)))
+
+        # To recognize retried writes, a replica must have heard from their owner. An owner without
+        # writes sends nothing by itself.
+        unheard_owners = self._replica_state.dedup_window.closed()
+        members.extend(islice(unheard_owners, MAX_ASKED))
+
+        return self._sender.contact.watched(members)
 
     @property
-    def _asks(self) -> bool:
+    def _needs_sync_reports(self) -> bool:
         """Whether this node needs to know if all other members have all their entries.
 
         It does before it hands over its slots, drains a tier or completes a rebalance. So does a
@@ -278,57 +364,72 @@ class Heartbeats:
         without room for all of its own.
         """
         me = self._view.me
-        return self.hands_over or self._is_waiting_for_all or (me is not None and me.is_backfilling)
+        is_backfilling = me is not None and me.is_backfilling
+        return self.hands_over or self._is_waiting_for_all or is_backfilling
 
-    def _in_turn(self, now: float) -> tuple[int, bool]:
-        """Return how many extra members to ping in rotation, and whether they should ping back.
+    def _choose_rotation(self, now: float) -> _Rotation:
+        """Choose the extra members to ping at this heartbeat, so that all are pinged in time.
 
-        These pings keep the estimates of the members' clocks fresh, and a ping back says whether
-        its sender is fully synced. A grantor need not ask, because all members ping it anyway.
+        These pings keep the estimates of the members' clocks fresh. If this node needs to know
+        whether the members have all their entries, it asks them to ping back.
         """
-        if self._asks and not self._grants.is_grantor:
-            return MAX_ASKED if self.hands_over or self._is_waiting_for_all else 1, True
-        # Without grants our list of grantors may be outdated, and any other member may know that.
-        if now >= self._in_turn_at or self._lease.is_missing_grantors(now):
-            self._in_turn_at = now + IN_TURN_S
-            return 1, False
-        return 0, False
+        # A grantor need not ask, because all members ping it anyway.
+        if self._needs_sync_reports and not self._grants.is_grantor:
+            is_urgent = self.hands_over or self._is_waiting_for_all
+            count = MAX_ASKED if is_urgent else 1
+            members = self._least_recently_pinged(count, wants_ping_back=True)
+            return _Rotation(members, wants_ping_back=True)
 
-    def _least_known(self, count: int, asks: bool) -> list[str]:
+        # Without grants our list of grantors may be outdated, and any other member may know that.
+        if now >= self._next_rotation_at or self._lease.is_missing_grantors(now):
+            self._next_rotation_at = now + ROTATION_INTERVAL_S
+            members = self._least_recently_pinged(1, wants_ping_back=False)
+            return _Rotation(members, wants_ping_back=False)
+
+        return _Rotation(members=[], wants_ping_back=False)
+
+    def _least_recently_pinged(self, count: int, *, wants_ping_back: bool) -> list[str]:
         """Return the ``count`` members that were pinged the longest ago.
 
-        If this node ``asks`` for pings back, members that have not reported themselves fully synced
-        come first.
+        If this node wants pings back, members that have not yet reported having all their entries
+        come first. Otherwise the grantors are left out, because they are pinged regularly.
         """
         fully_synced_in = self._sender.contact.fully_synced_in
-        version = self._view.version
-        pinged_at = self._renewals.pinged_at
 
-        def rank(node: str) -> tuple[bool, float]:
-            return asks and fully_synced_in.get(node) == version, pinged_at.get(node, -math.inf)
+        def priority(node: str) -> tuple[bool, float]:
+            has_reported = wants_ping_back and fully_synced_in.get(node) == self._view.version
+            last_pinged_at = self._renewals.pinged_at.get(node, -math.inf)
+            return has_reported, last_pinged_at
 
-        others = (node for node in self._neighbours if asks or node not in self._grantors)
-        return nsmallest(count, others, key=rank)
+        if wants_ping_back:
+            candidates = self._neighbours
+        else:
+            candidates = [node for node in self._neighbours if node not in self._grantors]
+        return nsmallest(count, candidates, key=priority)
 
-    def _call_the_missing(self, now: float) -> None:
+    def _contact_missing_members(self, now: float) -> None:
         """Tell whoever listens at the address of a missing member which cluster expects it there.
 
-        Such a node may run a cluster of its own, and would then never contact us
-        (`control/identity.py`). That can happen if its data directory is empty or an old copy, or
-        if the Raft voters were replaced by force without it.
-
-        The lease-granting nodes contact the members that are down, removed or silent. A node whose
-        lease is not being renewed contacts the lease-granting nodes, because none of them may be
-        left to do so.
+        Such a node may run a cluster of its own, and would then never contact us. That can happen
+        if its data directory is empty or an old copy, or if the Raft voters were replaced by force
+        without it.
         """
-        missing = [*self._out, *sorted(self.withheld)] if self._grants.is_grantor else []
+        missing: list[str] = []
+        if self._grants.is_grantor:
+            silent_members = sorted(self.withheld)
+            missing.extend(self._absent_members + silent_members)
         if self._lease.is_missing_grantors(now):
-            missing += (node for node in self._view.grantors if node != self._settings.id)
+            # No grantor may be left to do this, so we contact the grantors ourselves.
+            missing.extend(node for node in self._view.grantors if node != self._settings.id)
+
         if len(missing) > MAX_CALLED:
-            first = self._called % len(missing)
-            missing = [*missing[first:], *missing[:first]][:MAX_CALLED]
-            self._called += MAX_CALLED
-        for node in dict.fromkeys(missing):
+            # Contact only some now, and continue with the next ones at the next heartbeat.
+            start = self._missing_offset % len(missing)
+            rotated = missing[start:] + missing[:start]
+            missing = rotated[:MAX_CALLED]
+            self._missing_offset += MAX_CALLED
+
+        for node in dict.fromkeys(missing):  # without duplicates
             self._send_info(node, now)
 
     def _send_info(self, node: str, now: float) -> None:
@@ -337,12 +438,18 @@ class Heartbeats:
         No particular node is expected there if the member was removed, or if its address dates from
         before this node moved.
         """
-        if member := self._view.members.get(node):
-            is_gone = member.state is NodeState.LEFT or member.incarnation in self._before_move
-            info = self.info(now, expects="" if is_gone else node)
-            self._outbox.append(ToPeer(node, Kind.PEER_CLUSTER, info, b"", 0))
+        member = self._view.members.get(node)
+        if member is None:
+            return
 
-    def info(self, now: float, expects: str = "") -> ClusterInfo:
+        is_removed = member.state is NodeState.LEFT
+        has_old_address = member.incarnation in self._incarnations_before_move
+        expected_node = None if is_removed or has_old_address else node
+
+        info = self.info(now, expects=expected_node)
+        self._outbox.append(ToPeer(node, Kind.PEER_CLUSTER, info, b"", 0))
+
+    def info(self, now: float, expects: str | None = None) -> ClusterInfo:
         """Describe this node's cluster and the history of its map.
 
         The receiver uses this to detect a foreign cluster, a split brain or an outdated map
@@ -352,54 +459,62 @@ class Heartbeats:
             now: Monotonic seconds.
             expects: The id of the member that should be at the receiver's address, if any.
         """
-        mine = self._view.map
+        tier_map = self._view.map
         is_member = bool(self._view.incarnation)
+        has_lease = now < self._lease.held_until
+
         return ClusterInfo(
             address=self._settings.address,
-            founded=mine.founded,
-            recovered_in=mine.recovered_in,
-            recovery=mine.recovery,
-            version=mine.version,
-            voters_since=mine.voters_since,
+            founded=tier_map.founded,
+            recovered_in=tier_map.recovered_in,
+            recovery=tier_map.recovery,
+            version=tier_map.version,
+            voters_since=tier_map.voters_since,
             is_member=is_member,
-            has_quorum=is_member and self._lease.has_quorum and now < self._lease.held_until,
-            cluster=mine.cluster,
-            expects=expects,
+            has_quorum=is_member and self._lease.has_quorum and has_lease,
+            cluster=tier_map.cluster,
+            expects=expects or "",
         )
 
     def _ping(
-        self, nodes: list[str], now: float, is_fully_synced: bool, asks: bool = False
+        self, nodes: list[str], now: float, is_fully_synced: bool, wants_ping_back: bool = False
     ) -> None:
         """Ping these members, unless this process has not joined the cluster yet."""
-        me = self._ownership.incarnation
-        if not me:
+        has_joined = bool(self._ownership.incarnation)
+        if not has_joined:
             return
+
+        # Even with nobody to ping, this shows that our own heartbeat is not late.
         self._lease.pinged(now)
         if not nodes:
             return
+
         self._sender.contact.expect(nodes, now)
-        version = self._view.version
-        ping = Ping(
+        ping = self._build_ping(now, is_fully_synced, wants_ping_back)
+        for node in nodes:
+            self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
+            self._renewals.pinged(node, now)
+
+    def _build_ping(self, now: float, is_fully_synced: bool, wants_ping_back: bool) -> Ping:
+        """Describe this node's current state in a ping."""
+        return Ping(
             node=self._settings.id,
-            incarnation=me,
+            incarnation=self._ownership.incarnation,
             sent_ms=int(now * 1000),
-            map_version=version,
+            map_version=self._view.version,
             digest=self._view.map.digest,
             leaving=self.is_leaving,
             fully_synced=is_fully_synced,
             awaits=not self._grants.confirms,
             hands_over=self.hands_over,
             lacking=self._replica_state.missing,
-            asks=asks,
+            asks=wants_ping_back,
             sole_parts=self._sole_parts,
             commit=self._sender.durable,
             has_suspended=self._has_suspended,
             progress=self._progress,
             keeps_last_copies=self._keeps_last_copies,
         )
-        for node in nodes:
-            self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
-            self._renewals.pinged(node, now)
 
     def ping_back(self, node: str, now: float, is_fully_synced: bool) -> None:
         """Send the ping that a member has asked for."""
@@ -418,35 +533,13 @@ class Heartbeats:
         A sender whose incarnation is not in this node's map gets no lease, and the failure detector
         is not told of it.
         """
-        member = self._view.members.get(ping.node)
-        is_known = member is not None and member.incarnation == ping.incarnation
-        lease_s = self._grant(member, now) if member is not None and is_known else 0.0
-        self._heard(ping, now)
-        # Only a node that hears from all members regularly may rely on `fully_synced`:
-        # 1. A rare ping of B says that it is fully synced. Then B loses entries, under the same
-        #    map.
-        # 2. A minute later we are asked to stop, and would hand over before B is heard again.
-        is_fully_synced = ping.fully_synced and (self._grants.is_grantor or self._asks)
-        if is_known:
-            report = PingReceived(
-                node=ping.node,
-                incarnation=ping.incarnation,
-                at=now,
-                map_version=ping.map_version,
-                digest=ping.digest,
-                leaving=ping.leaving,
-                fully_synced=is_fully_synced,
-                leased_until=now + lease_s,
-                lacking=ping.lacking,
-                sole_parts=ping.sole_parts,
-                progress=ping.progress,
-                keeps_last_copies=ping.keeps_last_copies,
-            )
-            self._outbox.append(ToControl(report))
-            fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0
-            self._sender.contact.ping_received(ping.node, fully_synced_in, ping.hands_over)
-            self._sender.contact.note_commit(ping.node, ping.commit)
-            self._sender.contact.has_suspended[ping.node] = ping.has_suspended
+        member = self._known_sender(ping)
+        lease_s = self._grant_lease(member, now) if member is not None else 0.0
+
+        self._note_peer_map(ping, now)
+        if member is not None:
+            self._record_ping(ping, now, leased_until=now + lease_s)
+
         return Pong(
             node=self._settings.id,
             incarnation=self._ownership.incarnation,
@@ -458,38 +551,81 @@ class Heartbeats:
             founded=self._view.map.founded,
         )
 
-    def _grant(self, member: Member, now: float) -> float:
+    def _known_sender(self, message: Ping | Pong) -> Member | None:
+        """Return the member that sent a message; None if our map does not have its incarnation."""
+        member = self._view.members.get(message.node)
+        if member is None or member.incarnation != message.incarnation:
+            return None
+        return member
+
+    def _record_ping(self, ping: Ping, now: float, *, leased_until: float) -> None:
+        """Pass what a member's ping reports to the failure detector and to replication."""
+        # Only a node that hears from all members regularly may rely on `fully_synced`:
+        # 1. A rare ping from B says that it has all its entries. Then B loses some.
+        # 2. A minute later we are asked to stop, and would hand over before we hear from B again.
+        hears_regularly = self._grants.is_grantor or self._needs_sync_reports
+        is_fully_synced = ping.fully_synced and hears_regularly
+
+        report = PingReceived(
+            node=ping.node,
+            incarnation=ping.incarnation,
+            at=now,
+            map_version=ping.map_version,
+            digest=ping.digest,
+            leaving=ping.leaving,
+            fully_synced=is_fully_synced,
+            leased_until=leased_until,
+            lacking=ping.lacking,
+            sole_parts=ping.sole_parts,
+            progress=ping.progress,
+            keeps_last_copies=ping.keeps_last_copies,
+        )
+        self._outbox.append(ToControl(report))
+
+        contact = self._sender.contact
+        fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0
+        contact.ping_received(ping.node, fully_synced_in, ping.hands_over)
+        contact.note_commit(ping.node, ping.commit)
+        contact.has_suspended[ping.node] = ping.has_suspended
+
+    def _grant_lease(self, member: Member, now: float) -> float:
         """Grant the member a lease if it may have one. Return its length in seconds, 0 for none."""
-        may_grant = self.may_grant and self._grants.is_grantor
-        if not may_grant or member.state is not NodeState.UP or member.id in self.withheld:
+        if not (self.may_grant and self._grants.is_grantor):
             return 0.0
+
+        is_suspected = member.id in self.withheld
+        if member.state is not NodeState.UP or is_suspected:
+            return 0.0
+
         require(self._timeout_multiplier <= MAX_MULTIPLIER, "no grant exceeds the maximum lease")
         lease_s = self._settings.detector.lease_s * self._timeout_multiplier
-        self._grants.granted(member, now + lease_s)
+        self._grants.granted(member, until=now + lease_s)
         return lease_s
 
-    def _heard(self, message: Ping | Pong, now: float) -> None:
-        """Process what a ping or pong says about the tier map that its sender has applied.
-
-        The message may show that previous owners have stopped, so that new ones can serve. It may
-        also show that the sender now replicates every write to this node, which can then recognize
-        retries.
-        """
-        member = self._view.members.get(message.node)
-        is_known = member is not None and member.incarnation == message.incarnation
+    def _note_peer_map(self, message: Ping | Pong, now: float) -> None:
+        """Process what a ping or pong says about the tier map that its sender has applied."""
+        # If the sender agrees with us on who holds which slot, it now replicates every write to us,
+        # so we can recognize retries of those writes.
+        is_known = self._known_sender(message) is not None
         if is_known and self._replica_state.has_table_of(message.map_version):
             self._replica_state.dedup_window.message_from(message.node, now)
+
+        # If we grant leases, this may be the last member that we were waiting for.
         self._grants.heard(message.node, message.incarnation, message.map_version, now)
-        self._confirm(now)
-        if not message.awaits and message.node in self._view.members:
+        self._confirm_map_if_safe(now)
+
+        # If the sender grants leases, it may confirm that our slots' previous owners have stopped.
+        confirms_map = not message.awaits
+        if confirms_map and message.node in self._view.members:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
 
     def too_far(self) -> dict[str, int]:
         """Return the members whose round trip is too long for the leases, with that time in ms."""
-        limit_s = FAR_SHARE * self._settings.detector.lease_s
-        trips = self._round_trips.items()
+        limit_s = MAX_ROUND_TRIP_SHARE * self._settings.detector.lease_s
         return {
-            node: int(1000 * trip.smoothed_s) for node, trip in trips if trip.smoothed_s > limit_s
+            node: int(1000 * round_trip.smoothed_s)
+            for node, round_trip in self._round_trips.items()
+            if round_trip.smoothed_s > limit_s
         }
 
     def pong_received(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
@@ -505,37 +641,59 @@ class Heartbeats:
         """
         if are_different_clusters(pong.founded, self._view.map.founded):
             return
-        if pong.map_version >= self._view.version + FORCED_RECONFIGURATION_GAP:
-            # After a forced reconfiguration our id may have another address: nobody would tell us.
-            self._send_info(node, now)
-        elif self._view.map.recovered_in and pong.digest != self._view.map.digest:
-            self._announce_recovery(node, now)
-        trusted = node not in self.withheld
-        sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
+
+        self._check_for_forced_reconfiguration(node, pong, now)
+
+        sent_at = min(pong.sent_ms / 1000, now)  # A time in the future would extend the lease.
         self._round_trips[node].measure(now - sent_at)
-        # No member grants a longer lease than this.
-        lease_s = min(pong.lease_ms / 1000, MAX_MULTIPLIER * self._settings.detector.lease_s)
-        # A member that is no grantor grants nothing. Ping it as if it granted our usual lease.
-        usual_s = self._settings.detector.lease_s * self._lease.timeout_multiplier
-        self._renewals.granted(node, lease_s if node in self._grantors else usual_s)
-        self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
-        if lease_s and node in self._grantors:
-            self._timeout_multiplier_of[node] = round(lease_s / self._settings.detector.lease_s, 1)
+        self._use_grant(node, pong, sent_at, now)
+        self._note_peer_map(pong, now)
+
+        contact = self._sender.contact
+        contact.pong_received(node, now, pong.map_version)
+        contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
+
+    def _use_grant(self, node: str, pong: Pong, sent_at: float, now: float) -> None:
+        """Extend this node's lease by the grant in a pong, and adapt the pace of the pings."""
+        usual_lease_s = self._settings.detector.lease_s
+        longest_lease_s = MAX_MULTIPLIER * usual_lease_s
+        lease_s = min(pong.lease_ms / 1000, longest_lease_s)
+
+        is_grantor = node in self._grantors
+        if is_grantor:
+            self._renewals.granted(node, lease_s)
+        else:
+            # This member grants nothing. Ping it as often as if it granted our current lease.
+            self._renewals.granted(node, usual_lease_s * self._lease.timeout_multiplier)
+
+        is_trusted = node not in self.withheld
+        self._lease.pong(node, sent_at, lease_s, pong.map_version, now, is_trusted)
+
+        if is_grantor and lease_s != 0:
+            # A longer grant shows that the grantor has lengthened its timeouts.
+            self._timeout_multiplier_of[node] = round(lease_s / usual_lease_s, 1)
             self.set_timeout_multiplier(self._timeout_multiplier)
-        self._heard(pong, now)
-        self._sender.contact.pong_received(node, now, pong.map_version)
-        self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
-    def _announce_recovery(self, node: str, now: float) -> None:
-        """Tell a member with a different tier map that the Raft voters were replaced by force.
+    def _check_for_forced_reconfiguration(self, node: str, pong: Pong, now: float) -> None:
+        """Describe our cluster to a member if either of us may have missed a change of voters.
 
-        Abandoned voters may come back with their old log, elect a leader in it, and never contact
-        us.
+        An operator can replace lost Raft voters by force, and the two sides then have different
+        histories of the tier map.
         """
-        if self._view.me is not None and self._view.me.votes:
+        view = self._view
+        is_peer_reconfigured = pong.map_version >= view.version + FORCED_RECONFIGURATION_GAP
+        if is_peer_reconfigured:
+            # Our id may have another address in the member's map, so nobody would tell us.
+            self._send_info(node, now)
+            return
+
+        # Replaced voters may come back with their old log, elect a leader, and never contact us.
+        are_we_reconfigured = view.map.recovered_in > 0
+        is_voter = view.me is not None and view.me.votes
+        if are_we_reconfigured and is_voter and pong.digest != view.map.digest:
             self._send_info(node, now)
 
-    def info_received(self, other: ClusterInfo, member: str = "") -> None:
+    def info_received(self, other: ClusterInfo, member: str | None = None) -> None:
         """Compare another node's description of its cluster with this node's own.
 
         Tell the control worker if there is a split brain, if the node belongs to another cluster,
@@ -543,44 +701,65 @@ class Heartbeats:
 
         Args:
             other: The other node's `info`.
-            member: The member over whose link it came as an answer; empty if it came as a request.
+            member: The member that sent it as an answer to us; None if it came as a request.
         """
-        ours = self._view.map
-        mine = ours.history
-        theirs = History(other.recovered_in, other.recovery, other.version)
-        is_foreign = are_different_clusters(other.founded, ours.founded)
-        # A node without a map may be meant for a new cluster: if it has another id, or no flags.
-        is_meant = other.expects == self._settings.id and not self._settings.is_sole_voter()
-        is_ours = not is_foreign and (bool(ours.founded) or is_meant)
-        if is_ours and mine.must_resolve_split_brain(theirs):
-            self._outbox.append(ToControl(SplitBrainDetected(mine.recovered_in, theirs.version)))
-        elif is_ours and mine.gives_way_to(theirs):
-            with suppress(ValueError):
-                split(other.address)
-                self._outbox.append(ToControl(SplitBrainLost(other.address, theirs.recovered_in)))
-        elif is_foreign or (other.voters_since, other.version) > (ours.voters_since, ours.version):
-            self._outbox.append(ToControl(ClusterHeard(other, member)))
+        our_map = self._view.map
+        our_history = our_map.history
+        their_history = History(other.recovered_in, other.recovery, other.version)
+        is_foreign = are_different_clusters(other.founded, our_map.founded)
+        is_our_cluster = not is_foreign and self._may_belong_to(other)
+        is_newer = (other.voters_since, other.version) > (our_map.voters_since, our_map.version)
+
+        if is_our_cluster and our_history.must_resolve_split_brain(their_history):
+            self._outbox.control(SplitBrainDetected(our_history.recovered_in, other.version))
+        elif is_our_cluster and our_history.gives_way_to(their_history):
+            if _is_valid_address(other.address):
+                self._outbox.control(SplitBrainLost(other.address, other.recovered_in))
+        elif is_foreign or is_newer:
+            self._outbox.control(ClusterHeard(other, member or ""))
+
+    def _may_belong_to(self, other: ClusterInfo) -> bool:
+        """Return whether this node is meant for a cluster that is not known to be a different one.
+
+        A node that has no tier map yet may be meant to found a new cluster instead. That is assumed
+        if the sender expects another id at our address, or if we are configured as the only voter.
+        """
+        if self._view.map.founded:
+            return True
+        return other.expects == self._settings.id and not self._settings.is_sole_voter()
 
 
-def _is_missed(member: Member, tier_map: TierMap) -> bool:
+def _is_valid_address(address: str) -> bool:
+    try:
+        split(address)
+    except ValueError:
+        return False
+    return True
+
+
+def _is_worth_contacting(member: Member, tier_map: TierMap) -> bool:
     """Return whether to keep contacting the address of a member that is down or removed.
 
     A removed member is contacted only after a forced reconfiguration, because it may be one of the
     lost voters, and return with its old log.
     """
-    is_removed = member.state is NodeState.LEFT
-    return member.state is NodeState.DOWN or (is_removed and tier_map.recovered_in > 0)
+    if member.state is NodeState.LEFT:
+        return tier_map.recovered_in > 0
+    return member.state is NodeState.DOWN
 
 
 def neighbours(node: str, others: list[str]) -> list[str]:
     """Order the other members so that pings and latency reports spread evenly over the cluster.
 
-    The order is by how closely a member follows ``node`` on a circle of hashes. Every member is
-    then among the first few of equally many others, and the shards of one machine are not all each
-    other's neighbours, as they would be by name.
+    All ids are hashed onto a circle, and the members that follow ``node`` most closely come first.
+    Sorting by name instead would make the nodes of one machine each other's neighbours.
     """
-    start = crc32(node.encode())
-    return sorted(others, key=lambda other: (crc32(other.encode()) - start) % 2**32)
+    own_position = crc32(node.encode())
+
+    def distance(other: str) -> int:
+        return (crc32(other.encode()) - own_position) % 2**32
+
+    return sorted(others, key=distance)
 
 
 class HeartbeatSchedule:
@@ -605,18 +784,23 @@ class HeartbeatSchedule:
 
     def beat(self, now: float) -> None:
         """Note a heartbeat and schedule the next one."""
-        if now > self.due + LATE_S:
+        is_late = now > self.due + LATE_S
+        if is_late:
             self.hurried_at = now
-        self._interval_s = self._quiet_s if now > self.hurried_at + QUIET_S else self._usual_s
+
+        is_idle = now > self.hurried_at + QUIET_S
+        self._interval_s = self._quiet_s if is_idle else self._usual_s
         self.due = now + self._interval_s
 
     def join(self, now: float) -> None:
         """Send the next heartbeat now if it is due soon, because a ping has woken this node up.
 
-        Idle members thus fall into step, and wake up once for all messages. Busy ones never would,
-        and would only ping twice as often, so this applies at the quiet pace only.
+        This synchronizes the heartbeats of idle members, so that each wakes up once for all their
+        messages. Busy members would only ping twice as often, so they do not do this.
         """
-        if self._interval_s > self._usual_s and now > self.due - self._interval_s / 2:
+        is_idle = self._interval_s > self._usual_s
+        is_due_soon = now > self.due - self._interval_s / 2
+        if is_idle and is_due_soon:
             self.due = now
 
 
@@ -631,45 +815,57 @@ class Renewals:
     def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
         self.pinged_at: dict[str, float] = {}
-        self._factors: dict[str, int] = {}  # each member's last grant, in multiples of lease_s
+        self._grant_multiples: dict[
+            str, int
+        ] = {}  # each member's last grant, in multiples of lease_s
 
     def keep(self, nodes: set[str]) -> None:
         """Forget the ping schedule of all members except ``nodes``.
 
         A restarted member must not be pinged at the slower pace of its previous incarnation.
         """
-        self.pinged_at = {node: at for node, at in self.pinged_at.items() if node in nodes}
-        self._factors = {node: factor for node, factor in self._factors.items() if node in nodes}
+        self.pinged_at = {node: time for node, time in self.pinged_at.items() if node in nodes}
+        self._grant_multiples = {
+            node: multiple for node, multiple in self._grant_multiples.items() if node in nodes
+        }
 
     def pinged(self, node: str, now: float) -> None:
         self.pinged_at[node] = now
 
     def granted(self, node: str, lease_s: float) -> None:
         """Record the length of the member's last grant, which sets the interval between pings."""
-        self._factors[node] = int((lease_s + ROUNDED_S) / self._settings.lease_s)
+        self._grant_multiples[node] = int((lease_s + ROUNDING_ERROR_S) / self._settings.lease_s)
 
     def due(
         self, nodes: list[str], timeout_multiplier: float, next_beat: float, is_large: bool
     ) -> list[str]:
-        """Return the members whose ping cannot wait until ``next_beat``.
+        """Return those of ``nodes`` whose ping cannot wait until the heartbeat at ``next_beat``.
 
-        Our own ``timeout_multiplier`` caps the interval, because we expect answers that often. The
-        receiver counts the gaps between pings as silences, so they must stay well below its
-        timeout, or its multiplier would never fall again.
+        Args:
+            nodes: The members that are pinged regularly.
+            timeout_multiplier: The factor by which this node's timeouts are lengthened.
+            next_beat: Monotonic seconds.
+            is_large: Whether the cluster is so large that it needs fewer pings.
         """
-        quarter = self._settings.down_after_s / 4 / self._settings.heartbeat_s
-        most = int(timeout_multiplier * min(1.0, quarter))
-        least = self._settings.rarest_beats if is_large else 1
-        return [node for node in nodes if next_beat > self._due_at(node, least, most)]
+        # We expect an answer every ``timeout_multiplier`` heartbeats. The gaps must also stay below
+        # a quarter of the receiver's timeout, or it would take them as a sign of a busy host.
+        beats_per_quarter_timeout = self._settings.down_after_s / 4 / self._settings.heartbeat_s
+        max_beats = int(timeout_multiplier * min(1.0, beats_per_quarter_timeout))
+        min_beats = self._settings.rarest_beats if is_large else 1
 
-    def _due_at(self, node: str, least: int, most: int) -> float:
-        """Return when the member needs its next ping.
+        return [node for node in nodes if next_beat > self._due_at(node, min_beats, max_beats)]
+
+    def _due_at(self, node: str, min_beats: int, max_beats: int) -> float:
+        """Return when the member needs its next ping; minus infinity means at every heartbeat.
 
         If its last grant was n times the usual lease, the interval is n heartbeats, limited to the
-        range from ``least`` to ``most``.
+        range from ``min_beats`` to ``max_beats``.
         """
-        factor = self._factors.get(node, 0)
-        heartbeats = max(least, min(factor, most))
-        if not factor or heartbeats == 1:
+        grant_multiple = self._grant_multiples.get(node, 0)
+        interval_beats = max(min_beats, min(grant_multiple, max_beats))
+        if grant_multiple == 0 or interval_beats == 1:
             return -math.inf
-        return self.pinged_at.get(node, -math.inf) + (heartbeats + 0.5) * self._settings.heartbeat_s
+
+        # The result lies halfway between two heartbeats, so the earlier of the two sends the ping.
+        last_pinged_at = self.pinged_at.get(node, -math.inf)
+        return last_pinged_at + (interval_beats + 0.5) * self._settings.heartbeat_s

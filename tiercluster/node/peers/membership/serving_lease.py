@@ -1,4 +1,4 @@
-"""Whether this node may answer at all: the lease that the grantors renew with every ping.
+"""Tracks this node's lease to answer requests, which a few members (grantors) keep renewing.
 
     HELD --no grants for lease_s--> WAITING --silence for quorum_grace_s--> MINORITY
       ^-------------grants--------------+  ^-------------an answer-------------+
@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from enum import StrEnum
+from typing import NamedTuple
 
 from tiercluster.node.common.invariants import require
 from tiercluster.node.settings import DetectorSettings
@@ -28,6 +29,13 @@ class LeaseState(StrEnum):
     HELD = "held"
     WAITING = "waiting"  # the lease has lapsed, perhaps briefly: requests get RETRY
     MINORITY = "minority"  # the same, and the cause is known: too few grantors answer
+
+
+class _EarlyGrant(NamedTuple):
+    """A grant that was made under a tier map which this node has not applied yet."""
+
+    map_version: int
+    ends_at: float
 
 
 def grants_needed(grantors: int, is_grantor: bool) -> int:
@@ -53,21 +61,28 @@ class ServingLease:
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
-        self._others: frozenset[str] = frozenset()
-        self._needed = 1
-        self._is_on_etcd = self.has_quorum = False
-        self._version = 0
-        self._no_quorum_since = math.inf
-        self._granted: dict[str, float] = {}  # by grantor: when its grant ends
-        self._early: dict[str, tuple[int, float]] = {}  # grants under maps not applied here yet
-        self._granting: dict[str, float] = {}  # by grantor: its last grant's arrival plus length
-        self._joined_at: dict[str, int] = {}  # by node: grants under older maps are void
-        self._answered: dict[str, float] = {}  # by node: its last pong, with or without a grant
-        self._newest_seen = 0  # the highest map version in any pong
-        self._waiting_since = -math.inf
-        self._pinged_at = math.inf  # nobody has been asked yet
         self.timeout_multiplier = 1.0  # how many times longer than usual an answer may take
         self.held_until = math.inf
+
+        # From the current tier map.
+        self._version = 0
+        self._other_grantors: frozenset[str] = frozenset()
+        self._grants_needed = 1
+        self._is_on_etcd = False
+        self._joined_in_version: dict[str, int] = {}  # by node; its earlier grants are invalid
+
+        # By grantor.
+        self._grant_ends: dict[str, float] = {}
+        self._early_grants: dict[str, _EarlyGrant] = {}
+        self._renewing_until: dict[str, float] = {}  # its last grant's arrival plus its length
+        self._answered_at: dict[str, float] = {}  # its last pong, with or without a grant
+
+        # For telling a short delay from being cut off.
+        self.has_quorum = False
+        self._no_quorum_since = math.inf
+        self._newest_peer_version = 0  # the highest map version in any pong
+        self._waiting_since = -math.inf
+        self._pinged_at = math.inf  # nobody has been pinged yet
 
     def use_timeout_multiplier(self, factor: float) -> None:
         self.timeout_multiplier = factor
@@ -87,36 +102,45 @@ class ServingLease:
             now: Monotonic seconds.
             is_on_etcd: Whether etcd keeps the map, instead of Raft.
         """
-        self._needed = needed
+        self._grants_needed = needed
         self._is_on_etcd = is_on_etcd
-        # A member that just came UP counts only once it has granted: this node may apply the map
-        # late, after a pause in which the newcomer has already helped to vote it out.
-        others = frozenset(others)
-        if others != self._others or self._version == 0:
+
+        # A member that just came UP counts only once it has granted the lease. This node may apply
+        # the map late, after a pause in which that member has already helped to vote it out.
+        other_grantors = frozenset(others)
+        is_first_map = self._version == 0
+        if is_first_map or other_grantors != self._other_grantors:
             self._waiting_since = max(now, self._waiting_since)
         self._version = version
-        self._others = others
-        for node, (under, until) in list(self._early.items()):
-            if under <= version:
-                del self._early[node]
-                self._grant(node, until)
-        self._recompute()
+        self._other_grantors = other_grantors
+
+        self._accept_early_grants()
+        self._update_held_until()
+
+    def _accept_early_grants(self) -> None:
+        """Count the grants that were set aside until this node had applied their tier map."""
+        for node, grant in list(self._early_grants.items()):
+            if grant.map_version <= self._version:
+                del self._early_grants[node]
+                self._record_grant(node, grant.ends_at)
 
     def joined(self, node: str, version: int) -> None:
         """Discard the earlier grants of a member that has rejoined in map ``version``.
 
         Call this before `use_map`.
         """
-        # Its earlier grants are void:
+        # The earlier grants must not count any longer:
         # 1. On a busy host B grants us a lease of three seconds, and restarts.
-        # 2. The new process knows nothing of that grant. It does not hear us for half a second,
-        #    and reports us.
-        # 3. We are voted out, and our successor serves while we still count on the old grant.
-        self._joined_at[node] = version
-        self._granted.pop(node, None)
-        self._granting.pop(node, None)
-        if node in self._early and self._early[node][0] < version:
-            del self._early[node]
+        # 2. B's new process knows nothing of that grant. It does not hear from us for half a
+        #    second, and reports us as unreachable.
+        # 3. We are voted out, and our successor serves while we still rely on the old grant.
+        self._joined_in_version[node] = version
+        self._grant_ends.pop(node, None)
+        self._renewing_until.pop(node, None)
+
+        early_grant = self._early_grants.get(node)
+        if early_grant is not None and early_grant.map_version < version:
+            del self._early_grants[node]
 
     def use_quorum(self, has_quorum: bool, now: float) -> None:
         """Record whether this node has a quorum, and so receives every new map.
@@ -124,9 +148,13 @@ class ServingLease:
         On etcd, that decides how many grants the lease needs.
         """
         self.has_quorum = has_quorum
-        self._no_quorum_since = math.inf if has_quorum else min(self._no_quorum_since, now)
+        if has_quorum:
+            self._no_quorum_since = math.inf
+        else:
+            self._no_quorum_since = min(self._no_quorum_since, now)
+
         if self._is_on_etcd:
-            self._recompute()
+            self._update_held_until()
 
     def pong(
         self, node: str, sent_at: float, lease_s: float, version: int, now: float, trusted: bool
@@ -141,41 +169,49 @@ class ServingLease:
             now: Monotonic seconds.
             trusted: False if this node has itself reported the member. Its grant is then ignored.
         """
-        # `Grants` waits only this long for leases that it does not know. The caller has clamped
-        # both of the peer's numbers.
-        latest = now + MAX_MULTIPLIER * self._settings.lease_s
-        require(sent_at + lease_s <= latest, "no lease is held for longer than the maximum")
-        self._answered[node] = now
-        self._newest_seen = max(self._newest_seen, version)
-        if not lease_s or not trusted or version < self._joined_at.get(node, 0):
+        # Grantors wait only this long for leases that they do not know. The caller has already
+        # limited both ``sent_at`` and ``lease_s``, which come from the peer.
+        ends_at = sent_at + lease_s
+        latest_allowed_end = now + MAX_MULTIPLIER * self._settings.lease_s
+        require(ends_at <= latest_allowed_end, "no lease is held for longer than the maximum")
+
+        self._answered_at[node] = now
+        self._newest_peer_version = max(self._newest_peer_version, version)
+
+        is_from_before_rejoin = version < self._joined_in_version.get(node, 0)
+        if lease_s == 0 or not trusted or is_from_before_rejoin:
             return
-        self._granting[node] = now + lease_s
-        # Whose grants are enough depends on the map, so a grant waits for its map:
-        # 1. Our map has three grantors, in which B's grant is enough.
+        self._renewing_until[node] = now + lease_s
+
+        # How many grants are enough depends on the map, so a grant waits for its map:
+        # 1. Our map has three grantors, so B's grant is enough.
         # 2. B's map has five. There the other three can vote us out without B.
         # 3. If we counted B's grant under our map, we would serve beside our successor.
         if version > self._version:
-            self._early[node] = (version, sent_at + lease_s)
-            return
-        self._grant(node, sent_at + lease_s)
-        self._recompute()
+            self._early_grants[node] = _EarlyGrant(version, ends_at)
+        else:
+            self._record_grant(node, ends_at)
+            self._update_held_until()
 
-    def _grant(self, node: str, until: float) -> None:
+    def _record_grant(self, node: str, until: float) -> None:
         """Record a grantor's grant. A pong that arrives out of order never shortens the grant."""
-        self._granted[node] = max(until, self._granted.get(node, -math.inf))
+        self._grant_ends[node] = max(until, self._grant_ends.get(node, -math.inf))
 
-    def _recompute(self) -> None:
-        self.held_until = self._enough_since(self._granted)
+    def _update_held_until(self) -> None:
+        self.held_until = self._time_reached_by_majority(self._grant_ends)
 
-    def _enough_since(self, times: dict[str, float]) -> float:
-        """Return the n-th latest of the granting nodes' ``times``, if a lease needs n grants.
+    def _time_reached_by_majority(self, time_by_grantor: dict[str, float]) -> float:
+        """Return the latest time that enough grantors for a lease have reached or passed.
 
         Given the end of each grantor's grant, the result is the end of the lease. Given the time of
-        each grantor's last pong, it shows whether this node is in a minority.
+        each grantor's last answer, it is the time since which too few have answered.
         """
-        needs_all = self._is_on_etcd and not self.has_quorum
-        needed = max(self._needed, 1, len(self._others)) if needs_all else self._needed
-        return _newest(times, self._others, needed)
+        needed_count = self._grants_needed
+        if self._is_on_etcd and not self.has_quorum:
+            # Our tier map may be outdated, so a majority is not enough: all must agree.
+            needed_count = max(needed_count, 1, len(self._other_grantors))
+
+        return _nth_latest(time_by_grantor, self._other_grantors, needed_count)
 
     def pinged(self, now: float) -> None:
         """Record that the due pings were sent.
@@ -196,14 +232,17 @@ class ServingLease:
         # 1. On a busy host the grantors fall behind, so their grants have expired on arrival.
         # 2. All members lose their leases, and send the grantors many times the usual messages.
         # 3. The pings queue behind those messages, so the next grants are later still.
-        return now >= self.held_until and now >= self._enough_since(self._granting)
+        if now < self.held_until:
+            return False
+        return now >= self._time_reached_by_majority(self._renewing_until)
 
     def has_lost_quorum(self, now: float) -> bool:
         """Return whether this node is in a minority, or has long been unable to change the map.
 
         In the second case it may still have its lease, but no dead member can be replaced.
         """
-        return now > self._no_quorum_since + ELECTION_S or self.state(now) is LeaseState.MINORITY
+        is_election_overdue = now > self._no_quorum_since + ELECTION_S
+        return is_election_overdue or self.state(now) is LeaseState.MINORITY
 
     def state(self, now: float) -> LeaseState:
         """Return the state of the lease at ``now``.
@@ -214,22 +253,27 @@ class ServingLease:
         """
         if now < self.held_until:
             return LeaseState.HELD
+
         grace_s = self._settings.quorum_grace_s * self.timeout_multiplier
-        waiting_since = max(self.held_until, self._waiting_since)
-        is_late = now - self._pinged_at > self._settings.longest_gap_s
-        if is_late or now < waiting_since + grace_s:
+        is_within_grace = now < max(self.held_until, self._waiting_since) + grace_s
+        are_own_pings_late = now - self._pinged_at > self._settings.longest_gap_s
+        is_map_outdated = self._newest_peer_version > self._version
+        if is_within_grace or are_own_pings_late or is_map_outdated:
             return LeaseState.WAITING
-        if self._newest_seen > self._version:
-            return LeaseState.WAITING  # a peer has a newer map: catch up first
-        since = now - self._settings.lease_s * self.timeout_multiplier - grace_s
-        is_answered = self._enough_since(self._answered) > since
-        return LeaseState.WAITING if is_answered else LeaseState.MINORITY
+
+        lease_s = self._settings.lease_s * self.timeout_multiplier
+        last_answered_at = self._time_reached_by_majority(self._answered_at)
+        if last_answered_at > now - lease_s - grace_s:
+            return LeaseState.WAITING
+        return LeaseState.MINORITY
 
 
-def _newest(times: dict[str, float], nodes: frozenset[str], count: int) -> float:
+def _nth_latest(times: dict[str, float], nodes: frozenset[str], count: int) -> float:
     """Return the ``count``-th latest of these nodes' times; infinity if ``count`` is 0."""
     if count == 0:
         return math.inf
     if len(nodes) < count:
         return -math.inf
-    return sorted((times.get(n, -math.inf) for n in nodes), reverse=True)[count - 1]
+
+    latest_first = sorted((times.get(node, -math.inf) for node in nodes), reverse=True)
+    return latest_first[count - 1]

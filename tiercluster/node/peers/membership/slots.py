@@ -1,4 +1,4 @@
-"""Which slots this node may serve now. A gained slot waits until its last owner has stopped.
+"""Tracks which slots (partitions of the keys) this node owns, and whether it may serve them yet.
 
     NOT_MINE --ASSIGNED--> HANDOFF --CONFIRMED--> SERVED
        ^                    |                      |
@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from enum import IntEnum, StrEnum, auto
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of, serving_nodes
 from tiercluster.tiermap import Member, NodeState, TierMap
@@ -56,10 +57,17 @@ TRANSITIONS: Mapping[SlotEvent, Mapping[SlotState, SlotState]] = {
     },
 }
 # The same table in the form that `bytearray.translate` takes: by event, indexed by state.
-_NEXT = {
+_TRANSLATION_TABLES = {
     event: bytes.maketrans(bytes(row.keys()), bytes(row.values()))
     for event, row in TRANSITIONS.items()
 }
+
+
+class _Confirmation(NamedTuple):
+    """A grantor's promise that no owner from before this tier map still serves on its lease."""
+
+    incarnation: str
+    map_version: int
 
 
 class SlotOwnership:
@@ -81,21 +89,25 @@ class SlotOwnership:
         self._process_id = process_id
         self.incarnation = ""
         self._map = TierMap()
-        self._confirmed: dict[str, tuple[str, int]] = {}  # by grantor: incarnation, map version
-        self._ahead: dict[str, tuple[str, int]] = {}  # confirmed maps that are newer than ours
-        self._required = 0  # the map version that the grantors must confirm; 0: no handoff
-        self._handoff_began = 0.0
-        self._awaited = 0  # the same for `agreed_at`, even if this node gains no slot
-        self.agreed_at = math.inf
-        self._grantors: tuple[str, ...] = ()
-        self._grantors_up: list[Member] = []
         self.slots = bytearray(SLOTS)
         self.gained = [0] * SLOTS
+
+        self._grantors: tuple[str, ...] = ()
+        self._grantors_up: list[Member] = []
+        self._confirmations: dict[str, _Confirmation] = {}  # by grantor
+        self._early_confirmations: dict[str, _Confirmation] = {}  # of maps newer than ours
+
+        # The map version that the grantors must confirm before we serve the slots we have gained.
+        self._handoff_version: int | None = None
+        self._handoff_began = 0.0
+        # The version that they must confirm before `agreed_at` is set, even if we gain no slot.
+        self._agreement_version: int | None = None
+        self.agreed_at = math.inf
 
     @property
     def is_handoff_complete(self) -> bool:
         """Whether none of this node's slots still waits for its previous owner to stop."""
-        return self._required == 0
+        return self._handoff_version is None
 
     def handoff_s(self, now: float) -> float | None:
         """Return for how long the current lease handoff has lasted; None if there is none."""
@@ -105,13 +117,13 @@ class SlotOwnership:
     def ring_version(self) -> int:
         return self._map.ring_version
 
-    def _move_all(self, event: SlotEvent) -> None:
-        self.slots = self.slots.translate(_NEXT[event])
+    def _apply_to_all_slots(self, event: SlotEvent) -> None:
+        self.slots = self.slots.translate(_TRANSLATION_TABLES[event])
 
     def _drop_all(self) -> None:
         """Stop serving all slots, and cancel any lease handoff in progress."""
-        self._move_all(SlotEvent.UNASSIGNED)
-        self._required = 0
+        self._apply_to_all_slots(SlotEvent.UNASSIGNED)
+        self._handoff_version = None
 
     def use_map(self, new: TierMap, now: float) -> bool:
         """Apply a newer tier map: stop serving the lost slots, and prepare the gained ones.
@@ -121,36 +133,45 @@ class SlotOwnership:
         Returns:
             Whether the slots or this node's incarnation may have changed.
         """
-        old, self._map = self._map, new
-        self._catch_up_with_peers()
+        old = self._map
+        self._map = new
+        self._accept_early_confirmations()
         self._use_grantors(new)
+
         me = new.member(self._node)
-        was = old.member(self._node)
-        has_backfilled = me and was and was.is_backfilling and was.incarnation == me.incarnation
-        if new.ring_version != old.ring_version or (
-            me and me.is_backfilling and not has_backfilled
-        ):
-            self._awaited = new.version
+        has_new_ring = new.ring_version != old.ring_version
+        if has_new_ring or _begins_to_backfill(old.member(self._node), me):
+            self._agreement_version = new.version
             self.agreed_at = math.inf
-        if new.ring_version == old.ring_version and old.version:
-            self._complete_handoff(now)
-            return self._joined_without_serving(me)
-        if me is None or not self._is_ours(me):
-            self._drop_all()
+
+        is_first_map = old.version == 0
+        if has_new_ring or is_first_map:
+            self._use_new_ring(me, now)
             return True
-        serves = me.serves and not new.is_stopped
-        if me.incarnation != self.incarnation or not serves:
+
+        self._complete_handoff_if_confirmed(now)
+        return self._adopt_incarnation_without_slots(me)
+
+    def _use_new_ring(self, me: Member | None, now: float) -> None:
+        """Recompute this node's slots. ``me`` is the entry with its id in the new tier map."""
+        if me is None or not self._is_this_process(me):
+            self._drop_all()
+            return
+
+        is_serving = me.serves and not self._map.is_stopped
+        if me.incarnation != self.incarnation or not is_serving:
             self.incarnation = me.incarnation
             self._drop_all()
-        if self.is_handoff_complete:
-            self._handoff_began = now  # if this map begins one
-        if serves:
-            self._assign(new)
-        # Also for a node that only backfills: the confirmations may all have come before the map.
-        self._complete_handoff(now)
-        return True
 
-    def _joined_without_serving(self, me: Member | None) -> bool:
+        if self.is_handoff_complete:
+            self._handoff_began = now  # in case this map begins a handoff
+        if is_serving:
+            self._assign_slots(self._map)
+
+        # The confirmations may all have arrived before the map, even if this node does not serve.
+        self._complete_handoff_if_confirmed(now)
+
+    def _adopt_incarnation_without_slots(self, me: Member | None) -> bool:
         """Adopt a new incarnation of this process that has joined without changing the ring.
 
         That happens when none of its tiers is readable. The node owns nothing, but must ping under
@@ -159,7 +180,7 @@ class SlotOwnership:
         Returns:
             Whether there was such an incarnation.
         """
-        if me is None or not self._is_ours(me):
+        if me is None or not self._is_this_process(me):
             return False
         if me.incarnation == self.incarnation:
             return False
@@ -167,7 +188,7 @@ class SlotOwnership:
         self._drop_all()
         return True
 
-    def _is_ours(self, me: Member) -> bool:
+    def _is_this_process(self, me: Member) -> bool:
         """Whether this member, which has our id, is this very process."""
         return me.process == self._process_id
 
@@ -177,77 +198,99 @@ class SlotOwnership:
         If the set has changed, slots that this node is still taking over need the new set to
         confirm this map.
         """
-        before = self._grantors
-        self._grantors = ids = new.grantors
-        self._grantors_up = [m for m in new.members if m.id in ids and m.state is NodeState.UP]
-        if self._required and ids != before:
-            self._required = new.version
+        grantors = new.grantors
+        if grantors != self._grantors and not self.is_handoff_complete:
+            self._handoff_version = new.version
 
-    def _assign(self, new: TierMap) -> None:
+        self._grantors = grantors
+        self._grantors_up = [
+            member
+            for member in new.members
+            if member.id in grantors and member.state is NodeState.UP
+        ]
+
+    def _assign_slots(self, new: TierMap) -> None:
         """Work out from a new hash ring which slots this node owns.
 
         Gained slots, including those still waiting from earlier maps, are served only after the
         lease-granting nodes have confirmed this ring.
         """
-        node = self._node
-        slots = self.slots
-        gained = self.gained
-        ring_version = new.ring_version
-        assigned = _NEXT[SlotEvent.ASSIGNED]
-        unassigned = _NEXT[SlotEvent.UNASSIGNED]
-        for slot, owner in enumerate(ring_of(new).owners(serving_nodes(new))):
-            was = slots[slot]
-            slots[slot] = (assigned if owner == node else unassigned)[was]
-            if slots[slot] != was and slots[slot] == SlotState.HANDOFF:
-                gained[slot] = ring_version
-                self._required = max(self._required, ring_version)
-        if self._required:
+        state_if_assigned = _TRANSLATION_TABLES[SlotEvent.ASSIGNED]
+        state_if_unassigned = _TRANSLATION_TABLES[SlotEvent.UNASSIGNED]
+        owners = ring_of(new).owners(serving_nodes(new))
+        has_gained_slots = False
+
+        for slot, owner in enumerate(owners):
+            old_state = self.slots[slot]
+            if owner == self._node:
+                new_state = state_if_assigned[old_state]
+            else:
+                new_state = state_if_unassigned[old_state]
+
+            self.slots[slot] = new_state
+            if new_state != old_state and new_state == SlotState.HANDOFF:
+                self.gained[slot] = new.ring_version
+                has_gained_slots = True
+
+        if self._handoff_version is not None:
             # Slots that are still in HANDOFF wait for this ring, too:
             # 1. Map 5 gives us a slot of A. Map 6 gives it back to A, and map 7 to us again.
-            # 2. We get 5 and then, by a snapshot, 7. A has applied 6, and serves the slot.
-            # 3. A confirms 6. That would do for map 5, and we would serve beside A.
-            self._required = max(self._required, ring_version)
+            # 2. We get map 5 and then, by a snapshot, map 7. A has applied 6, and serves the slot.
+            # 3. A confirms map 6. That would be enough for map 5, and we would serve beside A.
+            self._handoff_version = max(self._handoff_version, new.ring_version)
+        elif has_gained_slots and new.ring_version > 0:
+            self._handoff_version = new.ring_version
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
         """Record a lease grantor's promise that no owner from before map ``version`` still serves.
 
-        With enough such promises, this node starts serving the slots that it has gained. One about
-        a tier map newer than ours counts only once we have applied that map, which may return those
-        slots to their previous owner.
+        With enough such promises, this node starts serving the slots that it has gained.
         """
-        known = self._confirmed.get(node)
-        if known is not None and known[0] == incarnation and known[1] >= version:
+        previous = self._confirmations.get(node)
+        is_already_known = (
+            previous is not None
+            and previous.incarnation == incarnation
+            and previous.map_version >= version
+        )
+        if is_already_known:
             return
+
+        confirmation = _Confirmation(incarnation, version)
         if version > self._map.version:
-            self._ahead[node] = (incarnation, version)
-            return
-        self._confirmed[node] = (incarnation, version)
-        self._complete_handoff(now)
+            # That map may return our slots to their previous owner, so wait until we have it too.
+            self._early_confirmations[node] = confirmation
+        else:
+            self._confirmations[node] = confirmation
+            self._complete_handoff_if_confirmed(now)
 
-    def _catch_up_with_peers(self) -> None:
+    def _accept_early_confirmations(self) -> None:
         """Count the peers' confirmations of tier maps that this node has only now applied."""
-        for node, (incarnation, version) in list(self._ahead.items()):
-            if version <= self._map.version:
-                del self._ahead[node]
-                self._confirmed[node] = (incarnation, version)
+        for node, confirmation in list(self._early_confirmations.items()):
+            if confirmation.map_version <= self._map.version:
+                del self._early_confirmations[node]
+                self._confirmations[node] = confirmation
 
-    def _complete_handoff(self, now: float) -> None:
+    def _complete_handoff_if_confirmed(self, now: float) -> None:
         """Start serving the gained slots, if their previous owners have certainly stopped.
 
         That is certain once half of the lease-granting nodes have confirmed the tier map.
         """
-        # Nodes apply a map at different times:
-        # 1. A map moves a slot from A to us. We apply it at once, and A a moment later.
+        if self._handoff_version is None and self._agreement_version is None:
+            return
+
+        # We must wait, because nodes apply a map at different times:
+        # 1. A map moves a slot from A to us. We apply the map at once, and A a moment later.
         # 2. A client with the new map writes a key here, and is answered.
         # 3. A client with the old map reads that key at A, which has a lease and the old value.
         # A stops when it applies the map, or when its lease ends. The grantors know of both.
-        needed = half_of(len(self._grantors))
-        is_waiting = self._required or self._awaited
-        if is_waiting and sum(map(self._has_confirmed, self._grantors_up)) >= needed:
-            self._required = 0
-            self._awaited = 0
-            self.agreed_at = now
-            self._move_all(SlotEvent.CONFIRMED)
+        confirmed_by = [member for member in self._grantors_up if self._has_confirmed(member)]
+        if len(confirmed_by) < half_of(len(self._grantors)):
+            return
+
+        self._handoff_version = None
+        self._agreement_version = None
+        self.agreed_at = now
+        self._apply_to_all_slots(SlotEvent.CONFIRMED)
 
     def _has_confirmed(self, member: Member) -> bool:
         """Return whether a lease-granting member has confirmed that previous slot owners stopped.
@@ -255,5 +298,22 @@ class SlotOwnership:
         The confirmation must date from after the member last joined. It must be for the tier map
         that this node's takeover waits for, or a later one.
         """
-        incarnation, version = self._confirmed.get(member.id, ("", 0))
-        return incarnation == member.incarnation and version >= max(self._required, self._awaited)
+        confirmation = self._confirmations.get(member.id)
+        if confirmation is None or confirmation.incarnation != member.incarnation:
+            return False
+
+        awaited_versions = (self._handoff_version, self._agreement_version)
+        return all(
+            confirmation.map_version >= version
+            for version in awaited_versions
+            if version is not None
+        )
+
+
+def _begins_to_backfill(before: Member | None, after: Member | None) -> bool:
+    """Return whether a member has begun to receive its slots' entries between two tier maps."""
+    if after is None or not after.is_backfilling:
+        return False
+    if before is None:
+        return True
+    return not before.is_backfilling or before.incarnation != after.incarnation
