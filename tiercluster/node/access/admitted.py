@@ -28,24 +28,34 @@ class Admitted:
         self._rights = {
             credential.application: credential.rights for credential in credentials.values()
         }
-        kept = {credential.application for key, credential in before.items() if key in credentials}
-        known = {credential.application for credential in before.values()}
-        # These have kept their name but none of their keys. Unlike a rotation, that revokes them.
-        self._replaced = frozenset(known.intersection(self._rights) - kept - {TRUSTED})
+
+        # An application that has kept its name but none of its keys was replaced, not rotated. What
+        # it has acquired with the old keys is revoked.
+        old_applications = {credential.application for credential in before.values()}
+        with_same_name = old_applications.intersection(self._rights)
+        with_same_key = {
+            credential.application for key, credential in before.items() if key in credentials
+        }
+        self._replaced = frozenset(with_same_name - with_same_key - {TRUSTED})
 
     def knows(self, application: int) -> bool:
-        return application == TRUSTED or (
-            application in self._rights and application not in self._replaced
-        )
+        """Return whether this application is still accepted after the reload."""
+        if application == TRUSTED:
+            return True
+        return application in self._rights and application not in self._replaced
 
     def may_write(self, application: int, key: bytes) -> bool:
         """Return whether the reloaded credentials let this application write the cache key."""
+        if application == TRUSTED:
+            return True
+
         rights = self._rights.get(application)
-        return application == TRUSTED or (rights is not None and rights.allows(Right.WRITE, key))
+        return rights is not None and rights.allows(Right.WRITE, key)
 
     def allows(self, sender: Sender, needed: Right, key: bytes) -> bool:
         """Whether the public key that made a request still has this right to the encoded key."""
         if not sender.public_key:
-            return True
+            return True  # The request was made without credentials.
+
         credential = self._credentials.get(sender.public_key)
         return credential is not None and credential.rights.allows(needed, key)

@@ -24,6 +24,7 @@ class AuditLog:
         self._window_ends = 0.0
 
     def note(self, event: str, credential: str, **details: object) -> None:
+        """Log an event, unless the credential has caused MAX_LINES of them in this window."""
         self._counts[event, credential] += 1
         if self._counts[event, credential] <= MAX_LINES:
             self._log(event, credential=credential, **details)
@@ -32,10 +33,12 @@ class AuditLog:
         """Start a new rate-limit window if one is due, and log how many lines were suppressed."""
         if now < self._window_ends:
             return
+
         for (event, credential), count in self._counts.items():
-            if count > MAX_LINES:
-                omitted = count - MAX_LINES
+            omitted = count - MAX_LINES
+            if omitted > 0:
                 self._log("audit_lines_omitted", credential=credential, of=event, count=omitted)
+
         self._counts.clear()
         self._window_ends = now + WINDOW_S
 
@@ -50,8 +53,11 @@ class Denials:
         self._counts = Counter[bytes | None]()
 
     def note(self, namespace: bytes | None) -> None:
-        has_room = namespace in self._counts or len(self._counts) < MAX_NAMESPACES
-        self._counts[namespace if has_room else None] += 1
+        """Count a denied request. None stands for all the namespaces without their own counter."""
+        if namespace in self._counts or len(self._counts) < MAX_NAMESPACES:
+            self._counts[namespace] += 1
+        else:
+            self._counts[None] += 1
 
     def usages(self) -> tuple[Usage, ...]:
         return tuple(Usage(name, denied=count) for name, count in self._counts.items())

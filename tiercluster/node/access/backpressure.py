@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import TRUSTED
@@ -26,12 +26,12 @@ MAX_OUTPUT_BYTES = 2**20  # above it, no more requests of the connection begin
 MAX_JOINED_BYTES = 2 * LARGE_BYTES  # copying so much output costs less than a second send
 FAIR_BYTES = 2**18  # a client that holds less causes no other to be dropped
 
-# A stranger has connected with TLS, and has not identified itself yet.
+# An unauthenticated client has connected with TLS, and has not identified itself yet.
 UNAUTHENTICATED_READ_BYTES = 2048  # at once
 MAX_UNAUTHENTICATED = 256  # one more takes the place of the oldest
 MAX_UNAUTHENTICATED_READS = 16  # of one connection; a client needs two or three
 UNAUTHENTICATED_SHARE = 0.1  # of the shard's time, for all of them together
-MIN_STEP_S = 0.0002  # counted for any step, so that a flood cannot replace all strangers at once
+MIN_STEP_S = 0.0002  # charged for any step, so that a flood cannot replace all of them at once
 
 
 class TimeSlice:
@@ -63,38 +63,51 @@ class Output:
         self.is_full = False
 
     def add(self, pieces: Sequence[bytes]) -> None:
+        """Append the pieces of an answer."""
         self._pieces += pieces
         for piece in pieces:
             self.size_bytes += len(piece)
         self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
 
     def take(self) -> bytes | memoryview:
-        """Remove and return the oldest bytes, at most MAX_OUTPUT_BYTES.
+        """Remove and return the oldest unsent bytes, at most MAX_OUTPUT_BYTES.
 
-        Above MAX_JOINED_BYTES, only the beginning of a large piece is copied.
+        A little output is joined and returned at once. Otherwise it is returned in portions, so
+        that large pieces need not be copied.
         """
         if self.size_bytes <= MAX_JOINED_BYTES:
-            taken = b"".join(self._pieces)
+            joined = b"".join(self._pieces)
             self._pieces = []
             self.size_bytes = 0
-            return taken
-        some = self._take_some(min(max(len(self._pieces[0]), LARGE_BYTES), MAX_OUTPUT_BYTES))
-        return some[0] if len(some) == 1 else b"".join(some)
+            return joined
 
-    def _take_some(self, size: int) -> list[bytes | memoryview]:
-        """Remove and return the oldest ``size`` bytes. At least that many must be buffered."""
+        # Take the first piece, filled up to LARGE_BYTES from the next pieces if it is small.
+        portion_bytes = max(len(self._pieces[0]), LARGE_BYTES)
+        pieces = self._take_oldest(min(portion_bytes, MAX_OUTPUT_BYTES))
+        if len(pieces) == 1:
+            return pieces[0]
+        return b"".join(pieces)
+
+    def _take_oldest(self, size_bytes: int) -> list[bytes | memoryview]:
+        """Remove and return the oldest ``size_bytes``. At least that many must be buffered."""
         pieces = self._pieces
-        room = size
-        count = 0
-        while len(pieces[count]) < room:
-            room -= len(pieces[count])
-            count += 1
-        cut = memoryview(pieces[count])
-        some = pieces[:count]
-        pieces[: count + 1] = [cut[room:]] if len(cut) > room else []
-        self.size_bytes -= size
+
+        # Find the piece in which those bytes end.
+        last_index = 0
+        bytes_from_last = size_bytes
+        while len(pieces[last_index]) < bytes_from_last:
+            bytes_from_last -= len(pieces[last_index])
+            last_index += 1
+
+        # Split that piece without copying it, and keep only its remainder and the later pieces.
+        last_piece = memoryview(pieces[last_index])
+        taken = [*pieces[:last_index], last_piece[:bytes_from_last]]
+        remainder = [last_piece[bytes_from_last:]] if len(last_piece) > bytes_from_last else []
+        pieces[: last_index + 1] = remainder
+
+        self.size_bytes -= size_bytes
         self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
-        return [*some, cut[:room]]
+        return taken
 
 
 @dataclass(slots=True, eq=False)
@@ -173,6 +186,7 @@ class ConnectionLimits(Generic[C]):
         self._recount(connection, request_bytes=0, answer_bytes=0)
 
     def _recount(self, connection: C, *, request_bytes: int, answer_bytes: int) -> int:
+        """Record the memory that a connection holds now, update the totals, and return its sum."""
         self._answers.add(connection.application, answer_bytes - connection.counted_answer_bytes)
         connection.counted_answer_bytes = answer_bytes
 
@@ -187,48 +201,57 @@ class ConnectionLimits(Generic[C]):
         While the port is above the limit, the largest connections are dropped: first
         unauthenticated ones, then those of the application that holds most.
         """
-        held = self._recount(
+        connection_bytes = self._recount(
             connection, request_bytes=connection.held_bytes, answer_bytes=connection.unsent_bytes
         )
-        if held <= FAIR_BYTES or self._held_bytes <= self._memory.direct_port_bytes:
+        if connection_bytes <= FAIR_BYTES:
+            return  # A connection that holds so little never causes others to be dropped.
+
+        limit_bytes = self._memory.direct_port_bytes
+        if self._held_bytes <= limit_bytes:
             return
-        for worst in self._worst_first():
-            if self._held_bytes <= self._memory.direct_port_bytes or connection not in self._open:
+
+        for victim in self._connections_to_drop_first():
+            if self._held_bytes <= limit_bytes or connection not in self._open:
                 return
-            if worst in self._open:
-                self._drop(worst, "memory")
+            if victim in self._open:
+                self._drop(victim, "memory")
 
-    def _worst_first(self) -> list[C]:
-        held = Counter[int]()
+    def _connections_to_drop_first(self) -> list[C]:
+        """Return the connections that hold memory, in the order in which they should be dropped.
+
+        Large unauthenticated connections come first. The rest are ordered by the memory of their
+        application, and then by their own.
+        """
+        bytes_by_application = Counter[int]()
         for connection in self._open:
-            held[connection.application] += connection.counted_bytes
+            bytes_by_application[connection.application] += connection.counted_bytes
 
-        def blame(connection: C) -> tuple[bool, int, int]:
-            is_large_and_unauthenticated = (
-                not connection.is_identified and connection.counted_bytes > FAIR_BYTES
-            )
+        def drop_priority(connection: C) -> tuple[bool, int, int]:
+            is_large = connection.counted_bytes > FAIR_BYTES
             return (
-                is_large_and_unauthenticated,
-                held[connection.application],
+                is_large and not connection.is_identified,
+                bytes_by_application[connection.application],
                 connection.counted_bytes,
             )
 
-        return sorted(
-            [connection for connection in self._open if connection.counted_bytes],
-            key=blame,
-            reverse=True,
-        )
+        candidates = [connection for connection in self._open if connection.counted_bytes]
+        return sorted(candidates, key=drop_priority, reverse=True)
 
     def drop_slow(self, now: float) -> None:
         """Drop the clients that do not read their answers, or do not authenticate."""
         for connection in self:
-            is_identified = connection.is_identified
-            if is_identified and not connection.unsent_bytes:
-                connection.progress_at = now
-                continue
-            holds_up_reads = is_identified and self._answers.is_crowded(connection.application)
-            if now > connection.progress_at + (CROWDED_SLOW_S if holds_up_reads else SLOW_S):
-                self._drop(connection, "not_reading" if is_identified else "unknown")
+            if not connection.is_identified:
+                if now > connection.progress_at + SLOW_S:
+                    self._drop(connection, "unknown")
+            elif connection.unsent_bytes == 0:
+                connection.progress_at = now  # An authenticated client may stay idle.
+            else:
+                # Wait less for a client whose unread answers hold up its application's other reads.
+                holds_up_reads = self._answers.is_crowded(connection.application)
+                timeout_s = CROWDED_SLOW_S if holds_up_reads else SLOW_S
+                if now > connection.progress_at + timeout_s:
+                    self._drop(connection, "not_reading")
 
 
 class UnauthenticatedConnections(Generic[C]):
@@ -269,8 +292,9 @@ class UnauthenticatedConnections(Generic[C]):
         Such connections get a fixed fraction of the thread's time. At most PORT_TURN_S of unused
         time is saved up.
         """
-        earliest = now - PORT_TURN_S / UNAUTHENTICATED_SHARE
-        self.due = max(self.due, earliest) + max(seconds, MIN_STEP_S) / UNAUTHENTICATED_SHARE
+        earliest_due = now - PORT_TURN_S / UNAUTHENTICATED_SHARE
+        delay_s = max(seconds, MIN_STEP_S) / UNAUTHENTICATED_SHARE
+        self.due = max(self.due, earliest_due) + delay_s
 
 
 # --- ZeroMQ: the client port ----------------------------------------------------------------------
@@ -299,6 +323,13 @@ class Receipt(Protocol):
         """Whether the tracked message has left the node."""
 
 
+class _TrackedAnswers(NamedTuple):
+    """A receipt, with the bytes of its own answer and of those since the previous receipt."""
+
+    receipt: Receipt
+    size_bytes: int
+
+
 @dataclass(slots=True)
 class _Answers:
     """The answers that ZeroMQ has queued for one connection.
@@ -314,7 +345,7 @@ class _Answers:
 
     progress_at: float
     application: int
-    receipts: deque[tuple[Receipt, int]] = field(default_factory=deque)
+    receipts: deque[_TrackedAnswers] = field(default_factory=deque)
     size_bytes: int = 0
 
 
@@ -346,7 +377,7 @@ class UnreadAnswers:
         self._memory = memory
         self._is_sending = is_sending
         self._application_of = application_of
-        self._held = Counter[int]()  # bytes, by application
+        self._bytes_by_application = Counter[int]()  # bytes, by application
         self._identities = identities
         self._hang_up = hang_up
         self._queues: dict[bytes, _Answers] = {}
@@ -360,34 +391,44 @@ class UnreadAnswers:
 
     def is_crowded(self, application: int) -> bool:
         """Return whether an application has used up its share, so that its reads must wait."""
-        return not may_take(self._held, application, self._memory.answer_bytes, 0)
+        return not may_take(self._bytes_by_application, application, self._memory.answer_bytes, 0)
 
     def has_room_for(self, identity: bytes, size: int) -> bool:
+        """Return whether an answer of ``size`` bytes may be queued for this client."""
         if size < RECEIPT_BYTES:
             return True
         limit_bytes = OVERFLOW_FACTOR * self._memory.answer_bytes
-        return may_take(self._held, self._application_of(identity), limit_bytes, 0)
+        return may_take(self._bytes_by_application, self._application_of(identity), limit_bytes, 0)
 
     def add(self, application: int, size_bytes: int) -> None:
         """Count more unsent answers of an application, or fewer if ``size_bytes`` is negative."""
         self.size_bytes += size_bytes
-        self._held[application] += size_bytes
+        self._bytes_by_application[application] += size_bytes
 
     def needs_receipt(self, identity: bytes, size: int) -> bool:
+        """Return whether the next answer, of ``size`` bytes, must be sent with a tracker."""
         return size + self._uncounted.get(identity, 0) >= RECEIPT_BYTES
 
     def sent(self, identity: bytes, size: int, receipt: Receipt | None, now: float) -> None:
-        size += self._uncounted.pop(identity, 0)
+        """Record that an answer of ``size`` bytes was queued for the client with this identity.
+
+        Only some answers have a ``receipt``, which tells when they have left the queue. The others
+        are counted together with the client's next answer that has one.
+        """
+        uncounted_bytes = size + self._uncounted.pop(identity, 0)
+
         if receipt is not None:
             queue = self._queues.setdefault(identity, _Answers(now, self._application_of(identity)))
-            queue.receipts.append((receipt, size))
-            queue.size_bytes += size
-            self.add(queue.application, size)
+            queue.receipts.append(_TrackedAnswers(receipt, uncounted_bytes))
+            queue.size_bytes += uncounted_bytes
+            self.add(queue.application, uncounted_bytes)
             return
-        self._uncounted[identity] = size
-        if len(self._uncounted) > 2 * len(self._identities):  # most are of closed connections
-            known = self._identities.values()
-            self._uncounted = {client: self._uncounted.get(client, 0) for client in known}
+
+        self._uncounted[identity] = uncounted_bytes
+        if len(self._uncounted) > 2 * len(self._identities):
+            # Most of these counts belong to closed connections, so keep only the open ones.
+            open_clients = self._identities.values()
+            self._uncounted = {client: self._uncounted.get(client, 0) for client in open_clients}
 
     def is_clogged(self, identity: bytes) -> bool:
         """Return whether to delay a client's read requests because too many answers are unsent.
@@ -395,33 +436,57 @@ class UnreadAnswers:
         The backlog of the connection and that of its whole application both count, as of the last
         `recount`.
         """
+        if self.is_crowded(self._application_of(identity)):
+            return True
+
         queue = self._queues.get(identity)
-        return self.is_crowded(self._application_of(identity)) or (
-            queue is not None and queue.size_bytes > CLOGGED_BYTES
-        )
+        return queue is not None and queue.size_bytes > CLOGGED_BYTES
 
     def recount(self, now: float) -> None:
         """Stop counting answers that ZeroMQ has sent, and disconnect clients that do not read."""
-        crowded = [application for application in self._held if self.is_crowded(application)]
+        applications_at_limit = [
+            application
+            for application in self._bytes_by_application
+            if self.is_crowded(application)
+        ]
+
         for identity, queue in tuple(self._queues.items()):
-            slow_s = CROWDED_SLOW_S if queue.application in crowded else SLOW_S
-            while queue.receipts and queue.receipts[0][0].done:
-                _, size = queue.receipts.popleft()
-                queue.size_bytes = queue.size_bytes - size
-                queue.progress_at = now
-                self.add(queue.application, -size)
+            self._release_sent_answers(queue, now)
             if not queue.receipts:
                 del self._queues[identity]
-            elif now > queue.progress_at + slow_s:
+                continue
+
+            # Be stricter with a client that holds up the other reads of its application.
+            is_at_limit = queue.application in applications_at_limit
+            timeout_s = CROWDED_SLOW_S if is_at_limit else SLOW_S
+            if now > queue.progress_at + timeout_s:
                 queue.progress_at = now
-                self._drop(identity, queue.size_bytes, spares_slow=slow_s == SLOW_S)
-        self._held = +self._held  # without the zeros
+                self._drop(identity, queue.size_bytes, spares_slow=not is_at_limit)
+
+        # The unary plus removes the counts that are zero.
+        self._bytes_by_application = +self._bytes_by_application
+
+    def _release_sent_answers(self, queue: _Answers, now: float) -> None:
+        """Stop counting those of a connection's answers that have left ZeroMQ's send queue."""
+        while queue.receipts and queue.receipts[0].receipt.done:
+            sent_bytes = queue.receipts.popleft().size_bytes
+            queue.size_bytes -= sent_bytes
+            queue.progress_at = now
+            self.add(queue.application, -sent_bytes)
 
     def _drop(self, identity: bytes, held_bytes: int, *, spares_slow: bool) -> None:
-        for descriptor in [fd for fd, known in self._identities.items() if known == identity]:
-            if not (spares_slow and self._is_sending(descriptor)):
-                del self._identities[descriptor]
-                self._hang_up(descriptor, "not_reading", held_bytes)
+        """Disconnect a client that does not read its answers.
+
+        With ``spares_slow``, a connection is kept if it is still sending, however slowly.
+        """
+        descriptors = [
+            descriptor for descriptor, client in self._identities.items() if client == identity
+        ]
+        for descriptor in descriptors:
+            if spares_slow and self._is_sending(descriptor):
+                continue
+            del self._identities[descriptor]
+            self._hang_up(descriptor, "not_reading", held_bytes)
 
 
 @dataclass(slots=True)
@@ -470,12 +535,13 @@ class UnreadRequests:
         self._received = received
         self._hang_up = hang_up
         self._queues: dict[int, _Requests] = {}
-        self._round: list[int] = []  # yet to be counted
+        self._uncounted_in_round: list[int] = []  # yet to be counted
         self._read = defaultdict[int, int](int)  # bytes since the last count
         self._growing: list[int] = []  # those whose unread bytes grew at the last count
         self.dropped: set[bytes] = set()
 
     def read(self, descriptor: int, frames: list[bytes]) -> None:
+        """Record that a request has been taken from a connection's receive queue."""
         self._read[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
 
     def recount(self, now: float) -> list[bytes]:
@@ -487,35 +553,67 @@ class UnreadRequests:
         Returns:
             The identities of the connections whose unread bytes have grown.
         """
-        if not self._round:
-            self._round = list(self._open)
-            self._queues = {fd: self._queues.get(fd) or _Requests(now) for fd in self._round}
-        queues = self._queues
-        due = self._round[-COUNTED_AT_ONCE:]
-        del self._round[-COUNTED_AT_ONCE:]
-        counted = queues.keys() & {*due, *self._growing[:COUNTED_AT_ONCE]}
-        self._growing = [fd for fd in counted if self._count(fd, now)]
-        unread_bytes = 0 if self._round else sum([queue.size_bytes for queue in queues.values()])
-        if unread_bytes > self._memory.unread_request_bytes:
-            self._drop(max(queues, key=lambda fd: queues[fd].size_bytes))
-        return [self._identities[fd] for fd in self._growing if fd in self._identities]
+        if not self._uncounted_in_round:
+            self._begin_round(now)
 
-    def _count(self, descriptor: int, now: float) -> bool:
+        next_batch = self._uncounted_in_round[-COUNTED_AT_ONCE:]
+        del self._uncounted_in_round[-COUNTED_AT_ONCE:]
+        to_count = self._queues.keys() & {*next_batch, *self._growing[:COUNTED_AT_ONCE]}
+
+        self._growing = []
+        for descriptor in to_count:
+            is_growing = self._update_estimate(descriptor, now)
+            if is_growing:
+                self._growing.append(descriptor)
+
+        if not self._uncounted_in_round:
+            self._enforce_limit()
+
+        return [
+            self._identities[descriptor]
+            for descriptor in self._growing
+            if descriptor in self._identities
+        ]
+
+    def _begin_round(self, now: float) -> None:
+        """Start to count all open connections again, and forget the closed ones."""
+        self._uncounted_in_round = list(self._open)
+        self._queues = {
+            descriptor: self._queues.get(descriptor) or _Requests(now)
+            for descriptor in self._uncounted_in_round
+        }
+
+    def _enforce_limit(self) -> None:
+        """Close the connection with the most unread requests, if all together exceed the limit."""
+        queues = self._queues
+        unread_bytes = sum(queue.size_bytes for queue in queues.values())
+        if unread_bytes > self._memory.unread_request_bytes:
+            largest = max(queues, key=lambda descriptor: queues[descriptor].size_bytes)
+            self._drop(largest)
+
+    def _update_estimate(self, descriptor: int, now: float) -> bool:
         """Re-estimate one connection's unread request bytes, and return whether they are growing.
 
         A backlog that small requests and heartbeats can explain does not count.
         """
         queue = self._queues[descriptor]
-        received = self._received(descriptor)
-        if received < queue.received:  # another connection has the descriptor now
-            queue = self._queues[descriptor] = _Requests(now)
-        fresh = received - queue.received - int(HEARTBEAT_BYTES_PER_S * (now - queue.counted_at))
-        queue.size_bytes = max(0, queue.size_bytes + fresh - self._read.pop(descriptor, 0))
-        queue.received = received
+        total_received = self._received(descriptor)
+        if total_received < queue.received:
+            # The descriptor has been reused for a new connection.
+            queue = _Requests(now)
+            self._queues[descriptor] = queue
+
+        heartbeat_bytes = int(HEARTBEAT_BYTES_PER_S * (now - queue.counted_at))
+        arrived_bytes = total_received - queue.received - heartbeat_bytes
+        read_bytes = self._read.pop(descriptor, 0)
+
+        queue.size_bytes = max(0, queue.size_bytes + arrived_bytes - read_bytes)
+        queue.received = total_received
         queue.counted_at = now
-        return fresh > 0 and queue.size_bytes >= SMALL_BYTES
+        return arrived_bytes > 0 and queue.size_bytes >= SMALL_BYTES
 
     def _drop(self, descriptor: int) -> None:
+        """Close a connection, and note that the requests which it has queued must be discarded."""
         queue = self._queues[descriptor]
         self.dropped.add(self._identities.get(descriptor, b""))
         self._hang_up(descriptor, "memory", queue.size_bytes)

@@ -1,4 +1,4 @@
-"""The one check of a request against its sender's credential, for all ports.
+"""Checks each request against the role and the rights of its sender's credential.
 
     the role --> the right to the namespace of each key --> audit log --> bound to the credential
 
@@ -48,28 +48,41 @@ from .rights import UNRESTRICTED, Right, Rights
 
 MAX_LOGGED_CHARS = 500  # of a command
 
-Need = tuple[Right, Sequence[bytes]]  # a right, to each of these encoded keys or prefixes
+# A right, to each of these encoded keys or prefixes. This is a plain tuple because one is made for
+# every request of a restricted credential.
+Need = tuple[Right, Sequence[bytes]]
 Verdict = tuple[Status, Refusal] | None  # None: the request may go on
 
 _READ = Right.READ
 _WRITE = Right.WRITE
 _MOVE = Kind.MOVE_PART
+_NO_CLAIM = 0  # the token in `Get.claims` for a key that is only read
 
 
-def _need_to_find(find: FindParts) -> Need:
-    right = _WRITE if find.hits or find.ends_lease else _READ
-    return right, [read_part(part).key for part in find.parts]
+def _need_to_find(request: FindParts) -> Need:
+    """Return the right, and the keys, that a request to locate parts of large values needs."""
+    changes_state = request.hits or request.ends_lease
+    right = _WRITE if changes_state else _READ
+    return right, [read_part(part).key for part in request.parts]
 
 
-def _need_to_move(move: MovePart) -> Need:
+def _need_to_move(request: MovePart) -> Need:
+    """Return the right, and the key, that a request to read or write a large value's part needs.
+
+    Raises:
+        SerializationError: The part to be written has an id that was made for another key.
+    """
+    part = read_part(request.part)
+    if not request.is_write:
+        return _READ, (part.key,)
+
     # Nodes know a large value by its id alone. If a writer could choose any id:
-    # 1. It reads a manifest in a namespace that it may only read.
+    # 1. It learns the id of a value in a namespace that it may only read.
     # 2. It writes a part with that id and a key of its own, to a node without the value.
     # 3. That node evicts the part, and tells all others to drop the value with this id.
-    part = read_part(move.part)
-    if move.is_write and part.id != value_id(part.key, part.id):
+    if part.id != value_id(part.key, part.id):
         raise SerializationError("the id of the part was not made for its key")
-    return _WRITE if move.is_write else _READ, (part.key,)
+    return _WRITE, (part.key,)
 
 
 def _guarded_prefix(selector: bytes) -> bytes:
@@ -133,8 +146,16 @@ class Credential:
         These must be authorized (`AccessCheck`) and tagged with their sender (`bind`). Other kinds
         may skip both steps.
         """
-        bound = BOUND if self.role is Role.CLIENT else {Kind.MOVE_PART}
-        return self.forbidden.union(self.restricted, bound, _AUDITED if self.name else ())
+        kinds = self.forbidden | self.restricted
+        if self.role is Role.CLIENT:
+            kinds |= BOUND
+        else:
+            kinds |= {Kind.MOVE_PART}
+
+        is_authenticated = bool(self.name)
+        if is_authenticated:
+            kinds |= _AUDITED
+        return kinds
 
 
 ANYBODY = Credential("", Role.NODE)
@@ -155,59 +176,85 @@ class AccessCheck:
             One forbidden key denies the whole request.
         """
         if kind in sender.forbidden:
-            return self._forbid(sender, kind)
+            return self._refuse_role(sender, kind)
+
         if kind in sender.restricted:
             try:
-                needed, keys = NEEDS[kind](fields)
+                needed_right, keys = NEEDS[kind](fields)
             except SerializationError as error:
                 return Status.BAD_REQUEST, Refusal(str(error))
+
             for key in keys:
-                if not sender.rights.allows(needed, key):
-                    return self._deny(sender, kind, needed, scope_of(key))
+                if not sender.rights.allows(needed_right, key):
+                    return self._refuse_namespace(sender, kind, needed_right, scope_of(key))
+
         if kind in _AUDITED:
-            self._record(sender, fields)
+            self._audit_request(sender, fields)
         return None
 
-    def _forbid(self, sender: Credential, kind: Kind) -> Verdict:
-        needed = KINDS[kind].role.name.lower()
-        given = sender.role.name.lower()
-        self._audit.note("access_denied", sender.name, request=kind.name, needs=needed)
-        text = f"this requires {needed} credentials, not {given} credentials"
-        return Status.FORBIDDEN, Refusal(text)
+    def _refuse_role(self, sender: Credential, kind: Kind) -> Verdict:
+        """Log and refuse a request that needs a higher role than its sender has."""
+        needed_role = KINDS[kind].role.name.lower()
+        sender_role = sender.role.name.lower()
+        self._audit.note("access_denied", sender.name, request=kind.name, needs=needed_role)
 
-    def _deny(self, sender: Credential, kind: Kind, needed: Right, scope: bytes | None) -> Verdict:
-        verb = needed.name.lower()
-        label = _label(scope)
-        self._denials.note(scope)
+        message = f"this requires {needed_role} credentials, not {sender_role} credentials"
+        return Status.FORBIDDEN, Refusal(message)
+
+    def _refuse_namespace(
+        self, sender: Credential, kind: Kind, needed_right: Right, namespace: bytes | None
+    ) -> Verdict:
+        """Log and refuse a request for a namespace to which its sender does not have this right.
+
+        ``namespace`` is None if the request concerns all namespaces.
+        """
+        verb = needed_right.name.lower()
+        label = _namespace_label(namespace)
+        self._denials.note(namespace)
         self._audit.note(
             "access_denied", sender.name, request=kind.name, needs=verb, namespace=label
         )
-        what = "all namespaces" if scope is None else f"the namespace '{label}'"
-        advice = f"name a namespace that it may {verb}, or ask the operator for this right"
-        text = f"the credential '{sender.name}' may not {verb} {what}: {advice}"
-        return Status.DENIED, Refusal(text)
 
-    def _record(self, sender: Credential, fields: Fields) -> None:
+        target = "all namespaces" if namespace is None else f"the namespace '{label}'"
+        advice = f"name a namespace that it may {verb}, or ask the operator for this right"
+        message = f"the credential '{sender.name}' may not {verb} {target}: {advice}"
+        return Status.DENIED, Refusal(message)
+
+    def _audit_request(self, sender: Credential, fields: Fields) -> None:
+        """Write a change of the tier map, or the start of a prefix delete, to the audit log."""
         match fields:
             case Propose(command):
-                self._audit.note("map_change_requested", sender.name, command=_described(command))
-            # Each `invalidate` deletes within one slot, and would flood the log.
-            case DeletePrefix(selector, cursor=0) if len(slots_with(prefix_of(selector))) > 1:
-                prefix = _guarded_prefix(selector)
-                self._audit.note(
-                    "prefix_delete_requested",
-                    sender.name,
-                    namespace=_label(scope_of(prefix)),
-                    prefix_bytes=len(prefix) - 1 - prefix[0],  # the prefix may contain a secret
-                    internal=selector != EVERYTHING and is_internal(prefix),
-                )
+                description = _describe_command(command)
+                self._audit.note("map_change_requested", sender.name, command=description)
+            case DeletePrefix(selector, cursor=0):
+                self._audit_prefix_delete(sender, selector)
+
+    def _audit_prefix_delete(self, sender: Credential, selector: bytes) -> None:
+        """Write a prefix delete to the audit log, unless it affects only one slot."""
+        # Each `invalidate` of a cached function deletes within one slot, and would flood the log.
+        affected_slots = slots_with(prefix_of(selector))
+        if len(affected_slots) <= 1:
+            return
+
+        # An encoded prefix is the namespace's length (one byte), the namespace, and the user's
+        # prefix. The user's prefix may contain a secret, so only its length is logged.
+        prefix = _guarded_prefix(selector)
+        namespace_bytes = prefix[0]
+        self._audit.note(
+            "prefix_delete_requested",
+            sender.name,
+            namespace=_namespace_label(scope_of(prefix)),
+            prefix_bytes=len(prefix) - 1 - namespace_bytes,
+            internal=selector != EVERYTHING and is_internal(prefix),
+        )
 
 
-def _label(scope: bytes | None) -> str:
+def _namespace_label(scope: bytes | None) -> str:
     return "(all)" if scope is None else label_of(scope)
 
 
-def _described(command: bytes) -> str:
+def _describe_command(command: bytes) -> str:
+    """Return an encoded tier map command as a short text for the audit log."""
     try:
         return repr(decode_command(command))[:MAX_LOGGED_CHARS]
     except ValueError:
@@ -222,14 +269,33 @@ def bind(sender: Credential, request: Request) -> Request:
     write that is retried just after its credential was restricted would be applied twice.
     """
     if sender.role is not Role.CLIENT:
-        return replace(request, sender=sender.as_sender) if request.kind is _MOVE else request
+        # Nodes and operators are trusted. Only a transfer of a large value needs their identity.
+        if request.kind is _MOVE:
+            return replace(request, sender=sender.as_sender)
+        return request
+
     fields = request.fields
     if type(fields) is Subscribe:
-        fields = replace(fields, replay=False)  # a replay is for members, and names namespaces
-    client = _own_id(sender, request.client)
-    r = request  # copied field by field, because `replace` takes five times as long
-    head = r.kind, r.rid, r.map_version, r.deadline_ms, client, r.retry
-    return Request(*head, fields, r.body, r.to, r.prior, r.began_ms, r.slow, sender.as_sender)
+        # Only members may replay old tier maps, which reveal the names of namespaces.
+        fields = replace(fields, replay=False)
+    private_client_id = _private_client_id(sender, request.client)
+
+    # Hot path: copied field by field, because `replace` takes five times as long.
+    return Request(
+        request.kind,
+        request.rid,
+        request.map_version,
+        request.deadline_ms,
+        private_client_id,
+        request.retry,
+        fields,
+        request.body,
+        request.to,
+        request.prior,
+        request.began_ms,
+        request.slow,
+        sender.as_sender,
+    )
 
 
 def without_denied_claims(sender: Credential, request: Request) -> Request:
@@ -237,15 +303,20 @@ def without_denied_claims(sender: Credential, request: Request) -> Request:
 
     A claim stores a placeholder on a miss, and so is a write. The GET still reads those keys.
     """
-    get = request.fields
-    if type(get) is not Get or not get.claims:
+    fields = request.fields
+    if type(fields) is not Get or not fields.claims:
         return request
-    claims = tuple(
-        token if sender.rights.allows(_WRITE, key) else 0
-        for key, token in zip(get.keys, get.claims, strict=True)
+
+    allowed_claims = tuple(
+        token if sender.rights.allows(_WRITE, key) else _NO_CLAIM
+        for key, token in zip(fields.keys, fields.claims, strict=True)
     )
-    return request if claims == get.claims else replace(request, fields=replace(get, claims=claims))
+    if allowed_claims == fields.claims:
+        return request
+
+    return replace(request, fields=replace(fields, claims=allowed_claims))
 
 
-def _own_id(sender: Credential, client: bytes) -> bytes:
+def _private_client_id(sender: Credential, client: bytes) -> bytes:
+    """Derive from the id that a client has chosen one that no other credential can produce."""
     return blake2b(encode_text(sender.name) + b"/" + client, digest_size=CLIENT_ID_BYTES).digest()

@@ -1,4 +1,4 @@
-"""What a credential may do in each namespace, and how that is written in a file."""
+"""Defines what a credential may do in each namespace, and how that is written in its key file."""
 
 from __future__ import annotations
 
@@ -37,12 +37,14 @@ class Rights:
     write: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        if len(self.read + self.write) > MAX_PATTERNS:
+        patterns = self.read + self.write
+        if len(patterns) > MAX_PATTERNS:
             raise ValueError(f"a credential has at most {MAX_PATTERNS} patterns")
-        for pattern in self.read + self.write:
+
+        for pattern in patterns:
             if not isinstance(pattern, str) or not pattern.isprintable():
                 raise ValueError(f"a pattern must be printable text, not {pattern!r}")
-            encode_namespace(pattern)
+            encode_namespace(pattern)  # Raises ValueError if it could not be a namespace.
 
     @property
     def is_restricted(self) -> bool:
@@ -51,17 +53,22 @@ class Rights:
     @property
     def can_invent_names(self) -> bool:
         """Whether the rights are restricted, yet a wildcard allows writing to new namespaces."""
-        return self.is_restricted and not set("*?[").isdisjoint("".join(self.write))
+        has_wildcard = any(character in "*?[" for pattern in self.write for character in pattern)
+        return self.is_restricted and has_wildcard
 
     def to(self, namespace: bytes | None) -> Right:
         """Return the level of access to a namespace; None asks about all namespaces at once."""
         if _matches(namespace, self.write):
             return Right.WRITE
-        return Right.READ if _matches(namespace, self.read) else Right.NONE
+        if _matches(namespace, self.read):
+            return Right.READ
+        return Right.NONE
 
     def allows(self, needed: Right, key: bytes) -> bool:
         """Return whether these rights give at least this access to an encoded key."""
-        return self.to_prefix(key[: 1 + key[0]]) >= needed or self.to(scope_of(key)) >= needed
+        # Hot path: the right to the key's prefix (a length byte and the namespace) is cached.
+        namespace_prefix = key[: 1 + key[0]]
+        return self.to_prefix(namespace_prefix) >= needed or self.to(scope_of(key)) >= needed
 
     def allows_reading(self, namespace: bytes | None) -> bool:
         return self.to(namespace) >= Right.READ
@@ -76,6 +83,7 @@ UNRESTRICTED = Rights(write=(EVERY,))
 
 
 def _matches(namespace: bytes | None, patterns: tuple[str, ...]) -> bool:
+    """Return whether a pattern matches the namespace. None means that all namespaces must match."""
     if namespace is None:
         return EVERY in patterns
     name = decode_text(namespace)
@@ -84,9 +92,9 @@ def _matches(namespace: bytes | None, patterns: tuple[str, ...]) -> bool:
 
 def format_rights(rights: Rights) -> bytes:
     """Format rights as two indented lines of TOML, for a key file."""
-    read, write = (
-        json.dumps(patterns, ensure_ascii=False) for patterns in (rights.read, rights.write)
-    )
+    # A JSON list of strings is also valid TOML.
+    read = json.dumps(rights.read, ensure_ascii=False)
+    write = json.dumps(rights.write, ensure_ascii=False)
     return f"    read = {read}\n    write = {write}\n".encode()
 
 
@@ -96,7 +104,11 @@ def parse_rights(text: bytes) -> Rights:
     Raises:
         ValueError: The text is invalid; the message says why.
     """
-    found = tomllib.loads(text.decode())
-    if found.keys() - {"read", "write"} or any(type(value) is not list for value in found.values()):
+    table = tomllib.loads(text.decode())
+
+    has_only_known_names = table.keys() <= {"read", "write"}
+    has_only_lists = all(type(value) is list for value in table.values())
+    if not (has_only_known_names and has_only_lists):
         raise ValueError('expected only read = ["PATTERN", ...] and write = ["PATTERN", ...]')
-    return Rights(**{name: tuple(patterns) for name, patterns in found.items()})
+
+    return Rights(read=tuple(table.get("read", ())), write=tuple(table.get("write", ())))

@@ -1,4 +1,4 @@
-"""A node's secrets: its CURVE keys, and the tokens that stand for them.
+"""Loads the key pairs with which nodes and clients authenticate, and issues tokens for them.
 
 The directory of keys, which `tiercluster keygen` makes:
 
@@ -92,9 +92,16 @@ class NodeKeys:
     @property
     def credentials(self) -> Mapping[bytes, Credential]:
         """The credential of every accepted public key."""
-        nodes = {public: Credential(f"(node {node})", Role.NODE) for node, public in self.nodes}
-        found = {**self.clients, **dict.fromkeys(self.admins, OPERATOR), **nodes}
-        return {key: replace(credential, public_key=key) for key, credential in found.items()}
+        credentials = dict(self.clients)
+        for public_key in self.admins:
+            credentials[public_key] = OPERATOR
+        for node, public_key in self.nodes:
+            credentials[public_key] = Credential(f"(node {node})", Role.NODE)
+
+        return {
+            public_key: replace(credential, public_key=public_key)
+            for public_key, credential in credentials.items()
+        }
 
     @property
     def restrictions(self) -> Mapping[str, Rights]:
@@ -108,7 +115,9 @@ class NodeKeys:
     @property
     def for_links(self) -> CurveKeys:
         """The keys with which this node connects to others as their client."""
-        return CurveKeys(self.own.public, self.own.secret, self.servers[0], self.servers[1:])
+        current_server_key = self.servers[0]
+        other_server_keys = self.servers[1:]
+        return CurveKeys(self.own.public, self.own.secret, current_server_key, other_server_keys)
 
 
 def load_node_keys(directory: Path, node: str) -> NodeKeys:
@@ -118,34 +127,54 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         ValueError: A file is missing or unusable; the message names it.
     """
     check_directory(directory)
-    nodes = sorted(key_files(directory, directory / NODES), key=lambda file: file.stem)
+    node_files = sorted(key_files(directory, directory / NODES), key=lambda file: file.stem)
     applications = application_folders(directory)
-    clients = list(filter(is_present, map(_client, applications)))
-    olds = (folder / OLD for folder in (directory, directory / NODES, *applications))
-    old = [path for path in olds if any(map(is_in_rotation, key_files(directory, path)))]
+    client_files = [_client_key_file(folder) for folder in applications]
+    client_files = [file for file in client_files if is_present(file)]
+    old_folders = _old_folders_in_rotation(directory, applications)
+
     return NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
         servers=server_keys(directory),
-        nodes=tuple((file.stem, key) for file in nodes for key in read_generations(file)),
-        clients=_applications(clients),
-        admins=frozenset(read_generations(_client(directory))),
-        old_folders=tuple(str(path.relative_to(directory)) for path in old),
+        nodes=tuple((file.stem, key) for file in node_files for key in read_generations(file)),
+        clients=_load_applications(client_files),
+        admins=frozenset(read_generations(_client_key_file(directory))),
+        old_folders=old_folders,
     )
 
 
-def _applications(files: list[Path]) -> dict[bytes, Credential]:
-    found: dict[bytes, Credential] = {}
+def _old_folders_in_rotation(directory: Path, applications: list[Path]) -> tuple[str, ...]:
+    """Return the ``old/`` folders whose keys are still accepted, relative to ``directory``."""
+    old_folders = []
+    for folder in (directory, directory / NODES, *applications):
+        old_folder = folder / OLD
+        if any(is_in_rotation(file) for file in key_files(directory, old_folder)):
+            old_folders.append(str(old_folder.relative_to(directory)))
+    return tuple(old_folders)
+
+
+def _load_applications(files: list[Path]) -> dict[bytes, Credential]:
+    """Read the applications' public key files, and return their credentials by public key.
+
+    An application is named after the folder of its file.
+
+    Raises:
+        ValueError: Two files have the same key, but different rights.
+    """
+    credentials: dict[bytes, Credential] = {}
     for file in files:
-        for key in read_generations(file):
-            credential = Credential(
-                printable(os.fsencode(file.parent.name)), Role.CLIENT, rights_in(file)
-            )
-            if found.setdefault(key, credential).rights != credential.rights:
+        for public_key in read_generations(file):
+            name = printable(os.fsencode(file.parent.name))
+            credential = Credential(name, Role.CLIENT, rights_in(file))
+
+            first_with_key = credentials.setdefault(public_key, credential)
+            if first_with_key.rights != credential.rights:
                 raise ValueError(
-                    f"{file} has the key of {found[key].name}, but other rights: delete one"
+                    f"{file} has the key of {first_with_key.name}, but other rights: delete one"
                 )
-    return found
+
+    return credentials
 
 
 def rights_in(file: Path) -> Rights:
@@ -155,22 +184,29 @@ def rights_in(file: Path) -> Rights:
         ValueError: The file is unreadable, or its rights are invalid.
     """
     try:
-        _, *section = _RIGHTS_SECTION.split(file.read_bytes(), 1)
-        return parse_rights(section[0]) if section else UNRESTRICTED
+        text = file.read_bytes()
+        heading = _RIGHTS_SECTION.search(text)
+        if heading is None:
+            return UNRESTRICTED
+        return parse_rights(text[heading.end() :])
     except (OSError, ValueError, RecursionError) as error:
         raise ValueError(f"cannot use the rights in {file}: {error}") from None
 
 
 def with_rights(text: bytes, rights: Rights) -> bytes:
     """Return the text of a public key's file, with its rights section replaced."""
-    key = _RIGHTS_SECTION.split(text, 1)[0].rstrip() + b"\n"
-    return key + b"rights\n" + format_rights(rights) if rights.is_restricted else key
+    before_rights = _RIGHTS_SECTION.split(text, maxsplit=1)[0]
+    key_section = before_rights.rstrip() + b"\n"
+    if not rights.is_restricted:
+        return key_section
+    return key_section + b"rights\n" + format_rights(rights)
 
 
 def application_folders(directory: Path) -> list[Path]:
-    return _at_most(
-        [folder for folder in files_in(directory / CLIENTS) if key_files(directory, folder)]
-    )
+    """Return the folders below ``clients/`` that contain a public key."""
+    folders = [folder for folder in files_in(directory / CLIENTS) if key_files(directory, folder)]
+    _check_key_count(folders)
+    return folders
 
 
 def key_folders(directory: Path) -> list[Path]:
@@ -188,18 +224,22 @@ def key_files(directory: Path, folder: Path) -> list[Path]:
         ValueError: The folder is unreadable, or has more than MAX_KEYS keys.
     """
     if folder.is_relative_to(directory / NODES):
-        return _at_most([file for file in files_in(folder) if file.suffix == PUBLIC])
-    return list(filter(is_present, (_client(folder), folder / f"{SERVER}{PUBLIC}")))
+        node_files = [file for file in files_in(folder) if file.suffix == PUBLIC]
+        _check_key_count(node_files)
+        return node_files
+
+    known_files = [_client_key_file(folder), folder / f"{SERVER}{PUBLIC}"]
+    return [file for file in known_files if is_present(file)]
 
 
-def _client(folder: Path) -> Path:
+def _client_key_file(folder: Path) -> Path:
     return folder / f"{CLIENT}{PUBLIC}"
 
 
-def _at_most(files: list[Path]) -> list[Path]:
-    if len(files) > MAX_KEYS:
-        raise ValueError(f"{files[0].parent} has more than {MAX_KEYS} keys")
-    return files
+def _check_key_count(paths: list[Path]) -> None:
+    """Raise ValueError if a folder has more than MAX_KEYS keys, which ``paths`` lists."""
+    if len(paths) > MAX_KEYS:
+        raise ValueError(f"{paths[0].parent} has more than {MAX_KEYS} keys")
 
 
 # --- the direct port ------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Divides a node's limited resources among applications (docs/design/connections.md#shares).
+"""Divides a node's limited resources, such as memory and connections, among the applications.
 
     what cannot be taken back    `may_take`: an application always leaves some of it free
     what can                     `holding_more`: at the limit, those that hold more give way
@@ -7,7 +7,7 @@ The first is the dynamic threshold, and the second the pushout, of A. K. Choudhu
 Dynamic Queue Length Thresholds for Shared-Memory Packet Switches. IEEE/ACM ToN 6(2), 1998.
 
 ``held`` has the amount of each application, by `Sender.application`. Without credentials there is
-only TRUSTED, and both rules come down to the plain limit.
+only TRUSTED, and both rules come down to the plain limit. See docs/design/connections.md#shares.
 """
 
 from __future__ import annotations
@@ -33,13 +33,17 @@ def may_take(held: Mapping[int, int], application: int, limit: int, amount: int 
     """
     # Another application counts only with as much as it may take. It can hold more, for example
     # after one large answer, and would then leave nothing for anybody.
-    most = (FACTOR * limit + 1) // (FACTOR + 1)
-    free = limit - amount
-    for holder, count in held.items():
-        free -= count if holder in (application, TRUSTED) else min(count, most)
+    largest_share = (FACTOR * limit + 1) // (FACTOR + 1)
+    free_afterwards = limit - amount
+    for holder, held_amount in held.items():
+        if holder in (application, TRUSTED):
+            free_afterwards -= held_amount
+        else:
+            free_afterwards -= min(held_amount, largest_share)
+
     if application == TRUSTED:
-        return free >= 0
-    return held.get(application, 0) <= FACTOR * free
+        return free_afterwards >= 0
+    return held.get(application, 0) <= FACTOR * free_afterwards
 
 
 def holding_more(held: Mapping[int, int], application: int, amount: int = 1) -> list[int]:
@@ -47,6 +51,6 @@ def holding_more(held: Mapping[int, int], application: int, amount: int = 1) -> 
 
     The largest holder comes first.
     """
-    own = held.get(application, 0) + amount
-    larger = [holder for holder, count in held.items() if count > own]
-    return sorted(larger, key=held.__getitem__, reverse=True)
+    wanted_total = held.get(application, 0) + amount
+    larger_holders = [holder for holder, held_amount in held.items() if held_amount > wanted_total]
+    return sorted(larger_holders, key=lambda holder: held[holder], reverse=True)

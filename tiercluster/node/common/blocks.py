@@ -1,11 +1,11 @@
-"""Blocks: a few entries compressed together. Warm keeps them in memory, and cold on disk.
+"""Packs a few cache entries into one compressed block, for the warm tier and for the disk.
 
     checksum (8 bytes) | method (1) | number of entries (1), where each ends, the entries
 
 The method says whether the rest is compressed, and seeds the checksum. An entry is its head
 (version, flags, length of the key), its key and its value.
 
-A large entry has a block of its own, which is preceded by a *front*: a small block of the same
+A large entry has a block of its own, which is preceded by a *preamble*: a small block of the same
 entry without its value (`head_of`). Whoever wants only keys reads and verifies only the preamble.
 """
 
@@ -37,10 +37,14 @@ _HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
 _ENDS = tuple(Struct(f"<{count}I") for count in range(MAX_ENTRIES + 1))
 _STORED = b"\0"
-_PACKED = b"\1"
+_COMPRESSED = b"\1"
 _PREAMBLE = b"\2"
+# A block's checksum is seeded with the number of its method.
+_STORED_SEED = _STORED[0]
+_COMPRESSED_SEED = _COMPRESSED[0]
+_PREAMBLE_SEED = _PREAMBLE[0]
 _CHECK_BYTES = 8
-_PLAIN_AT = _CHECK_BYTES + 1
+_PAYLOAD_AT = _CHECK_BYTES + 1
 _PREAMBLE_START = Struct(f"<{_CHECK_BYTES}xcBI")  # method, number of entries, size of the entry
 KEY_AT = _PREAMBLE_START.size + _HEAD_BYTES  # in a preamble
 _MAX_UNPACKED_BYTES = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
@@ -71,14 +75,25 @@ class Packer:
 
     def pack(self, records: Sequence[Record]) -> bytes:
         """Pack 1 to MAX_ENTRIES records into a block, compressed if that saves enough."""
-        plain = _joined(records)
-        is_large = len(records) == 1 and len(plain) > LARGE_BYTES
-        preamble = preamble_for(records[0]) if is_large else b""
-        # Coding the bytes of noisy floats takes 2 ms for each MB, and saves too little to be kept.
-        is_noisy = len(plain) > SAMPLED_BYTES and not _shrunk(plain[::SAMPLE_STEP], self._packer)
-        if packed := _shrunk(plain, self._repeats_packer if is_noisy else self._packer):
-            return b"".join((preamble, xxh3_64_digest(packed, 1), _PACKED, packed))
-        return b"".join((preamble, xxh3_64_digest(plain, 0), _STORED, plain))
+        plain = _serialize_entries(records)
+        is_one_large_entry = len(records) == 1 and len(plain) > LARGE_BYTES
+        preamble = preamble_for(records[0]) if is_one_large_entry else b""
+
+        # Fully compressing noisy data, such as floats, takes 2 ms for each MB and saves too little.
+        # So if a sample of a large block does not shrink, only look for repeated sequences.
+        compressor = self._packer
+        if len(plain) > SAMPLED_BYTES:
+            sample = plain[::SAMPLE_STEP]
+            if _compress_if_worthwhile(sample, compressor) is None:
+                compressor = self._repeats_packer
+
+        compressed = _compress_if_worthwhile(plain, compressor)
+        if compressed is None:
+            checksum = xxh3_64_digest(plain, _STORED_SEED)
+            return b"".join((preamble, checksum, _STORED, plain))
+
+        checksum = xxh3_64_digest(compressed, _COMPRESSED_SEED)
+        return b"".join((preamble, checksum, _COMPRESSED, compressed))
 
     def unpack(self, block: _Data, heads: bool = False) -> _Data | bytes | Failure:
         """Verify and decompress a block of cache entries.
@@ -91,16 +106,20 @@ class Packer:
         """
         if not is_intact(block, heads):
             return Failure(FailureKind.CORRUPT, "a block does not match its checksum")
-        start = preamble_bytes(block)
-        if heads and start:
-            return block[_PLAIN_AT:start]
-        rest = block[start + _PLAIN_AT :]
-        if block[start + _CHECK_BYTES : start + _PLAIN_AT] == _STORED:
-            return rest
+
+        preamble_end = preamble_bytes(block)
+        if heads and preamble_end:
+            return block[_PAYLOAD_AT:preamble_end]
+
+        method = block[preamble_end + _CHECK_BYTES : preamble_end + _PAYLOAD_AT]
+        payload = block[preamble_end + _PAYLOAD_AT :]
+        if method == _STORED:
+            return payload
+
         try:
-            if zstandard.frame_content_size(rest) > _MAX_UNPACKED_BYTES:
+            if zstandard.frame_content_size(payload) > _MAX_UNPACKED_BYTES:
                 return Failure(FailureKind.CORRUPT, "a compressed block of impossible size")
-            plain: bytes = self._unpacker.decompress(rest)
+            plain: bytes = self._unpacker.decompress(payload)
         except zstandard.ZstdError as error:
             return Failure(FailureKind.CORRUPT, f"zstd: {error}")
         return plain
@@ -118,34 +137,43 @@ class Packer:
         Returns:
             The entries, for `record_of`, with None where one is missing or its block is damaged.
         """
-        excerpts: list[Buffer | None] = []
-        unpacked: Buffer | None = None
-        plain: Buffer | Failure = b""
+        results: list[Buffer | None] = []
+        previous_block: Buffer | None = None
+        unpacked: Buffer | Failure = b""
+
         for block, ordinal in zip_longest(blocks, ordinals):
             if block is None or ordinal is None:
-                excerpts.append(block)
+                results.append(block)
                 continue
-            if block is not unpacked:  # neighbours are often read together
-                unpacked = block
-                plain = self.unpack(memoryview(block), heads)
-            entry = None if isinstance(plain, Failure) else _entry_at(plain, ordinal)
-            excerpts.append(_without_value(entry) if heads and entry else entry)
-        return tuple(excerpts)
+
+            # Entries of one block are often read together, so unpack the block only once.
+            if block is not previous_block:
+                previous_block = block
+                unpacked = self.unpack(memoryview(block), heads)
+
+            entry = None if isinstance(unpacked, Failure) else _entry_at(unpacked, ordinal)
+            if heads and entry:
+                entry = _without_value(entry)
+            results.append(entry)
+
+        return tuple(results)
 
 
-def _shrunk(plain: bytes, packer: zstandard.ZstdCompressor) -> bytes | None:
-    packed = packer.compress(plain)
-    return packed if len(packed) < len(plain) - len(plain) // MIN_SAVING else None
+def _compress_if_worthwhile(plain: bytes, compressor: zstandard.ZstdCompressor) -> bytes | None:
+    """Compress some bytes; return None if that saves too little to be worth decompressing."""
+    compressed = compressor.compress(plain)
+    max_bytes = len(plain) - len(plain) // MIN_SAVING
+    return compressed if len(compressed) < max_bytes else None
 
 
 def preamble_for(record: Record) -> bytes:
     """Encode an entry's key and metadata as a small block that can be read without the value.
 
-    This block is called the entry's front. The key begins at offset KEY_AT.
+    This block is called the entry's preamble. The key begins at offset KEY_AT.
     """
     key, version, flags, value = record
-    plain = _joined([(key, version, flags, head_of(value, flags))])
-    return b"".join((xxh3_64_digest(plain, 2), _PREAMBLE, plain))
+    plain = _serialize_entries([(key, version, flags, head_of(value, flags))])
+    return b"".join((xxh3_64_digest(plain, _PREAMBLE_SEED), _PREAMBLE, plain))
 
 
 def preamble_bytes(block: Buffer) -> int:
@@ -167,57 +195,80 @@ def is_intact(block: Buffer, heads: bool = False) -> bool:
     With ``heads``, if the block has a leading section of key and metadata, only that is verified.
     """
     view = memoryview(block)
-    preamble = preamble_bytes(block)
-    if not preamble:
-        return _matches(view)
-    return _matches(view[:preamble]) and (heads or _matches(view[preamble:]))
+    preamble_end = preamble_bytes(block)
+    if preamble_end == 0:
+        return _matches_checksum(view)
+
+    if not _matches_checksum(view[:preamble_end]):
+        return False
+    return heads or _matches_checksum(view[preamble_end:])
 
 
-def _matches(block: memoryview) -> bool:
-    method = int.from_bytes(block[_CHECK_BYTES:_PLAIN_AT])
-    return xxh3_64_digest(block[_PLAIN_AT:], method) == block[:_CHECK_BYTES]
+def _matches_checksum(block: memoryview) -> bool:
+    method = int.from_bytes(block[_CHECK_BYTES:_PAYLOAD_AT])
+    return xxh3_64_digest(block[_PAYLOAD_AT:], method) == block[:_CHECK_BYTES]
 
 
 def _without_value(entry: memoryview) -> memoryview:
+    """Cut off an encoded entry's value, except for the metadata at the value's beginning."""
     _, flags, key_size = _HEAD.unpack_from(entry)
     value_at = _HEAD_BYTES + key_size
-    start = bytes(entry[value_at : value_at + MAX_HEAD_BYTES])
-    return entry[: value_at + len(head_of(start, flags))]
+    value_start = bytes(entry[value_at : value_at + MAX_HEAD_BYTES])
+    return entry[: value_at + len(head_of(value_start, flags))]
 
 
-def _joined(records: Sequence[tuple[bytes, int, int, bytes]]) -> bytes:
+def _serialize_entries(records: Sequence[tuple[bytes, int, int, bytes]]) -> bytes:
+    """Encode the uncompressed payload of a block: the count, each entry's end, and the entries."""
     chunks: list[bytes] = []
-    ends: list[int] = []
-    end = 0
+    end_offsets: list[int] = []
+    offset = 0
+
     for key, version, flags, value in records:
-        chunks += _HEAD.pack(version, flags, len(key)), key, value
-        end += _HEAD_BYTES + len(key) + len(value)
-        ends.append(end)
-    return b"".join((_COUNT.pack(len(ends)), _ENDS[len(ends)].pack(*ends), *chunks))
+        entry_header = _HEAD.pack(version, flags, len(key))
+        chunks += (entry_header, key, value)
+        offset += _HEAD_BYTES + len(key) + len(value)
+        end_offsets.append(offset)
+
+    count = len(end_offsets)
+    return b"".join((_COUNT.pack(count), _ENDS[count].pack(*end_offsets), *chunks))
 
 
 def _entry_at(plain: Buffer, ordinal: int) -> memoryview | None:
-    if not plain or ordinal >= plain[0]:
+    """Return the encoded entry at this position in an unpacked block; None if there is none.
+
+    The block has one byte with the number of entries, then four bytes for each entry with the
+    offset at which it ends, and then the entries.
+    """
+    if not plain:
         return None
-    first = 1 + 4 * plain[0]
+    entry_count = plain[0]
+    if ordinal >= entry_count:
+        return None
+
+    # Hot path: `_ENDS[n]` reads n offsets at once. An entry starts where the previous one ends.
     try:
-        if ordinal:
-            start, end = _ENDS[2].unpack_from(plain, 4 * ordinal - 3)
+        if ordinal == 0:
+            start = 0
+            (end,) = _ENDS[1].unpack_from(plain, 1)
         else:
-            start, end = 0, *_ENDS[1].unpack_from(plain, 1)
+            start, end = _ENDS[2].unpack_from(plain, 1 + 4 * (ordinal - 1))
     except StructError:
         return None
-    return memoryview(plain)[first + start : first + end]
+
+    entries_at = 1 + 4 * entry_count
+    return memoryview(plain)[entries_at + start : entries_at + end]
 
 
 def record_of(entry: Buffer | None) -> Record | None:
     """Decode an entry extracted from its block; None if it is missing or invalid."""
     if entry is None or len(entry) < _HEAD_BYTES:
         return None
+
     version, flags, key_size = _HEAD.unpack_from(entry)
     value_at = _HEAD_BYTES + key_size
     key = bytes(entry[_HEAD_BYTES:value_at])
     value = bytes(entry[value_at:])
+    # Hot path: `_new` builds the named tuple in half the time of its own constructor.
     return _new(Record, (key, version, flags, value))
 
 

@@ -1,4 +1,4 @@
-"""The interface of a shard's background work, and the schedule that runs it.
+"""Defines the interface of a node's background work, and the schedule that runs it in steps.
 
 A shard has one thread. Everything that it does apart from answering requests is a `Job`, which
 advances by a small step at each *tick*. An idle shard ticks a few times a second, and a busy one
@@ -47,11 +47,11 @@ class Job:
 class Work(Enum):
     """What a job does while it is busy, which decides whether *brief* ticks are enough for it.
 
-    A repair or a stream of persistent writes may last for hours. A whole tick for each of its small
+    A repair or a stream of persistent writes may last for hours. A full tick for each of its small
     steps would cost the clients more than the work itself. So a brief tick runs only a few jobs.
     """
 
-    TASK = auto()  # it needs whole ticks
+    TASK = auto()  # it needs full ticks
     WAIT = auto()  # it waits for the disk, and brief ticks are enough
     REPAIR = auto()  # it restores missing copies, and brief ticks are enough
     # It waits for a peer, or for a write to the log. That is part of a REPAIR if one is under way,
@@ -62,12 +62,12 @@ class Work(Enum):
 
 
 class ScheduledJob(NamedTuple):
-    """A job's place in the `Schedule`.
+    """A job, and how the `Schedule` runs it.
 
     Attributes:
-        is_brief: The job also runs in brief ticks. Without this it runs only in whole ticks, which
+        is_brief: The job also runs in brief ticks. Without this it runs only in full ticks, which
             may be `FULL_TICK_S` apart unless its ``work`` is a TASK.
-        is_paused: Tells, given the time, whether a whole tick must skip the job. Such a job must
+        is_paused: Tells, given the time, whether a full tick must skip the job. Such a job must
             not override `Job.is_ready`, or the shard would spin during the pause.
     """
 
@@ -82,15 +82,19 @@ class Schedule(Job):
 
     def __init__(self, scheduled_jobs: Sequence[ScheduledJob]) -> None:
         self._scheduled_jobs = scheduled_jobs
-        # These two are asked after most requests, so they leave out the jobs that always say no.
-        asked = [scheduled.job for scheduled in scheduled_jobs if scheduled.work is not Work.APART]
-        self._may_be_busy = [job for job in asked if type(job).is_busy is not Job.is_busy]
-        self._may_be_ready = [job for job in asked if type(job).is_ready is not Job.is_ready]
+
+        # `is_busy` and `is_ready` are evaluated after most requests. To keep them quick, they ask
+        # only the jobs that override the default answer, which is False.
+        jobs = [scheduled.job for scheduled in scheduled_jobs if scheduled.work is not Work.APART]
+        self._may_be_busy = [job for job in jobs if type(job).is_busy is not Job.is_busy]
+        self._may_be_ready = [job for job in jobs if type(job).is_ready is not Job.is_ready]
 
     def tick(self, now: float) -> None:
+        """Run a full tick: one step of every job that is not paused."""
         for scheduled in self._scheduled_jobs:
-            if not (scheduled.is_paused and scheduled.is_paused(now)):
-                scheduled.job.tick(now)
+            if scheduled.is_paused is not None and scheduled.is_paused(now):
+                continue
+            scheduled.job.tick(now)
 
     def tick_briefly(self, now: float) -> None:
         """Run only the deadlines and the repair of missing copies."""
@@ -105,10 +109,14 @@ class Schedule(Job):
     @property
     def allows_brief_tick(self) -> bool:
         """Whether brief ticks are enough for all the `Work` that is under way."""
-        under_way = {scheduled.work for scheduled in self._scheduled_jobs if scheduled.job.is_busy}
-        if Work.TASK in under_way:
+        work_in_progress = {
+            scheduled.work for scheduled in self._scheduled_jobs if scheduled.job.is_busy
+        }
+        if Work.TASK in work_in_progress:
             return False
-        return Work.REPAIR in under_way or Work.TRANSFER not in under_way
+
+        # A transfer needs full ticks, unless it is part of a repair.
+        return Work.TRANSFER not in work_in_progress or Work.REPAIR in work_in_progress
 
     def is_ready(self, now: float) -> bool:
         return any(job.is_ready(now) for job in self._may_be_ready)

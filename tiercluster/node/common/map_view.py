@@ -1,4 +1,4 @@
-"""The shard's one view of the tier map. Its components read the view instead of keeping copies."""
+"""Holds the current tier map (the cluster's shared state), which all parts of a shard read."""
 
 from __future__ import annotations
 
@@ -22,41 +22,68 @@ class MapView:
     def __init__(self, node: str, process_id: str, now: float = 0.0) -> None:
         self.node = node
         self.process_id = process_id
+
+        # The current map, and the one before it.
         self.state = MapState()
-        self.map = self.previous = self.state.map
+        self.map = self.state.map
+        self.previous = self.state.map
         self.version = self.map.version
-        self.as_recipient: Recipient = node, self.map.founded  # how requests name this node
         self.applied_at = now  # monotonic seconds
+        self.last_replicated = -1  # the newest version that had replicas
+
+        # What the map says about this node.
         self.me: Member | None = None
-        self.incarnation = ""  # of this process, while it is UP
+        self.as_recipient: Recipient = (node, self.map.founded)  # how requests name this node
+        self.incarnation = ""  # of this process, while it is UP; empty otherwise, as on the wire
+        self.predecessor: str | None = None  # the id of this node's previous process
+
+        # What it says about the other members.
         self.members: dict[str, Member] = {}
         self.others_up: list[str] = []
         self.grantors: tuple[str, ...] = ()
         self.has_new_grantors = False  # the lease grantors differ from those in the previous map
-        self.predecessor = ""  # the id of this node's previous process
-        self.last_replicated = -1  # the newest version that had replicas
-        self._encoded = self._encoded_in_full = b""
+
+        self._encoded: bytes | None = None
+        self._encoded_in_full: bytes | None = None
 
     def advance(self, state: MapState, now: float) -> None:
-        new = state.map
+        """Make a new tier map the current one, and recompute everything that is derived from it."""
+        new_map = state.map
         self.previous = self.map
         self.state = state
-        self.map = new
-        self.version = new.version
-        self.as_recipient = self.node, new.founded
+        self.map = new_map
+        self.version = new_map.version
         self.applied_at = now
-        self.members = {m.id: m for m in new.members}
-        self.me = me = self.members.get(self.node)
-        is_up = me is not None and me.state is NodeState.UP and me.process == self.process_id
-        self.incarnation = me.incarnation if me is not None and is_up else ""
-        before, self.grantors = self.grantors, new.grantors
-        self.has_new_grantors = before != self.grantors
-        self.others_up = [m.id for m in new.members if m.state is NodeState.UP and m is not me]
-        if me is not None and me.process != self.process_id:
-            self.predecessor = me.process
-        if new.is_replicating:
-            self.last_replicated = new.version
-        self._encoded = self._encoded_in_full = b""
+        if new_map.is_replicating:
+            self.last_replicated = new_map.version
+
+        self.members = {member.id: member for member in new_map.members}
+        self._update_own_identity()
+        self.others_up = [
+            member.id
+            for member in new_map.members
+            if member.state is NodeState.UP and member is not self.me
+        ]
+
+        grantors = new_map.grantors
+        self.has_new_grantors = grantors != self.grantors
+        self.grantors = grantors
+
+        self._encoded = None
+        self._encoded_in_full = None
+
+    def _update_own_identity(self) -> None:
+        """Look up this node in the current map, which may describe an earlier process of it."""
+        self.as_recipient = (self.node, self.map.founded)
+        self.me = self.members.get(self.node)
+        self.incarnation = ""
+        if self.me is None:
+            return
+
+        if self.me.process != self.process_id:
+            self.predecessor = self.me.process or None
+        elif self.me.state is NodeState.UP:
+            self.incarnation = self.me.incarnation
 
     def is_someone_else(self, recipient: Recipient) -> bool:
         """Return whether a request names another member, or a namesake in another cluster."""
@@ -75,18 +102,18 @@ class MapView:
 
         Such a map may be long outdated, because a starting node applies all maps in its log.
         """
-        return (
-            self.me is not None and self.predecessor != "" and self.me.process == self.predecessor
-        )
+        return self.me is not None and self.me.process == self.predecessor
 
     @property
     def encoded(self) -> bytes:
         """The map as clients get it, encoded at most once."""
-        self._encoded = self._encoded or encode_map(self.map.for_clients)
+        if self._encoded is None:
+            self._encoded = encode_map(self.map.for_clients)
         return self._encoded
 
     @property
     def encoded_in_full(self) -> bytes:
         """The map as members get it, with its quotas and its secret; encoded at most once."""
-        self._encoded_in_full = self._encoded_in_full or encode_map(self.map)
+        if self._encoded_in_full is None:
+            self._encoded_in_full = encode_map(self.map)
         return self._encoded_in_full

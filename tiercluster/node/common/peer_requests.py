@@ -1,4 +1,4 @@
-"""Requests to other nodes, limited in number and size, and with deadlines."""
+"""Sends requests to other nodes, limits their number and size, and enforces their deadlines."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ Finish = Callable[[Reply | None, float], None]
 
 @dataclass(slots=True)
 class _Pending:
+    """A request that has been sent, and has not been answered yet."""
+
     finish: Finish
-    due: float
-    size: int
+    deadline: float
+    body_bytes: int
     node: str
 
 
@@ -36,11 +38,12 @@ class PeerRequests(Job):
         self._node = node
         self._deadline_s = deadline_s
         self._outbox = outbox
-        self._asked: dict[int, _Pending] = {}
-        self._bytes = 0
-        self._request_id = 0
-        self.failures = self.refused = 0
-        self._waits_until = -inf
+        self._pending: dict[int, _Pending] = {}
+        self._pending_bytes = 0
+        self._last_request_id = 0
+        self.failures = 0
+        self.refused = 0
+        self._disk_wait_ends_at = -inf
 
     def send(
         self,
@@ -61,53 +64,63 @@ class PeerRequests(Job):
         Returns:
             False if too much is in progress. Then ``finish`` is not called.
         """
-        if len(self._asked) >= MAX_ASKED or self._bytes + len(body) > MAX_BYTES:
+        if len(self._pending) >= MAX_ASKED or self._pending_bytes + len(body) > MAX_BYTES:
             self.refused += 1
             return False
-        self._request_id += 1
-        due = now + max(self._deadline_s, min_timeout_s)
-        self._asked[self._request_id] = _Pending(finish, due, len(body), node)
-        self._bytes += len(body)
+
+        request_id = self._last_request_id + 1
+        self._last_request_id = request_id
+        deadline = now + max(self._deadline_s, min_timeout_s)
+        self._pending[request_id] = _Pending(finish, deadline, len(body), node)
+        self._pending_bytes += len(body)
+
         if node == self._node:
-            self._outbox.append(ToItself(kind, fields, self._request_id))
+            self._outbox.append(ToItself(kind, fields, request_id))
         else:
-            self._outbox.append(ToPeer(node, kind, fields, body, self._request_id))
+            self._outbox.append(ToPeer(node, kind, fields, body, request_id))
         return True
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._asked)
+        return bool(self._pending)
 
     def finish(self, request_id: int, reply: Reply | None, now: float) -> None:
         """Give a request its reply, or None for a failure. An unknown request id is ignored."""
-        asked = self._asked.pop(request_id, None)
-        if asked is None:
+        request = self._pending.pop(request_id, None)
+        if request is None:
             return
-        self._bytes -= asked.size
+
+        self._pending_bytes -= request.body_bytes
         if reply is None:
             self.failures += 1
-        asked.finish(reply, now)
+        request.finish(reply, now)
 
     def note_waiting(self, request_id: int, now: float) -> None:
         """Restart a request's timeout, because the peer says that it waits for a working disk."""
-        if asked := self._asked.get(request_id):
-            self._waits_until = now + self._deadline_s
-            asked.due = max(asked.due, self._waits_until)
+        request = self._pending.get(request_id)
+        if request is not None:
+            self._disk_wait_ends_at = now + self._deadline_s
+            request.deadline = max(request.deadline, self._disk_wait_ends_at)
 
     def waits_for_disk(self, now: float) -> bool:
         """Return whether a peer has just said that a request waits for its disk."""
-        return now < self._waits_until
+        return now < self._disk_wait_ends_at
 
     def give_up(self, is_gone: Callable[[str], bool], now: float) -> None:
         """Fail the outstanding requests to each node for which ``is_gone`` returns True."""
-        gone = [request_id for request_id, asked in self._asked.items() if is_gone(asked.node)]
-        for request_id in gone:
+        abandoned_ids = [
+            request_id for request_id, request in self._pending.items() if is_gone(request.node)
+        ]
+        for request_id in abandoned_ids:
             self.finish(request_id, None, now)
 
     def counters(self) -> Counters:
         return ("peer_failures", self.failures), ("peer_requests_refused", self.refused)
 
     def tick(self, now: float) -> None:
-        late = [request_id for request_id, asked in self._asked.items() if asked.due <= now]
-        for request_id in late:
-            self.finish(request_id, None, now)
+        """Fail the requests whose deadline has passed."""
+        overdue_ids = [
+            request_id for request_id, request in self._pending.items() if request.deadline <= now
+        ]
+        for request_id in overdue_ids:
+            self.finish(request_id, reply=None, now=now)

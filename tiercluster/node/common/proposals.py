@@ -1,4 +1,4 @@
-"""The commands this node wants committed, proposed until their outcome is known. Pure.
+"""Proposes changes of the tier map (the cluster's shared state) until each one is decided.
 
     WANTED --proposed--> IN FLIGHT --outcome applied--> DECIDED --a pause, still wanted--> WANTED
     IN FLIGHT --no longer wanted, or superseded--> dropped (its conditions make it harmless)
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from tiercluster.tiermap import Command, MapState, Outcome, OutcomeCode, ReportUnreachable
 
@@ -57,13 +58,27 @@ class _InFlight:
     """A proposed command without an outcome yet.
 
     Attributes:
-        again_at: When it is sent next.
+        send_at: When it is sent next.
         is_new: It has not been sent yet.
     """
 
     key: Hashable
     command: Command
-    again_at: float
+    send_at: float
+    is_new: bool
+
+
+class _Pause(NamedTuple):
+    """The key of a subject's last decided proposal, and when it may be proposed again."""
+
+    key: Hashable
+    ends_at: float
+
+
+class DueCommand(NamedTuple):
+    """A command to send now, and whether it is sent for the first time."""
+
+    command: Command
     is_new: bool
 
 
@@ -76,96 +91,115 @@ class Proposer:
     def __init__(self, new_id: Callable[[], str]) -> None:
         self._new_id = new_id
         self._in_flight: dict[str, _InFlight] = {}  # by subject: commands without an outcome yet
-        # By subject: the key of the last decided proposal, and when it may be proposed again.
-        self._pauses: dict[str, tuple[Hashable, float]] = {}
-        self._last_seen = ""  # the command id of the newest outcome that `applied` has read
+        self._pauses: dict[str, _Pause] = {}  # by subject
+        # The command id of the newest outcome that `applied` has read.
+        self._last_seen_id: str | None = None
 
     @property
     def reports_in_flight(self) -> frozenset[str]:
         """The members that this node has reported as unreachable, with no outcome yet."""
-        commands = (p.command for p in self._in_flight.values())
-        reports = (c for c in commands if isinstance(c, ReportUnreachable))
-        return frozenset(node for report in reports for node, _ in report.about)
+        reported_nodes: set[str] = set()
+        for pending in self._in_flight.values():
+            if isinstance(pending.command, ReportUnreachable):
+                reported_nodes.update(node for node, _ in pending.command.about)
+        return frozenset(reported_nodes)
 
     def applied(self, state: MapState, now: float) -> list[DecidedProposal]:
         """Return this node's pending commands whose outcomes appear in the new cluster state.
 
         Each is paused for PAUSE_S, so that a refused command is not proposed again at every tick.
         """
-        subjects = {p.command.id: subject for subject, p in self._in_flight.items()}
+        subjects_by_command_id = {
+            pending.command.id: subject for subject, pending in self._in_flight.items()
+        }
+
         decided = []
-        for outcome in _newer(state.outcomes, self._last_seen):
-            subject = subjects.pop(outcome.command_id, None)
-            if subject is not None:
-                done = self._in_flight.pop(subject)
-                self._pauses[subject] = (done.key, now + PAUSE_S[outcome.code])
-                decided.append(DecidedProposal(subject, done.command, outcome))
+        for outcome in _outcomes_after(state.outcomes, self._last_seen_id):
+            subject = subjects_by_command_id.pop(outcome.command_id, None)
+            if subject is None:
+                continue  # This node is not waiting for that command.
+
+            pending = self._in_flight.pop(subject)
+            self._pauses[subject] = _Pause(pending.key, ends_at=now + PAUSE_S[outcome.code])
+            decided.append(DecidedProposal(subject, pending.command, outcome))
+
         if state.outcomes:
-            self._last_seen = state.outcomes[-1].command_id
+            self._last_seen_id = state.outcomes[-1].command_id
         return decided
 
-    def due(
-        self, proposals: Iterable[Proposal], now: float, wall: float
-    ) -> list[tuple[Command, bool]]:
-        """Return the commands to send now, each with whether this is its first time.
+    def due(self, proposals: Iterable[Proposal], now: float, wall: float) -> list[DueCommand]:
+        """Return the commands to send now. A command is repeated at most once in AGAIN_S.
 
-        ``proposals`` must list everything that is still wanted. A command is sent at most once in
-        AGAIN_S.
+        Args:
+            proposals: Everything that is still wanted.
+            now: Monotonic seconds.
+            wall: The Unix time, which is recorded in new commands.
         """
         wanted = {proposal.subject: proposal for proposal in proposals}
         self._drop_unwanted(wanted)
-        self._pauses = {s: p for s, p in self._pauses.items() if now < p[1]}
+        self._pauses = {
+            subject: pause for subject, pause in self._pauses.items() if now < pause.ends_at
+        }
+
         for subject, proposal in wanted.items():
             if subject not in self._in_flight and not self._is_paused(proposal):
                 command = replace(proposal.command, id=self._new_id(), time=wall)
                 self._in_flight[subject] = _InFlight(proposal.key, command, now, is_new=True)
-        return [self._proposed(p, now) for p in self._in_flight.values() if now >= p.again_at]
+
+        due_commands = []
+        for pending in self._in_flight.values():
+            if now >= pending.send_at:
+                due_commands.append(DueCommand(pending.command, pending.is_new))
+                pending.is_new = False
+                pending.send_at = now + AGAIN_S
+        return due_commands
 
     def _drop_unwanted(self, wanted: dict[str, Proposal]) -> None:
         """Stop repeating commands that are no longer wanted, except `ReportUnreachable`."""
-        for subject, flight in list(self._in_flight.items()):
+        for subject, pending in list(self._in_flight.items()):
             proposal = wanted.get(subject)
-            is_wanted = proposal is not None and proposal.key == flight.key
+            is_wanted = proposal is not None and proposal.key == pending.key
             # Dropping a command does not take it back: Raft may still commit it. For a report:
             # 1. We report A, and the proposal is held up on its way to the leader.
             # 2. A pings again. We drop the report, and grant A a lease.
             # 3. The report is committed after all, and A is voted out while that lease runs.
-            if not is_wanted and not isinstance(flight.command, ReportUnreachable):
+            if not is_wanted and not isinstance(pending.command, ReportUnreachable):
                 del self._in_flight[subject]
 
     def _is_paused(self, proposal: Proposal) -> bool:
         """Whether the same proposal was decided too recently to be made again."""
         pause = self._pauses.get(proposal.subject)
-        return pause is not None and pause[0] == proposal.key
-
-    def _proposed(self, flight: _InFlight, now: float) -> tuple[Command, bool]:
-        """Mark a command as sent. Return it, and whether this is the first time."""
-        is_new = flight.is_new
-        flight.is_new = False
-        flight.again_at = now + AGAIN_S
-        return flight.command, is_new
+        return pause is not None and pause.key == proposal.key
 
 
-def _newer(outcomes: tuple[Outcome, ...], last_seen: str) -> list[Outcome]:
-    """Return the results of the tier map commands applied after the one with id ``last_seen``.
+def _outcomes_after(outcomes: tuple[Outcome, ...], last_seen_id: str | None) -> list[Outcome]:
+    """Return the results of the tier map commands applied after the one with this id, in order.
 
-    If that command is no longer among ``outcomes``, return them all.
+    If that command is not among ``outcomes``, return them all.
     """
-    newer = []
+    newer_outcomes = []
     for outcome in reversed(outcomes):
-        if outcome.command_id == last_seen:
+        if outcome.command_id == last_seen_id:
             break
-        newer.append(outcome)
-    return newer[::-1]
+        newer_outcomes.append(outcome)
+
+    newer_outcomes.reverse()
+    return newer_outcomes
 
 
 def facts_of(command: Command) -> dict[str, object]:
     """Return a command's subject and evidence, as fields for a log line."""
+    # Each kind of command has only some of these attributes.
     facts: dict[str, object] = {}
     for name in ("ref", "node", "generation", "incarnation", "reason", "keep"):
         value = getattr(command, name, None)
         if value is not None:
             facts[name] = str(value)
-    if also := getattr(command, "also", ()):
-        facts["also"] = ", ".join(node for node, _ in also)
-    return facts | {"id": command.id, "evidence": dict(getattr(command, "evidence", ()))}
+
+    further_members = getattr(command, "also", ())
+    if further_members:
+        facts["also"] = ", ".join(node for node, _ in further_members)
+
+    facts["id"] = command.id
+    facts["evidence"] = dict(getattr(command, "evidence", ()))
+    return facts

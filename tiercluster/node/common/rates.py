@@ -14,8 +14,11 @@ class RecentRate:
         self._added_at = -inf
 
     def add(self, amount: float, now: float) -> None:
+        """Add an amount that has occurred at ``now``."""
         self._rate = self.at(now) + amount / self._window_s
         self._added_at = now
 
     def at(self, now: float) -> float:
-        return self._rate * exp(min(self._added_at - now, 0.0) / self._window_s)
+        """Return the rate per second, which decays while nothing is added."""
+        elapsed_s = max(now - self._added_at, 0.0)
+        return self._rate * exp(-elapsed_s / self._window_s)

@@ -1,4 +1,4 @@
-"""Background work of several steps, written as a generator that yields what it waits for.
+"""Runs background work of several steps, written as a generator that yields what it waits for.
 
 A task yields a list of calls, to peers or to the cold process, and is resumed with their results.
 It can also wait for a tick, which divides long work among turns.
@@ -38,9 +38,9 @@ class Task:
 
     def __init__(self) -> None:
         self._steps: Steps[None] | None = None
-        self._unsent: list[tuple[int, Call]] = []  # each with the index of its result
+        self._unstarted_calls: list[tuple[int, Call]] = []  # each with the index of its result
         self._results: Any = None  # what the generator is resumed with
-        self._awaited = 0  # calls under way
+        self._calls_in_progress = 0  # calls under way
         self._on_tick: Done | None = None
         self.now = float("-inf")
 
@@ -49,11 +49,12 @@ class Task:
         return self._steps is None
 
     def start(self, steps: Steps[None], now: float) -> None:
+        """Replace the current generator with a new one, and run that until it has to wait."""
         self._steps = steps
-        self._unsent = []
+        self._unstarted_calls = []
         self._results = None
-        self._awaited = 0
-        self._go_on(now)
+        self._calls_in_progress = 0
+        self._resume(now)
 
     def cancel(self) -> None:
         """Abandon the generator. Late results of its calls are ignored."""
@@ -61,9 +62,10 @@ class Task:
 
     def tick(self, now: float) -> None:
         """Resume the generator if it waits for `next_tick`."""
-        if done := self._on_tick:
+        callback = self._on_tick
+        if callback is not None:
             self._on_tick = None
-            done(None, now)
+            callback(None, now)
 
     def next_tick(self, done: Done, now: float) -> bool:
         """Wait for the next `tick`. A generator yields this method as a `Call`."""
@@ -75,25 +77,38 @@ class Task:
         while not is_done():
             yield [self.next_tick]
 
-    def _go_on(self, now: float) -> None:
+    def _resume(self, now: float) -> None:
+        """Run the generator until it has to wait for the results of its calls, or has finished."""
         self.now = now
         while self._steps is not None:
-            while self._unsent and self._awaited < MAX_CALLS:
-                index, call = self._unsent.pop()
-                if call(partial(self._done, self._steps, index), now):
-                    self._awaited += 1
-            if self._awaited:
-                return
+            self._start_calls(now)
+            if self._calls_in_progress:
+                return  # `_finish_call` will resume.
+
             try:
                 calls = self._steps.send(self._results)
             except StopIteration:
                 self._steps = None
             else:
-                self._unsent = list(enumerate(calls))
+                self._unstarted_calls = list(enumerate(calls))
                 self._results = [None] * len(calls)
 
-    def _done(self, steps: Steps[None], index: int, result: Any, now: float) -> None:
-        if steps is self._steps:
-            self._awaited -= 1
-            self._results[index] = result
-            self._go_on(now)
+    def _start_calls(self, now: float) -> None:
+        """Start the calls that the generator has yielded, with at most MAX_CALLS in progress."""
+        while self._unstarted_calls and self._calls_in_progress < MAX_CALLS:
+            result_index, call = self._unstarted_calls.pop()
+            on_result = partial(self._finish_call, self._steps, result_index)
+            has_started = call(on_result, now)
+            if has_started:
+                self._calls_in_progress += 1
+
+    def _finish_call(
+        self, steps: Steps[None] | None, result_index: int, result: Any, now: float
+    ) -> None:
+        """Store the result of a call, unless its generator has been cancelled or replaced."""
+        if steps is not self._steps:
+            return
+
+        self._calls_in_progress -= 1
+        self._results[result_index] = result
+        self._resume(now)

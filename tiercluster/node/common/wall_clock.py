@@ -1,4 +1,4 @@
-"""The wall clock as the shard knows it: a steady offset from the monotonic clock.
+"""Converts between the monotonic clock and the wall clock, for times that must survive a reboot.
 
 Entries expire by the monotonic clock. The offset only translates times that outlive a reboot
 (docs/design/leases.md#clocks).
@@ -37,7 +37,9 @@ class WallClock:
         """Correct the offset by a wall clock reading taken between two monotonic times."""
         # The offset moves only as far as the reading proves it wrong, because a busy host may hold
         # up this thread between its readings of the two clocks.
-        self.offset_s = min(max(self.offset_s, wall - latest), wall - earliest)
+        min_offset_s = wall - latest
+        max_offset_s = wall - earliest
+        self.offset_s = min(max(self.offset_s, min_offset_s), max_offset_s)
 
     def stamp(self, now: float) -> Stamp:
         return Stamp(self.boot_id, now, now + self.offset_s)
@@ -53,7 +55,12 @@ class WallClock:
         """
         if self.is_same_boot(stamp, now):
             return 0.0
-        downtime_s = now + self.offset_s - stamp.wall
-        if downtime_s < 0.0:  # the wall clock was set back, so any TTL may have ended meanwhile
+
+        wall_now = now + self.offset_s
+        downtime_s = wall_now - stamp.wall
+        if downtime_s < 0.0:
+            # The wall clock was set back, so any entry may have expired meanwhile.
             downtime_s = MAX_DOWNTIME_S
-        return now - downtime_s - stamp.monotonic
+
+        stamp_on_our_clock = now - downtime_s
+        return stamp_on_our_clock - stamp.monotonic

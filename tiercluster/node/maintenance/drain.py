@@ -275,7 +275,7 @@ class Drains(Job):
     def may_drop_entries(self) -> bool:
         """Whether a drain may discard entries at any moment.
 
-        This node must on_closed not report itself as fully synced, or other members would rely on its
+        This node must then not report itself as fully synced, or other members would rely on its
         copies.
         """
         return any(

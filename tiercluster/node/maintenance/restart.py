@@ -129,7 +129,8 @@ _SERVING = _Phase.SERVING
 _OVER = _Phase.OVER
 
 
-class _CleanStop(NamedTuple):
+@dataclass(frozen=True)
+class _CleanStop:
     """What is written when the disk store is closed. Without a marker, it looks like a crash.
 
     Attributes:

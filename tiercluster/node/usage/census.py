@@ -1,4 +1,4 @@
-"""Counts this node's entries by namespace, a little at a time, from what the store has.
+"""Counts this node's entries and bytes by namespace, in small steps, for the usage report.
 
     hot:    every key
     packed: the index entries, in which those of a namespace are neighbours. In a large index
@@ -18,7 +18,6 @@ from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from heapq import heappop, heappush
-from itertools import compress, count
 from math import ceil, inf
 from typing import NamedTuple
 
@@ -49,14 +48,15 @@ STEP_US = 2000  # in one turn
 KEY_US = 1
 ENTRY_US = 5
 SUMMED_US = 0.06
-PIECE = 1000  # keys that are looked at together
+BATCH_KEYS = 1000  # keys that are looked at together
 HURRIED_PAUSE_S = 0.008  # between two steps while a caller waits for the count
 PAUSE_S = 0.1  # between two steps otherwise
 PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
-PERIOD_A_US_S = 200e-6  # and so that they take half a percent of the time
+PERIOD_S_PER_WORK_US = 200e-6  # and so that they take half a percent of the time
 STABLE_AFTER_S = 2.0  # from a change of the owned slots to the next count
 
-Steps = Generator[float, None, None]  # yields its work; inf while it waits for the disk
+WAITING_FOR_DISK = inf
+Steps = Generator[float, None, None]  # yields the microseconds of each step, or WAITING_FOR_DISK
 
 
 class Wish(IntEnum):
@@ -68,6 +68,17 @@ class Wish(IntEnum):
     NOTHING = 0
     FIGURES = 1
     KEYS = 2
+
+
+class _StoreState(NamedTuple):
+    """A summary of the store. While it stays the same, a new count would give the same result."""
+
+    version: int
+    entry_count: int
+    prefix_delete_count: int
+    is_loading: bool
+    incomplete_slot_count: int
+    tier_liveness: tuple[object, ...]
 
 
 class Census(Job):
@@ -84,30 +95,34 @@ class Census(Job):
         self._count: _Count | None = None  # under way
         self._wish = Wish.NOTHING  # for the next count
         self._step_at = 0.0  # the earliest time for the next step of `_count`
-        self._due = 0.0  # the earliest time for the next routine count
+        self._routine_count_at = 0.0  # the earliest time for the next routine count
         self._names: dict[int, bytes] = {}  # namespaces by hash, kept to save disk reads
         self._result: NodeUsage | None = None
         self._counted_at = 0.0
-        self._counted_state = self._state
+        self._counted_state: _StoreState | None = self._store_state
         self.big: tuple[tuple[bytes, int], ...] = ()
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._wish or (self._count and self._count.wish))
+        """Whether a caller is waiting for a count, which is either queued or in progress."""
+        if self._wish:
+            return True
+        return self._count is not None and self._count.wish is not Wish.NOTHING
 
     @property
-    def _state(self) -> object:
+    def _store_state(self) -> _StoreState:
         """A comparable value that changes whenever a recount would give a different result.
 
         Expired entries change the value with a short delay.
         """
         store = self._store
-        changes = store.version, store.held, store.clears.count
-        return (
-            changes,
-            store.is_loading,
-            len(store.completeness.incomplete),
-            *store.tier_health.live,
+        return _StoreState(
+            version=store.version,
+            entry_count=store.held,
+            prefix_delete_count=store.clears.count,
+            is_loading=store.is_loading,
+            incomplete_slot_count=len(store.completeness.incomplete),
+            tier_liveness=tuple(store.tier_health.live),
         )
 
     def recount(self, wish: Wish) -> None:
@@ -117,7 +132,7 @@ class Census(Job):
         another caller waits for it.
         """
         self._wish = max(self._wish, wish)
-        if self._count and not self._count.wish:
+        if self._count is not None and self._count.wish is Wish.NOTHING:
             self._count = None
 
     def report(self, now: float) -> NodeUsage:
@@ -127,48 +142,93 @@ class Census(Job):
         """
         if self._result is None or self._owned != self._store.owned:
             return NodeUsage(is_counting=self.is_busy)
-        age_s = 0.0 if self._counted_state == self._state else now - self._counted_at
+
+        is_up_to_date = self._counted_state == self._store_state
+        age_s = 0.0 if is_up_to_date else now - self._counted_at
         return replace(self._result, age_s=age_s, is_counting=self.is_busy)
 
-    def _follow_slots(self, now: float) -> None:
-        if self._owned != self._store.owned:
-            self._owned = self._store.owned
-            self._due = now + STABLE_AFTER_S
-            self._wish = max(self._wish, self._count.wish if self._count else Wish.NOTHING)
-            self._count = None
-            self._result = None
-            self.big = ()
+    def _discard_if_slots_changed(self, now: float) -> None:
+        """Discard the last result and the count in progress, if this node owns other slots now."""
+        if self._owned == self._store.owned:
+            return
+
+        self._owned = self._store.owned
+        self._routine_count_at = now + STABLE_AFTER_S
+        if self._count is not None:
+            # If a caller was waiting for that count, it gets a new one.
+            self._wish = max(self._wish, self._count.wish)
+
+        self._count = None
+        self._result = None
+        self.big = ()
 
     def tick(self, now: float) -> None:
-        self._follow_slots(now)
-        may_begin = self._count is None and not self._store.is_loading
-        if may_begin and (self._wish or (now >= self._due and self._is_outdated)):
-            sources = self._store, self._reads
-            self._count = _Count(*sources, self._names, self._wish, self._state, now)
-            self._wish = Wish.NOTHING
-            self._step_at = min(self._step_at, now + HURRIED_PAUSE_S)
-        if self._count and now >= self._step_at:
-            self._step_at = now + (HURRIED_PAUSE_S if self._count.wish else PAUSE_S)
-            if self._count.step(now):
-                self._finish(self._count)
+        """Begin a count if one is due, and advance the count in progress by one step."""
+        self._discard_if_slots_changed(now)
+        if self._count is None and self._is_count_due(now):
+            self._begin_count(now)
+
+        count = self._count
+        if count is None or now < self._step_at:
+            return
+
+        is_caller_waiting = count.wish is not Wish.NOTHING
+        pause_s = HURRIED_PAUSE_S if is_caller_waiting else PAUSE_S
+        self._step_at = now + pause_s
+
+        is_finished = count.step(now)
+        if is_finished:
+            self._finish(count)
+
+    def _is_count_due(self, now: float) -> bool:
+        """Return whether a caller has asked for a count, or the last one is old and outdated."""
+        if self._store.is_loading:
+            return False
+        if self._wish is not Wish.NOTHING:
+            return True
+        return now >= self._routine_count_at and self._is_outdated
+
+    def _begin_count(self, now: float) -> None:
+        """Start a new pass over the store, which fulfils the pending request if there is one."""
+        self._count = _Count(
+            store=self._store,
+            reads=self._reads,
+            names=self._names,
+            wish=self._wish,
+            state=self._store_state,
+            now=now,
+        )
+        self._wish = Wish.NOTHING
+        self._step_at = min(self._step_at, now + HURRIED_PAUSE_S)
 
     @property
     def _is_outdated(self) -> bool:
-        return self._result is None or self._counted_state != self._state
+        return self._result is None or self._counted_state != self._store_state
 
-    def _finish(self, done: _Count) -> None:
-        self._result = done.result()
-        self._names = done.names
+    def _finish(self, count: _Count) -> None:
+        """Keep the results of a finished count, and schedule the next routine count."""
         self._count = None
-        self._counted_at = done.began
-        self._counted_state = done.state
-        self._due = done.began + max(PERIOD_S, done.work_us * PERIOD_A_US_S)
-        if done.wish is Wish.KEYS:
-            self.big = done.big
+        self._result = count.result()
+        self._names = count.names
+        self._counted_at = count.began
+        self._counted_state = count.state
+        if count.wish is Wish.KEYS:
+            self.big = count.big
+
+        # The more work a count takes, the less often it is repeated.
+        period_s = max(PERIOD_S, count.work_us * PERIOD_S_PER_WORK_US)
+        self._routine_count_at = count.began + period_s
+
+
+class _Example(NamedTuple):
+    """An entry that can be read to learn the name of its namespace."""
+
+    size_class: int
+    location: NeedsFetch
 
 
 @dataclass(slots=True)
-class _Sum:
+class _Totals:
     """The running totals of one namespace, while the node's entries are being counted.
 
     Below the hot tier, the index has only a hash of the namespace's name. So ``example`` keeps the
@@ -179,7 +239,7 @@ class _Sum:
     size_bytes: float = 0.0
     largest_bytes: float = 0.0
     name: bytes | None = None
-    example: tuple[int, NeedsFetch] | None = None
+    example: _Example | None = None
 
     def add(self, entries: int, size_bytes: float, largest_bytes: float) -> None:
         self.entries += entries
@@ -187,15 +247,14 @@ class _Sum:
         self.largest_bytes = max(self.largest_bytes, largest_bytes)
 
     def usage(self) -> Usage:
-        sizes = round(self.size_bytes), round(self.largest_bytes)
-        return Usage(self.name, self.entries, *sizes)
+        return Usage(self.name, self.entries, round(self.size_bytes), round(self.largest_bytes))
 
 
 class _Candidate(NamedTuple):
     """A value that may be among the node's largest, which the usage report lists.
 
     For a value in the warm tier or on disk, ``key`` is empty until it is read, and the size is an
-    estimate.
+    estimate. Candidates are compared as tuples, so the unused fields cannot be None.
     """
 
     size_bytes: float
@@ -211,7 +270,7 @@ class _Count:
     Attributes:
         names: The names of namespaces, by their hash in the index.
         wish: What the caller wants from this count.
-        state: `Census._state` when the count began; None if the count must be repeated.
+        state: `Census._store_state` when the count began; None if the count must be repeated.
         work_us: The work done so far, in estimated microseconds.
         big: The keys and sizes of the largest values, once the count has finished.
     """
@@ -222,118 +281,164 @@ class _Count:
         reads: BlockReads,
         names: dict[int, bytes],
         wish: Wish,
-        state: object,
+        state: _StoreState,
         now: float,
     ) -> None:
         self._store = store
         self._packed = store.packed
-        # The leases of writers and the catalog of cached functions are nobody's entries.
-        self._uncounted = set(map(store.hashes.namespace_hash, SHARED))
         self._reads = reads
         self.names = names
         self.wish = wish
-        self.state = state
-        self.began = self._now = now
+        self.state: _StoreState | None = state
+        self.began = now
+        self._now = now
         self.work_us = 0.0
-        self.big: tuple[tuple[bytes, int], ...] = ()
-        self._slots = list(compress(range(SLOTS), store.owned))
-        out = [
-            tier_index
-            for tier_index, live in zip(TIER_INDEXES, store.tier_health.live, strict=True)
-            if live == NOT_LIVE
-        ]
-        is_complete = not any(map(store.completeness.may_lack, self._slots))
-        self._is_lacking = not is_complete or store.is_loading or any(map(store.count, out))
-        indexed = store.packed.index.count + store.ledger_index.count
-        self._stride = ceil(indexed / SAMPLE_ENTRIES) or 1
+
+        # What to count. The leases of writers and the catalog of cached functions are left out.
+        self._slots = [slot for slot in range(SLOTS) if store.owned[slot]]
+        self._ignored_hashes = {store.hashes.namespace_hash(prefix) for prefix in SHARED}
+        self._may_be_incomplete = _may_miss_entries(store, self._slots)
+
+        # In a large index, only one of every `_stride` entries is checked.
+        indexed_count = store.packed.index.count + store.ledger_index.count
+        self._stride = max(1, ceil(indexed_count / SAMPLE_ENTRIES))
         self._is_sampled = self._stride > 1
-        self._sums: dict[int, _Sum] = {}  # by the hash of the namespace
-        self._other = _Sum()
-        self._candidates: list[_Candidate] = []  # a heap
-        self._big_bytes = -1.0 if wish is Wish.KEYS else inf  # what a candidate has to exceed
+
+        self._totals: dict[int, _Totals] = {}  # by the hash of the namespace
+        self._unnamed_totals = _Totals()  # of the namespaces that are too small to be listed
+
+        # The largest values so far, as a heap, and the size that a new one has to exceed.
+        self._candidates: list[_Candidate] = []
+        self._min_candidate_bytes = -1.0 if wish is Wish.KEYS else inf
+        self.big: tuple[tuple[bytes, int], ...] = ()
+
         self._steps = self._all_steps()
 
     def step(self, now: float) -> bool:
         """Do about STEP_US microseconds of work, and return whether the count has finished."""
         self._now = now
-        until_us = self.work_us + STEP_US
+        work_limit_us = self.work_us + STEP_US
+
         for work_us in self._steps:
-            self.work_us += work_us if work_us < inf else 0
-            if work_us == inf or self.work_us >= until_us:
+            if work_us == WAITING_FOR_DISK:
                 return False
+
+            self.work_us += work_us
+            if self.work_us >= work_limit_us:
+                return False
+
         return True
 
     def _all_steps(self) -> Steps:
+        """Run the complete count, yielding the estimated microseconds of work after each step."""
+        ledger_index = self._store.ledger_index
         for slot in self._slots:
             yield from self._count_hot(slot)
             yield from self._count_packed(slot, self._packed.index)
-            if self._store.ledger_index.count:
-                yield from self._count_packed(slot, self._store.ledger_index.index)
-        # Not the OrderedDict's own view, which takes ten times as long.
-        for value in list(self._store.parts.values.values()):
+            if ledger_index.count:
+                yield from self._count_packed(slot, ledger_index.index)
+
+        # The large values may change between steps, so iterate over a copy.
+        large_values = list(self._store.parts.values.values())
+        for value in large_values:
             yield from self._count_parts(value)
-        yield from self._find_names()
+
+        yield from self._read_namespace_names()
         if self.wish is Wish.KEYS:
-            yield from self._find_big_keys()
+            yield from self._read_largest_keys()
 
     # --- sums -------------------------------------------------------------------------------------
 
-    def _sum(self, hashed: int) -> _Sum:
-        if hashed in self._uncounted:
-            return _Sum()
-        if hashed not in self._sums:
-            if len(self._sums) >= MAX_TALLIED:
-                self._is_sampled = True  # a dropped namespace that appears again restarts at zero
+    def _totals_for_hash(self, namespace_hash: int) -> _Totals:
+        """Return the running totals of a namespace, creating them at the first use."""
+        if namespace_hash in self._ignored_hashes:
+            return _Totals()  # Whatever the caller adds to these is thrown away.
+
+        if namespace_hash not in self._totals:
+            if len(self._totals) >= MAX_TALLIED:
+                # The result is no longer exact: a dropped namespace may appear again, from zero.
+                self._is_sampled = True
                 self._keep_largest(MAX_TALLIED // 2)
-            self._sums[hashed] = _Sum(name=self.names.get(hashed))
-        return self._sums[hashed]
+            self._totals[namespace_hash] = _Totals(name=self.names.get(namespace_hash))
 
-    def _sum_of(self, key: bytes) -> _Sum:
-        found = self._sum(self._store.hashes.namespace_hash(key))
-        found.name = namespace_of(key)
-        return found
+        return self._totals[namespace_hash]
 
-    def _keep_largest(self, most: int, min_bytes: float = 0.0) -> None:
-        ranked = sorted(self._sums.items(), key=lambda pair: -pair[1].size_bytes)
-        self._sums = {
-            hashed: totals for hashed, totals in ranked[:most] if totals.size_bytes >= min_bytes
-        }
-        for _, totals in ranked[len(self._sums) :]:
-            self._other.add(totals.entries, totals.size_bytes, totals.largest_bytes)
+    def _totals_for_key(self, key: bytes) -> _Totals:
+        """Return the running totals of a key's namespace, and record the namespace's name."""
+        totals = self._totals_for_hash(self._store.hashes.namespace_hash(key))
+        totals.name = namespace_of(key)
+        return totals
 
-    def _note_big(self, candidate: _Candidate) -> None:
-        if candidate.size_bytes > self._big_bytes:
+    def _keep_largest(self, max_count: int, min_bytes: float = 0.0) -> None:
+        """Keep separate totals for at most ``max_count`` namespaces of at least ``min_bytes``.
+
+        The smaller namespaces are merged into one total without a name.
+        """
+        all_totals = self._totals
+        largest_first = sorted(all_totals, key=lambda hashed: -all_totals[hashed].size_bytes)
+
+        self._totals = {}
+        for namespace_hash in largest_first:
+            totals = all_totals[namespace_hash]
+            if len(self._totals) < max_count and totals.size_bytes >= min_bytes:
+                self._totals[namespace_hash] = totals
+            else:
+                self._unnamed_totals.add(totals.entries, totals.size_bytes, totals.largest_bytes)
+
+    def _note_candidate(self, candidate: _Candidate) -> None:
+        """Remember a value if it is among the MAX_REPORTED_KEYS largest that were seen so far."""
+        if candidate.size_bytes > self._min_candidate_bytes:
             heappush(self._candidates, candidate)
             if len(self._candidates) > MAX_REPORTED_KEYS:
-                self._big_bytes = heappop(self._candidates).size_bytes
+                self._min_candidate_bytes = heappop(self._candidates).size_bytes
 
     def result(self) -> NodeUsage:
-        by_name: dict[bytes | None, Usage] = {None: self._other.usage()}
-        for totals in self._sums.values():
-            by_name[totals.name] = by_name.get(totals.name, Usage(totals.name)) + totals.usage()
-        other = by_name.pop(None)
-        ranked = sorted(by_name.values(), key=lambda usage: -usage.size_bytes)
-        held = *ranked[:MAX_NAMESPACES], sum(ranked[MAX_NAMESPACES:], other)
-        return NodeUsage(is_sampled=self._is_sampled, is_lacking=self._is_lacking, held=held)
+        """Return the usage of the largest namespaces, followed by the sum of all the others."""
+        usage_by_name: dict[bytes | None, Usage] = {None: self._unnamed_totals.usage()}
+        for totals in self._totals.values():
+            usage_so_far = usage_by_name.get(totals.name, Usage(totals.name))
+            usage_by_name[totals.name] = usage_so_far + totals.usage()
+
+        unnamed_usage = usage_by_name.pop(None)
+        largest_first = sorted(usage_by_name.values(), key=lambda usage: -usage.size_bytes)
+        listed_usages = largest_first[:MAX_NAMESPACES]
+        remaining_usage = sum(largest_first[MAX_NAMESPACES:], start=unnamed_usage)
+
+        return NodeUsage(
+            is_sampled=self._is_sampled,
+            is_lacking=self._may_be_incomplete,
+            held=(*listed_usages, remaining_usage),
+        )
 
     # --- entries whose keys are in memory ---------------------------------------------------------
 
     def _count_hot(self, slot: int) -> Steps:
+        """Count a slot's entries in the hot tier, yielding the work done after each batch."""
         store = self._store
-        for keys in _pieces(list(store.directory.positions[slot])):
-            sizes = defaultdict[bytes, list[int]](list)
-            values = store.hot.values
+        for keys in _in_batches(list(store.directory.positions[slot])):
+            # The position of an entry that has expired or is hidden is 0.
             positions = store.visible_positions(keys, [slot] * len(keys), self._now)
-            held = zip(keys, positions, strict=True)
-            found = [(len(values[position]), key) for key, position in held if position]
-            for size_bytes, key in found:
-                sizes[key[: 1 + key[0]]].append(size_bytes + len(key))
-            for prefix, entry_sizes in sizes.items():
-                self._sum_of(prefix).add(len(entry_sizes), sum(entry_sizes), max(entry_sizes))
-            for size_bytes, key in found:
-                if size_bytes > self._big_bytes and not is_internal(key):
-                    self._note_big(_Candidate(size_bytes, key))
-            yield KEY_US * len(keys) + ENTRY_US * len(sizes)
+            values = store.hot.values
+            value_bytes_by_key = {
+                key: len(values[position])
+                for key, position in zip(keys, positions, strict=True)
+                if position
+            }
+
+            sizes_by_namespace = defaultdict[bytes, list[int]](list)
+            for key, value_bytes in value_bytes_by_key.items():
+                # Hot path: an encoded key begins with a length byte and its namespace.
+                namespace_prefix = key[: 1 + key[0]]
+                sizes_by_namespace[namespace_prefix].append(len(key) + value_bytes)
+
+            for namespace_prefix, sizes in sizes_by_namespace.items():
+                self._totals_for_key(namespace_prefix).add(len(sizes), sum(sizes), max(sizes))
+
+            for key, value_bytes in value_bytes_by_key.items():
+                if value_bytes > self._min_candidate_bytes and not is_internal(key):
+                    self._note_candidate(_Candidate(value_bytes, key))
+
+            yield KEY_US * len(keys) + ENTRY_US * len(sizes_by_namespace)
 
     def _count_parts(self, value: LargeValue) -> Steps:
         """Add the sizes of a large value's parts to its namespace's totals.
@@ -342,147 +447,233 @@ class _Count:
         the value's size, so the node that has the last part knows the exact size.
         """
         store = self._store
-        stored = [held.part for held in value.parts if held.is_stored]
-        if stored and value not in store.parts.ended and not store.is_out(COLD):
-            mine = [part.size_bytes for part in stored if store.owned[slot_of_part(part)]]
-            size_bytes = max(part.offset + part.size_bytes for part in stored)
-            self._sum_of(value.key).add(0, sum(mine), size_bytes)
-            self._note_big(_Candidate(size_bytes, value.key))
-        yield 3 * ENTRY_US + KEY_US * len(stored)
+        stored_parts = [record.part for record in value.parts if record.is_stored]
+
+        if stored_parts and value not in store.parts.ended and not store.is_out(COLD):
+            owned_bytes = sum(
+                part.size_bytes for part in stored_parts if store.owned[slot_of_part(part)]
+            )
+            value_bytes = max(part.offset + part.size_bytes for part in stored_parts)
+
+            totals = self._totals_for_key(value.key)
+            totals.add(entries=0, size_bytes=owned_bytes, largest_bytes=value_bytes)
+            self._note_candidate(_Candidate(value_bytes, value.key))
+
+        yield 3 * ENTRY_US + KEY_US * len(stored_parts)
 
     # --- packed entries ---------------------------------------------------------------------------
 
     def _count_packed(self, slot: int, index: PackedIndex) -> Steps:
-        cuts = SAMPLE_ENTRIES // len(self._slots)
-        for leaf in index.leaves.get(slot, [])[:]:
-            stretches, cuts = self._stretches(leaf, cuts)
-            for start, end in stretches:
-                self._count_stretch(index, slot, leaf, start, end)
-            larger = self._find_candidates(index, slot, leaf) if self.wish is Wish.KEYS else 0
-            yield (
-                ENTRY_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(leaf.key_hashes)
-            )
+        """Count a slot's entries in an index of the warm tier or the disk.
 
-    def _stretches(self, leaf: Leaf, cuts: int) -> tuple[list[tuple[int, int]], int]:
+        The index is divided into sections, called leaves. The work done is yielded after each leaf.
+        """
+        extra_ranges_left = SAMPLE_ENTRIES // len(self._slots)
+
+        for leaf in list(index.leaves.get(slot, [])):
+            ranges, extra_ranges_left = self._split_leaf(leaf, extra_ranges_left)
+            for start, end in ranges:
+                self._count_range(index, slot, leaf, start, end)
+
+            examined_count = 0
+            if self.wish is Wish.KEYS:
+                examined_count = self._find_candidates(index, slot, leaf)
+
+            sampling_us = ENTRY_US * (1 + len(ranges))
+            yield sampling_us + KEY_US * examined_count + SUMMED_US * len(leaf.key_hashes)
+
+    def _split_leaf(self, leaf: Leaf, extra_ranges: int) -> tuple[list[tuple[int, int]], int]:
         """Divide one section (leaf) of the key index into ranges, to sample one record from each.
 
-        Up to ``cuts`` ranges are ended early at a namespace boundary, so that even the smallest
-        namespace gets ranges of its own.
+        Up to ``extra_ranges`` times, a range is ended early where a new namespace begins, so that
+        even the smallest namespace gets ranges of its own.
 
         Returns:
-            The (start, end) of each range, and the number of cuts that are left.
+            The (start, end) of each range, and how many of the extra ranges are left.
         """
+        # The key hashes are sorted, and their bits above TAG_BITS identify the namespace.
         key_hashes = leaf.key_hashes
+        ranges = []
         start = 0
-        stretches = []
+
         while start < len(key_hashes):
             end = min(start + self._stride, len(key_hashes))
-            hashed = key_hashes[start] >> TAG_BITS
-            if cuts and hashed != key_hashes[end - 1] >> TAG_BITS:
-                end = bisect_left(key_hashes, hashed + 1 << TAG_BITS, start, end)
-                cuts = cuts - 1
-            stretches.append((start, end))
-            start = end
-        return stretches, cuts
+            first_namespace = key_hashes[start] >> TAG_BITS
+            if extra_ranges and first_namespace != key_hashes[end - 1] >> TAG_BITS:
+                next_namespace_start = (first_namespace + 1) << TAG_BITS
+                end = bisect_left(key_hashes, next_namespace_start, start, end)
+                extra_ranges -= 1
 
-    def _count_stretch(
-        self, index: PackedIndex, slot: int, leaf: Leaf, start: int, end: int
-    ) -> None:
+            ranges.append((start, end))
+            start = end
+
+        return ranges, extra_ranges
+
+    def _count_range(self, index: PackedIndex, slot: int, leaf: Leaf, start: int, end: int) -> None:
         """Add a range of key index records to the namespace totals, checking only one of them.
 
-        That sample decides whether the entries count as live and, if the range spans namespaces,
-        which one they belong to. Sizes are summed where possible: a sample would miss the few
-        entries that may take most of the room.
+        That sample decides whether the entries count as live, and to which namespace they belong.
         """
         key_hashes = leaf.key_hashes
-        count = end - start
-        at = start + key_hashes[start] % count  # pseudo-random: an index word ends in a key's hash
-        if not (address := self._address_of(index, slot, leaf, at)):
+        entry_count = end - start
+        sample = start + key_hashes[start] % entry_count  # pseudo-random, because it uses a hash
+        address = self._address_of(index, slot, leaf, sample)
+        if address is None:
             return
-        is_mixed = key_hashes[start] >> TAG_BITS != key_hashes[end - 1] >> TAG_BITS
-        sizes = leaf.sizes[at : at + 1] if is_mixed else leaf.sizes[start:end]
-        found = self._sum(key_hashes[at] >> TAG_BITS)
-        size_bytes = sum(map(SIZES.__getitem__, sizes)) * count / len(sizes)
-        found.add(count, size_bytes, SIZES[max(sizes)])
-        if found.name is None and (found.example is None or leaf.sizes[at] < found.example[0]):
-            found.example = leaf.sizes[at], NeedsFetch(slot, address)
+
+        # Use all the sizes if possible: a sample would miss the few entries that take most room.
+        is_one_namespace = key_hashes[start] >> TAG_BITS == key_hashes[end - 1] >> TAG_BITS
+        if is_one_namespace:
+            size_classes = leaf.sizes[start:end]
+        else:
+            size_classes = leaf.sizes[sample : sample + 1]
+
+        # Hot path: `map` looks up the bytes of each size class without a Python loop.
+        summed_bytes = sum(map(SIZES.__getitem__, size_classes))
+        estimated_bytes = summed_bytes * entry_count / len(size_classes)
+        totals = self._totals_for_hash(key_hashes[sample] >> TAG_BITS)
+        totals.add(entry_count, estimated_bytes, SIZES[max(size_classes)])
+
+        if totals.name is None:
+            # The smallest entry is the cheapest to read for the namespace's name.
+            size_class = leaf.sizes[sample]
+            if totals.example is None or size_class < totals.example.size_class:
+                totals.example = _Example(size_class, NeedsFetch(slot, address))
 
     def _find_candidates(self, index: PackedIndex, slot: int, leaf: Leaf) -> int:
         """Search one section (leaf) of the key index for values that may be among the largest.
 
         Return how many index records had to be examined, as a measure of the work done.
         """
-        least = bisect_right(SIZES, self._big_bytes)
-        if max(leaf.sizes, default=0) < least:
+        # The index has each entry's size as a size class, which is a position in SIZES.
+        min_size_class = bisect_right(SIZES, self._min_candidate_bytes)
+        if max(leaf.sizes, default=0) < min_size_class:
             return 0
-        larger = list(compress(count(), map(least.__le__, leaf.sizes)))
-        for at in larger:
-            size_bytes = SIZES[leaf.sizes[at]]
-            if size_bytes > self._big_bytes and (
-                address := self._address_of(index, slot, leaf, at)
-            ):
-                self._note_big(_Candidate(size_bytes, packed=NeedsFetch(slot, address)))
-        return len(larger)
 
-    def _address_of(self, index: PackedIndex, slot: int, leaf: Leaf, at: int) -> int:
-        """Return the storage address of the entry at one position of the index; 0 to skip it.
+        large_positions = [
+            position
+            for position, size_class in enumerate(leaf.sizes)
+            if size_class >= min_size_class
+        ]
+        for position in large_positions:
+            size_bytes = SIZES[leaf.sizes[position]]
+            if size_bytes <= self._min_candidate_bytes:
+                continue  # Larger values have been found meanwhile.
 
-        Entries that are expired or unreadable, upload leases, catalog records, and entries that are
-        also in hot are not counted.
+            address = self._address_of(index, slot, leaf, position)
+            if address is not None:
+                self._note_candidate(_Candidate(size_bytes, packed=NeedsFetch(slot, address)))
+
+        return len(large_positions)
+
+    def _address_of(self, index: PackedIndex, slot: int, leaf: Leaf, position: int) -> int | None:
+        """Return the storage address of the entry at a position of the index, if it is counted.
+
+        Returns:
+            None for an entry that is expired, unreadable, internal, or also in the hot tier.
         """
-        if (
-            leaf.expiries[at] + index.shift_s <= self._now
-            or leaf.key_hashes[at] >> TAG_BITS in self._uncounted
-        ):
-            return 0
-        address = index.address(leaf.locations[at])
+        if leaf.expiries[position] + index.shift_s <= self._now:
+            return None
+        if leaf.key_hashes[position] >> TAG_BITS in self._ignored_hashes:
+            return None
+
+        address = index.address(leaf.locations[position])
         if index is not self._packed.index:
-            if self._store.ledger_index.is_copied(id := slot << ROW_BITS | address):
-                return 0
-            address = address_of(id)
-        tier_index = self._store.locate(address)[0]
-        return 0 if tier_index == GONE or self._store.is_out(tier_index) else address
+            # The index of persistent entries has row numbers instead of addresses.
+            row_id = slot << ROW_BITS | address
+            if self._store.ledger_index.is_copied(row_id):
+                return None
+            address = address_of(row_id)
+
+        tier_index, _block_number, _block_bytes = self._store.locate(address)
+        if tier_index == GONE or self._store.is_out(tier_index):
+            return None
+        return address
 
     # --- what has to be read ----------------------------------------------------------------------
 
-    def _find_names(self) -> Steps:
-        if len(self._sums) > MAX_NAMED:
-            # With very many small namespaces, sampling would pick different ones in each count.
-            # Each would cost a disk read for its name, and add a series to the metrics.
-            total = sum([totals.size_bytes for totals in (self._other, *self._sums.values())])
-            self._keep_largest(MAX_NAMED, total / NAMED_SHARE)
-        unnamed = {hashed: totals for hashed, totals in self._sums.items() if totals.name is None}
-        wanted = {hashed: totals.example[1] for hashed, totals in unnamed.items() if totals.example}
-        fetched = yield from self._read([*wanted.values()], heads=True)
-        for hashed, below in wanted.items():
-            if isinstance(record := fetched[below.address], Record):
-                self._sums[hashed].name = namespace_of(record.key)
-            else:
-                self.state = None  # so the next count is not left out
-        self.names = {h: totals.name for h, totals in self._sums.items() if totals.name is not None}
+    def _read_namespace_names(self) -> Steps:
+        """Learn the names of the namespaces that are known only by hash, from one entry of each."""
+        if len(self._totals) > MAX_NAMED:
+            self._merge_small_namespaces()
 
-    def _find_big_keys(self) -> Steps:
-        """Read the keys of the largest values, one at a time so as to leave the disk to clients."""
-        sizes: dict[bytes, int] = {}
-        for size_bytes, key, below in sorted(self._candidates):
-            if key:
-                sizes[key] = round(size_bytes)
-                continue
-            record = (yield from self._read([below], heads=False))[below.address]
+        examples = {
+            namespace_hash: totals.example.location
+            for namespace_hash, totals in self._totals.items()
+            if totals.name is None and totals.example is not None
+        }
+        records = yield from self._read(list(examples.values()), heads=True)
+
+        for namespace_hash, location in examples.items():
+            record = records[location.address]
             if isinstance(record, Record):
-                sizes[record.key] = max(len(record.value), sizes.get(record.key, 0))
-                yield KEY_US * len(record.value) / 1024
-        self.big = tuple(pair for pair in sizes.items() if not is_internal(pair[0]))
+                self._totals[namespace_hash].name = namespace_of(record.key)
+            else:
+                self.state = None  # The read has failed, so this count must be repeated.
 
-    def _read(self, wanted: list[NeedsFetch], heads: bool) -> Generator[float, None, Fetched]:
-        fetched: Fetched = {}
-        ended: list[float] = []
-        reading = Reading(wanted, fetched, ended.append, self._now + TIMEOUT_S, heads)
+        self.names = {
+            namespace_hash: totals.name
+            for namespace_hash, totals in self._totals.items()
+            if totals.name is not None
+        }
+
+    def _merge_small_namespaces(self) -> None:
+        """Stop listing the namespaces that hold only a tiny share of the bytes.
+
+        With very many small namespaces, sampling would pick different ones in each count. Each
+        would cost a disk read for its name, and add a series to the metrics.
+        """
+        all_totals = (self._unnamed_totals, *self._totals.values())
+        total_bytes = sum(totals.size_bytes for totals in all_totals)
+        self._keep_largest(MAX_NAMED, min_bytes=total_bytes / NAMED_SHARE)
+
+    def _read_largest_keys(self) -> Steps:
+        """Read the keys of the largest values, one at a time so as to leave the disk to clients."""
+        sizes_by_key: dict[bytes, int] = {}
+        for candidate in sorted(self._candidates):
+            if candidate.key:
+                sizes_by_key[candidate.key] = round(candidate.size_bytes)
+                continue
+
+            records = yield from self._read([candidate.packed], heads=False)
+            record = records[candidate.packed.address]
+            if isinstance(record, Record):
+                value_bytes = len(record.value)
+                sizes_by_key[record.key] = max(value_bytes, sizes_by_key.get(record.key, 0))
+                yield KEY_US * value_bytes / 1024  # A KiB takes about as long as a key.
+
+        self.big = tuple((key, size) for key, size in sizes_by_key.items() if not is_internal(key))
+
+    def _read(self, locations: list[NeedsFetch], heads: bool) -> Generator[float, None, Fetched]:
+        """Read entries from the warm tier or the disk, and return them by address.
+
+        With ``heads``, only their keys and metadata are needed.
+        """
+        records: Fetched = {}
+        finished_at: list[float] = []  # The callback appends the time when the reads have ended.
+        reading = Reading(
+            wanted=locations,
+            fetched=records,
+            then=finished_at.append,
+            until=self._now + TIMEOUT_S,
+            heads=heads,
+        )
         self._reads.start(reading, self._now)
-        while not ended:
-            yield inf
-        return fetched
+
+        while not finished_at:
+            yield WAITING_FOR_DISK
+        return records
 
 
-def _pieces(items: Sequence[bytes], size: int = PIECE) -> Iterator[Sequence[bytes]]:
-    return (items[at : at + size] for at in range(0, len(items), size))
+def _may_miss_entries(store: EntryStore, slots: Sequence[int]) -> bool:
+    """Return whether a count of these slots would miss entries that are absent or unreadable."""
+    if store.is_loading or any(store.completeness.may_lack(slot) for slot in slots):
+        return True
+
+    liveness = zip(TIER_INDEXES, store.tier_health.live, strict=True)
+    failed_tiers = [tier_index for tier_index, live in liveness if live == NOT_LIVE]
+    return any(store.count(tier_index) > 0 for tier_index in failed_tiers)
+
+
+def _in_batches(keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    return (keys[start : start + BATCH_KEYS] for start in range(0, len(keys), BATCH_KEYS))

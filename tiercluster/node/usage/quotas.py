@@ -1,7 +1,7 @@
 """Enforces namespace quotas by evicting entries that exceed this node's fraction of each quota.
 
-A round is one pass that measures a namespace and evicts its excess. An entry's rank is its place in
-the eviction order. Its worth is the computing time that it saves per byte. The ledger keeps a
+A round is one pass that measures a namespace and evicts its excess. An entry's rank is its position
+in the eviction order. Its worth is the computing time that it saves per byte. The ledger keeps a
 node's persistent entries on disk.
 
     writes add up --> a round: count --above the share--> evict large values, and then entries
@@ -41,12 +41,12 @@ from tiercluster.node.store.ledger.ledger_table import address_of
 from tiercluster.node.store.ledger.worths import band_in
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.tables.key_hashes import SHARED
-from tiercluster.node.store.tables.packed_index import SIZES, PackedIndex
+from tiercluster.node.store.tables.packed_index import SIZES, Leaf, PackedIndex
 from tiercluster.operations.ranking import BANDS_AN_OCTAVE, is_valuable
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT
 
-from .census import KEY_US, PIECE, STEP_US, Steps
+from .census import BATCH_KEYS, KEY_US, STEP_US, Steps
 
 MAX_SAMPLE = 1024  # ranks of one kind of entries
 MAX_KEPT_ENTRIES = 50_000  # of one kind, from the count to the eviction; more are looked up again
@@ -58,10 +58,37 @@ WRITER_US = 10_000  # that one write may have to do
 PERIOD_S = 1.0  # at least, between two routine rounds of one namespace
 TIME_SHARE = 0.02  # that all routine rounds together may take
 LISTED_KEYS = 256  # in a page of the shared namespaces
+# How far writes may exceed a quota, in multiples of `Account.slack_bytes`.
+SLACKS_BEFORE_ROUND = 1
+SLACKS_BEFORE_REFUSAL = 2
 
-_CHARGED = tuple(size + ENTRY_BYTES for size in SIZES)
+_CHARGED_BYTES = tuple(size + ENTRY_BYTES for size in SIZES)
 _PINNED = 1 << 63  # added to the rank of an entry that is to be evicted last
-_MERITS_AN_OCTAVE = 1024
+_MERITS_PER_OCTAVE = 1024
+
+# An entry's address or rank, its key hash and its size class, as `PackedIndex` lists them.
+_IndexEntry = tuple[int, int, int]
+# Evicts an entry, given its slot, rank and key hash. Returns whether the entry was still alive.
+_EvictIndexed = Callable[[int, int, int], bool]
+
+
+class _StoreState(NamedTuple):
+    """A summary of the store. A change of it may change how much a namespace is charged."""
+
+    entry_count: int
+    hot_count: int
+    part_changes: int
+    map_version: int
+    unchecked_slot_count: int
+    unloaded_slot_count: int
+    is_ledger_open: bool
+
+
+class _LastRound(NamedTuple):
+    """When a namespace's last round began, and the state then; None if it must be repeated."""
+
+    began_at: float
+    store_state: _StoreState | None
 
 
 class Quotas(Job):
@@ -73,11 +100,15 @@ class Quotas(Job):
         self._walk = walk
         self._parts = parts
         self._accounts = store.accounts
-        self._rounds: dict[Account, Steps] = {}  # the next one first
-        self._last: dict[Account, tuple[float, object]] = {}  # when a round began, and the state
-        self._now = self._routine_at = 0.0
-        self._listing = iter(list[None]())
-        self._listed_epoch = -1
+        self._now = 0.0
+
+        self._rounds: dict[Account, Steps] = {}  # in progress; the first one gets the next step
+        self._last_rounds: dict[Account, _LastRound] = {}
+        self._routine_at = 0.0  # the earliest time for the next routine round
+
+        # The steps of `_charge_shared_entries`, and the store's epoch when they began.
+        self._shared_listing: Iterator[None] = iter(())
+        self._listed_epoch: int | None = None
 
     def use_map(self) -> None:
         """Recompute how many bytes of each cluster-wide namespace quota this node may store.
@@ -85,31 +116,53 @@ class Quotas(Job):
         That is proportional to the slots that the node holds. Call this after the store has learned
         its slots from the current tier map.
         """
-        accounts = self._accounts
-        tier_map = self._view.map
-        if not (accounts or tier_map.quotas):
+        limits = dict(self._view.map.quotas)
+        if not limits and not self._accounts:
             return
-        limits = dict(tier_map.quotas)
-        for account in [known for known in accounts.values() if known.name not in limits]:
-            del accounts[account.name], self._last[account]
-            self._rounds.pop(account, None)
-        # A member without slots may still be asked to stand in for a part.
-        share = len(self._store.kept) / SLOTS or 1
-        # Members take over the parts of a disk that is out at once, and its slots only when it has
-        # left the placement.
-        placed = [member for member in tier_map.serving if member.is_placed]
-        takers = sum(map(takes_parts, placed))
-        factor = min(len(placed) / takers if takers else 1, 1 / share)
-        for name, limit_bytes in limits.items():
-            if name not in accounts:
-                accounts[name] = Account(name)
-                self._listed_epoch = -1
-            account = accounts[name]
-            sizes = (limit_bytes, int(limit_bytes * share), factor)
-            if account.resize(sizes, self._view.applied_at):
+
+        for account in list(self._accounts.values()):
+            if account.name not in limits:
+                del self._accounts[account.name]
+                del self._last_rounds[account]
                 self._rounds.pop(account, None)
-                self._last[account] = (-inf, None)
-                self._routine_at = 0.0
+
+        # A member without slots may still be asked to store a part of a large value for another.
+        slot_count = len(self._store.kept)
+        slot_share = slot_count / SLOTS if slot_count else 1
+        part_factor = self._compute_part_factor(slot_share)
+
+        for name, limit_bytes in limits.items():
+            self._set_limit(name, limit_bytes, slot_share, part_factor)
+
+    def _compute_part_factor(self, slot_share: float) -> float:
+        """Return by what factor this node's share of large values exceeds its share of the slots.
+
+        When a disk fails, the other members take over its parts of large values at once, but its
+        slots only later.
+        """
+        placed_members = [member for member in self._view.map.serving if member.is_placed]
+        members_taking_parts = [member for member in placed_members if takes_parts(member)]
+        if not members_taking_parts:
+            return 1
+
+        factor = len(placed_members) / len(members_taking_parts)
+        return min(factor, 1 / slot_share)  # No node needs more than the whole quota.
+
+    def _set_limit(
+        self, namespace: bytes, limit_bytes: int, slot_share: float, part_factor: float
+    ) -> None:
+        """Create or update the account of a namespace. If its limits change, measure it again."""
+        if namespace not in self._accounts:
+            self._accounts[namespace] = Account(namespace)
+            self._listed_epoch = None
+
+        account = self._accounts[namespace]
+        share_bytes = int(limit_bytes * slot_share)
+        has_changed = account.resize((limit_bytes, share_bytes, part_factor), self._view.applied_at)
+        if has_changed:
+            self._rounds.pop(account, None)
+            self._last_rounds[account] = _LastRound(began_at=-inf, store_state=None)
+            self._routine_at = 0.0
 
     def usages(self) -> tuple[Usage, ...]:
         """Return the limit, use, evictions and refusals of each namespace that has a quota.
@@ -132,23 +185,30 @@ class Quotas(Job):
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._accounts and self._store.holds_slots and (self._rounds or self._ahead(1)))
+        """Whether a namespace is being measured, or recent writes may have exceeded its quota."""
+        if not (self._accounts and self._store.holds_slots):
+            return False
+        return bool(self._rounds or self._accounts_over_quota(SLACKS_BEFORE_ROUND))
 
     def is_ready(self, now: float) -> bool:
         """Return whether eviction is urgent, because writes have run far beyond a quota.
 
         Writes that arrive by replication cannot be refused.
         """
-        return bool(self._accounts and self._store.holds_slots and self._ahead(2))
+        if not (self._accounts and self._store.holds_slots):
+            return False
+        return bool(self._accounts_over_quota(SLACKS_BEFORE_REFUSAL))
 
     def _counted_bytes(self, account: Account) -> float:
+        """Return the bytes of a namespace's entries, as last measured, and of its large values."""
         return max(account.entry_bytes, 0) + self._store.parts.bytes_by_namespace[account.name]
 
     def _free_bytes(self, account: Account) -> float:
+        """Return the room for entries that a namespace had when last measured; negative if none."""
         part_bytes = self._store.parts.bytes_by_namespace[account.name]
         return account.max_entry_bytes(part_bytes) - max(account.entry_bytes, 0)
 
-    def _is_ahead(self, account: Account, slacks: int) -> bool:
+    def _may_be_over_quota(self, account: Account, slacks: int) -> bool:
         """Return whether writes since a namespace was last measured may have overrun its quota.
 
         An excess of up to ``slacks`` times ``account.slack_bytes`` is tolerated.
@@ -156,93 +216,154 @@ class Quotas(Job):
         free_bytes = max(self._free_bytes(account), 0)
         return account.written_bytes > free_bytes + slacks * account.slack_bytes
 
-    def _ahead(self, slacks: int) -> list[Account]:
-        written = (account for account in self._accounts.values() if account.written_bytes)
-        return [account for account in written if self._is_ahead(account, slacks)]
+    def _accounts_over_quota(self, slacks: int) -> list[Account]:
+        """Return the accounts whose recent writes may exceed their quota by more than the slack."""
+        return [
+            account
+            for account in self._accounts.values()
+            if account.written_bytes and self._may_be_over_quota(account, slacks)
+        ]
 
     def admits(self, keys: Sequence[bytes], now: float) -> bool:
         """Return whether the quotas let a client write these encoded keys now.
 
         If a namespace is over its quota, this call first does up to WRITER_US of eviction work.
         """
+        # Hot path: this gives each account once, and None for keys without a quota.
         for account in dict.fromkeys(map(self._accounts.of, keys)):
-            if account and self._is_ahead(account, 1):
-                self._step(account, WRITER_US, now)
-                if self._is_ahead(account, 2):
-                    account.note_refused()
-                    return False
+            if account is None or not self._may_be_over_quota(account, SLACKS_BEFORE_ROUND):
+                continue
+
+            self._advance_round(account, WRITER_US, now)
+            if self._may_be_over_quota(account, SLACKS_BEFORE_REFUSAL):
+                account.note_refused()
+                return False
+
         return True
 
     def tick(self, now: float) -> None:
+        """Do one step of measuring and evicting, for the namespace that needs it most."""
         if not (self._accounts and self._store.holds_slots):
             return
-        store = self._store
-        is_settled = not (store.unchecked or store.ledger_index.unloaded)
-        if is_settled and self._listed_epoch != store.epoch:
-            self._listing = self._list_shared()
-            self._listed_epoch = store.epoch
-        self._now = now
-        next(self._listing, None)
-        for account in self._ahead(1):
-            self._rounds.setdefault(account, self._round(account))
-        if due := [*self._rounds] or self._routine(now):
-            self._step(due[0], STEP_US, now)
 
-    def _routine(self, now: float) -> list[Account]:
+        self._now = now
+        self._advance_shared_listing()
+
+        for account in self._accounts_over_quota(SLACKS_BEFORE_ROUND):
+            if account not in self._rounds:
+                self._rounds[account] = self._run_round(account)
+
+        if self._rounds:
+            waiting_accounts = list(self._rounds)
+        else:
+            waiting_accounts = self._accounts_due_for_routine_round(now)
+
+        if waiting_accounts:
+            self._advance_round(waiting_accounts[0], STEP_US, now)
+
+    def _advance_shared_listing(self) -> None:
+        """Take one step of charging internal entries, starting again when slots have changed."""
+        store = self._store
+        are_all_entries_visible = not store.unchecked and not store.ledger_index.unloaded
+        if are_all_entries_visible and self._listed_epoch != store.epoch:
+            self._shared_listing = self._charge_shared_entries()
+            self._listed_epoch = store.epoch
+
+        next(self._shared_listing, None)
+
+    def _accounts_due_for_routine_round(self, now: float) -> list[Account]:
         """Return the namespaces whose size is due to be measured again, longest waiting first."""
-        rested = [
-            (account, state)
-            for account, (began, state) in self._last.items()
-            if now >= max(began + PERIOD_S, self._routine_at)
-        ]
-        if not rested:
+        if now < self._routine_at:
             return []
-        current = self._state
-        due = [account for account, state in rested if account.written_bytes or state != current]
-        return sorted(due, key=lambda account: self._last[account][0])
+
+        store_state = self._store_state
+        due_accounts = []
+        for account, last_round in self._last_rounds.items():
+            is_old_enough = now >= last_round.began_at + PERIOD_S
+            if is_old_enough and (account.written_bytes or last_round.store_state != store_state):
+                due_accounts.append(account)
+
+        return sorted(due_accounts, key=lambda account: self._last_rounds[account].began_at)
 
     @property
-    def _state(self) -> object:
+    def _store_state(self) -> _StoreState:
+        """A summary of the store, by which to tell whether it has changed since the last round."""
         store = self._store
-        hidden = len(store.unchecked), len(store.ledger_index.unloaded), store.ledger_index.is_open
-        return store.held, store.count(HOT), store.parts.changes, self._view.version, hidden
+        return _StoreState(
+            entry_count=store.held,
+            hot_count=store.count(HOT),
+            part_changes=store.parts.changes,
+            map_version=self._view.version,
+            unchecked_slot_count=len(store.unchecked),
+            unloaded_slot_count=len(store.ledger_index.unloaded),
+            is_ledger_open=store.ledger_index.is_open,
+        )
 
-    def _step(self, account: Account, max_us: float, now: float) -> None:
+    def _advance_round(self, account: Account, max_us: float, now: float) -> None:
+        """Spend about ``max_us`` microseconds on measuring a namespace and evicting its excess."""
         self._now = now
-        steps = self._rounds.pop(account, None) or self._round(account)
+        steps = self._rounds.pop(account, None)
+        if steps is None:
+            steps = self._run_round(account)
+
+        remaining_us = max_us
         for work_us in steps:
-            if (max_us := max_us - work_us) <= 0:
-                self._rounds[account] = steps
+            remaining_us -= work_us
+            if remaining_us <= 0:
+                self._rounds[account] = steps  # Continue later, after the other namespaces.
                 return
 
     # --- a round ----------------------------------------------------------------------------------
 
-    def _round(self, account: Account) -> Steps:
-        began = self._now
-        state = self._state
+    def _run_round(self, account: Account) -> Steps:
+        """Measure a namespace and evict its excess, yielding the microseconds of each step."""
+        began_at = self._now
+        store_state = self._store_state
         written_bytes = account.written_bytes
-        entries = _Entries(self._store, account, lambda: self._now)
-        work_us = yield from entries.choose_spared()
-        # Hot comes last, so that an entry that is demoted meanwhile is not counted twice.
-        indexed = (entries.packed, entries.persistent)
-        kinds = [_Ranking(chunks, MAX_KEPT_ENTRIES) for chunks in indexed]
-        kinds += _Ranking(entries.shared), _Ranking(entries.hot, MAX_KEPT_ENTRIES)
-        for kind in kinds:
-            work_us += yield from kind.count()
-        account.note_count(sum([kind.size_bytes for kind in kinds]), written_bytes)
-        if self._free_bytes(account) < 0:
-            state = None  # so that another round follows
-            room_bytes = account.max_entry_bytes(self._parts.room.trim(account, self._now))
-            if account.entry_bytes > room_bytes:
-                # A ledger that takes no changes frees nothing, so the log must leave it its room.
-                fixed_bytes = 0 if self._store.ledger_index.is_open else kinds.pop(1).size_bytes
-                yield from _evict(account, kinds, room_bytes * (1 - 1 / SLACK_SHARE), fixed_bytes)
-        else:
-            account.note_over(inf)
-        self._last[account] = began, state
-        self._routine_at = self._now + work_us / 1e6 / TIME_SHARE
 
-    def _list_shared(self) -> Iterator[None]:
+        entries = _Entries(self._store, account, clock=lambda: self._now)
+        work_us = yield from entries.choose_spared()
+
+        areas = _Areas(
+            packed=_Ranking(entries.packed, MAX_KEPT_ENTRIES),
+            persistent=_Ranking(entries.persistent, MAX_KEPT_ENTRIES),
+            shared=_Ranking(entries.shared),
+            hot=_Ranking(entries.hot, MAX_KEPT_ENTRIES),
+        )
+        for area in areas:
+            work_us += yield from area.count()
+        account.note_count(sum(area.size_bytes for area in areas), written_bytes)
+
+        if self._free_bytes(account) < 0:
+            yield from self._evict_excess(account, areas)
+            self._last_rounds[account] = _LastRound(began_at, store_state=None)  # Measure again.
+        else:
+            account.note_over(since=inf)
+            self._last_rounds[account] = _LastRound(began_at, store_state)
+
+        # Pause for so long that routine rounds take only TIME_SHARE of the time.
+        work_s = work_us / 1e6
+        self._routine_at = self._now + work_s / TIME_SHARE
+
+    def _evict_excess(self, account: Account, areas: _Areas) -> Steps:
+        """Bring a namespace below its quota, by evicting first large values and then entries."""
+        large_value_bytes = self._parts.room.trim(account, self._now)
+        room_bytes = account.max_entry_bytes(large_value_bytes)
+        if account.entry_bytes <= room_bytes:
+            return
+
+        if self._store.ledger_index.is_open:
+            lower_areas = [areas.packed, areas.persistent, areas.shared]
+            fixed_bytes = 0.0
+        else:
+            # The persistent entries cannot be evicted now, so the others must leave room for them.
+            lower_areas = [areas.packed, areas.shared]
+            fixed_bytes = areas.persistent.size_bytes
+
+        target_bytes = room_bytes * (1 - 1 / SLACK_SHARE)
+        yield from _evict(account, areas.hot, lower_areas, target_bytes, fixed_bytes)
+
+    def _charge_shared_entries(self) -> Iterator[None]:
         """Charge uncounted internal entries (those in SHARED) to their namespaces' quotas.
 
         These entries are leases on uploads and records about cached functions. They are uncounted
@@ -252,45 +373,65 @@ class Quotas(Job):
         for prefix in SHARED:
             position = 0
             while position != END:
-                slots = self._store.kept
-                ended = list[float]()
-                page = Listing(prefix, slots, position, heads=False, most=LISTED_KEYS)
-                self._walk.read(page, ended.append, self._now)
-                yield
-                while not ended:
+                page = Listing(prefix, self._store.kept, position, heads=False, most=LISTED_KEYS)
+                finished_at: list[float] = []  # The callback appends the time when it has read.
+                self._walk.read(page, finished_at.append, self._now)
+
+                yield  # Read at most one page in each tick.
+                while not finished_at:
                     yield
-                for record in (*page.fetched.values(), *(entry.record for _, entry in page.hot)):
-                    if isinstance(record, Record):
-                        account = self._accounts.of(record.key)
-                        if account and record.key not in account.shared:
-                            self._accounts.charge((record.key,), (record.value,))
+
+                self._charge_page(page)
                 position = page.end
 
+    def _charge_page(self, page: Listing) -> None:
+        """Charge the internal entries of one page of a scan, unless they are counted already."""
+        hot_records = [entry.record for _, entry in page.hot]
+        for record in (*page.fetched.values(), *hot_records):
+            if not isinstance(record, Record):
+                continue  # It could not be read.
 
-def _evict(account: Account, kinds: list[_Ranking], max_bytes: float, fixed_bytes: float) -> Steps:
-    """Evict a namespace's entries down to ``max_bytes``, divided among the places that hold them.
+            account = self._accounts.of(record.key)
+            if account is not None and record.key not in account.shared:
+                self._accounts.charge((record.key,), (record.value,))
 
-    Each of ``kinds`` covers one such place, with the hot tier last. Protected persistent entries,
-    which are expensive to recompute or often read, get their room first. The hot tier comes next,
-    because it has the newest and most read entries. The ages of the other kinds cannot be compared,
-    so each may claim an equal share of the rest, less the ``fixed_bytes`` that cannot be evicted.
+
+def _evict(
+    account: Account, hot: _Ranking, lower: list[_Ranking], max_bytes: float, fixed_bytes: float
+) -> Steps:
+    """Evict a namespace's entries down to ``max_bytes``, divided among the storage areas.
+
+    Args:
+        account: The namespace's account.
+        hot: Its entries in the hot tier.
+        lower: Its entries in each of the other areas.
+        max_bytes: How much may remain.
+        fixed_bytes: The size of further entries that cannot be evicted.
     """
-    *lower, hot = kinds
-    spared = {kind: min(kind.pinned_bytes, SPARED_SHARE * max_bytes) for kind in lower}
-    max_bytes -= sum(spared.values())
-    left_bytes = max(max_bytes - hot.size_bytes - fixed_bytes, 0)
-    for at, kind in enumerate(sorted(lower, key=lambda kind: kind.size_bytes - spared[kind])):
-        allowed_bytes = min(kind.size_bytes - spared[kind], left_bytes / (len(lower) - at))
-        left_bytes -= allowed_bytes
-        yield from kind.shrink(account, spared[kind] + allowed_bytes)
-    yield from hot.shrink(account, max_bytes)
+    # Protected entries, which are expensive to recompute or frequently read, get their room first.
+    protected_bytes = {area: min(area.pinned_bytes, SPARED_SHARE * max_bytes) for area in lower}
+    unprotected_room = max_bytes - sum(protected_bytes.values())
+
+    # The hot tier comes next, because it has the newest and most frequently read entries.
+    remaining_room = max(unprotected_room - hot.size_bytes - fixed_bytes, 0)
+
+    # Ages cannot be compared between the other areas, so each may claim an equal share of the rest.
+    # Going from the smallest to the largest passes on the room that an area does not need.
+    smallest_first = sorted(lower, key=lambda area: area.size_bytes - protected_bytes[area])
+    for done_count, area in enumerate(smallest_first):
+        equal_share = remaining_room / (len(lower) - done_count)
+        allowed_bytes = min(area.size_bytes - protected_bytes[area], equal_share)
+        remaining_room -= allowed_bytes
+        yield from area.shrink(account, protected_bytes[area] + allowed_bytes)
+
+    yield from hot.shrink(account, unprotected_room)
 
 
 class _Chunk(NamedTuple):
     """A snapshot of a small batch of a namespace's entries, as candidates for eviction.
 
     Attributes:
-        ranks: Each entry's place in the eviction order. The lowest is evicted first.
+        ranks: Each entry's position in the eviction order. The lowest is evicted first.
         sizes: The bytes that each entry is charged.
         handles: What ``evict`` needs to find each entry.
         evict: Takes an entry's rank and handle, and returns whether the entry was still alive.
@@ -312,15 +453,15 @@ class _Ranking:
 
     Args:
         chunks: Starts a pass over the entries.
-        max_kept: With at most this many entries, eviction reuses the chunks of the count instead of
+        max_saved_entries: With at most this many entries, eviction reuses the chunks of the count instead of
             making a second pass. Their ``evict`` must then spare entries that were written since.
     """
 
-    def __init__(self, chunks: Callable[[], Iterator[_Chunk]], max_kept: int = 0) -> None:
+    def __init__(self, chunks: Callable[[], Iterator[_Chunk]], max_saved_entries: int = 0) -> None:
         self._chunks = chunks
-        self._max_kept = max_kept
-        self._kept = list[_Chunk]()
-        self._sample: list[tuple[int, float]] = []
+        self._max_saved_entries = max_saved_entries
+        self._saved_chunks = list[_Chunk]()
+        self._sample: list[tuple[int, float]] = []  # the rank and the size of some entries
         self.size_bytes = 0.0
         self.pinned_bytes = 0.0
 
@@ -329,52 +470,84 @@ class _Ranking:
 
         This yields the estimated microseconds of work after each batch, and returns their total.
         """
-        stride = 1
-        seen = 0
-        total_us = 0.0
+        entry_count = 0
+        total_work_us = 0.0
+        sample_stride = 1  # One of every so many entries is sampled.
+
         for chunk in self._chunks():
-            ranks, sizes, _, _, work_us = chunk
-            some = slice(-seen % stride, None, stride)
-            seen = seen + len(ranks)
-            self._kept.append(chunk)
-            if seen > self._max_kept:
-                self._kept.clear()
-            self.size_bytes += sum(sizes)
-            self.pinned_bytes += sum(compress(sizes, map(_PINNED.__le__, ranks)))
-            self._sample += zip(ranks[some], sizes[some], strict=True)
+            # Continue the stride where the previous chunk has left it.
+            sampled = slice(-entry_count % sample_stride, None, sample_stride)
+            self._sample += zip(chunk.ranks[sampled], chunk.sizes[sampled], strict=True)
             if len(self._sample) > MAX_SAMPLE:
                 self._sample = self._sample[::2]
-                stride = 2 * stride
-            total_us += work_us
-            yield work_us
-        return total_us
+                sample_stride *= 2
+
+            self.size_bytes += sum(chunk.sizes)
+            # Hot path: sums the sizes of the entries whose rank is at least _PINNED.
+            self.pinned_bytes += sum(compress(chunk.sizes, map(_PINNED.__le__, chunk.ranks)))
+
+            entry_count += len(chunk.ranks)
+            if entry_count <= self._max_saved_entries:
+                self._saved_chunks.append(chunk)
+            else:
+                self._saved_chunks.clear()
+
+            total_work_us += chunk.work_us
+            yield chunk.work_us
+
+        return total_work_us
 
     def shrink(self, account: Account, max_bytes: float) -> Steps:
         """Evict the entries of lowest priority, in steps, until about ``max_bytes`` remain."""
         if self.size_bytes <= max_bytes:
             return
-        highest = self.highest_beyond(max_bytes)
-        for ranks, sizes, handles, evict, work_us in self._kept or self._chunks():
-            due = [at for at, rank in enumerate(ranks) if rank <= highest]
-            for at in due:
-                was_there = evict(ranks[at], handles[at])
-                account.note_evicted(1 if was_there else 0, sizes[at])
-                self.size_bytes -= sizes[at]
+
+        cutoff_rank = self.estimate_cutoff(max_bytes)
+        # If there were too many entries to save when they were counted, list them again.
+        chunks = self._saved_chunks or self._chunks()
+
+        for ranks, sizes, handles, evict, work_us in chunks:
+            victims = [index for index, rank in enumerate(ranks) if rank <= cutoff_rank]
+            for index in victims:
+                was_alive = evict(ranks[index], handles[index])
+                account.note_evicted(count=1 if was_alive else 0, entry_bytes=sizes[index])
+
+                self.size_bytes -= sizes[index]
                 if self.size_bytes <= max_bytes:
                     return
-            yield work_us + LOOKUP_US * len(due)
 
-    def highest_beyond(self, max_bytes: float) -> float:
+            yield work_us + LOOKUP_US * len(victims)
+
+    def estimate_cutoff(self, max_bytes: float) -> float:
         """Estimate the priority up to which entries must be evicted so that ``max_bytes`` remain.
 
         Entries with a lower priority are evicted first. The result is -inf if all entries fit.
         """
         if self.size_bytes <= max_bytes:
             return -inf
-        share = 1 - max_bytes / self.size_bytes
-        ranks, sizes = zip(*sorted(self._sample), strict=True)
-        sums = [*accumulate(sizes)]
-        return next(compress(ranks, (total > share * sums[-1] for total in sums)), inf)
+
+        sample = sorted(self._sample)
+        ranks = [rank for rank, _ in sample]
+        cumulative_bytes = list(accumulate(size_bytes for _, size_bytes in sample))
+        excess_share = 1 - max_bytes / self.size_bytes
+        excess_in_sample = excess_share * cumulative_bytes[-1]
+
+        for rank, bytes_up_to_rank in zip(ranks, cumulative_bytes, strict=True):
+            if bytes_up_to_rank > excess_in_sample:
+                return rank
+        return inf
+
+
+class _Areas(NamedTuple):
+    """A namespace's entries in each storage area, in the order in which they are counted.
+
+    The hot tier comes last, so that an entry that is demoted meanwhile is not counted twice.
+    """
+
+    packed: _Ranking
+    persistent: _Ranking
+    shared: _Ranking
+    hot: _Ranking
 
 
 class _Entries:
@@ -387,16 +560,23 @@ class _Entries:
         self._store = store
         self._account = account
         self._clock = clock
-        own = Space(account.name).all_prefixes()
+
+        # The namespace's keys have several prefixes. The first is that of the user's own keys.
+        own_prefixes = Space(account.name).all_prefixes()
+        self._hash_ranges = [store.hashes.hash_range_of(prefix) for prefix in own_prefixes]
         scope = scope_prefix(account.name).encode()
-        # The range of index hashes for each prefix; the first is that of the user's own keys.
-        self._key_hashes = [*map(store.hashes.hash_range_of, own)]
-        self._prefixes = *own, *(prefix + scope for prefix in SHARED)
-        free_bytes = account.max_entry_bytes(store.parts.bytes_by_namespace[account.name])
-        self._is_full = account.entry_bytes + account.written_bytes > free_bytes
+        shared_prefixes = [prefix + scope for prefix in SHARED]
+        self._key_prefixes = (*own_prefixes, *shared_prefixes)
+        self._user_prefix = self._key_prefixes[0]
+        self._user_hashes = self._hash_ranges[0]
+
+        large_value_bytes = store.parts.bytes_by_namespace[account.name]
+        max_entry_bytes = account.max_entry_bytes(large_value_bytes)
+        self._is_full = account.entry_bytes + account.written_bytes > max_entry_bytes
+        self._room_bytes = max(max_entry_bytes, 0) * (1 - 1 / SLACK_SHARE)
+
         self._is_hot_counted = False
         self._expired_bytes = 0.0
-        self._room_bytes = max(free_bytes, 0) * (1 - 1 / SLACK_SHARE)
         self._last_row = store.ledger_index.last_row
         self._spared_above = inf  # ledger rows with a higher `_merit` are evicted last
 
@@ -409,37 +589,46 @@ class _Entries:
         Returns:
             The work done, in estimated microseconds.
         """
-        if not self._store.budget.ranking.rows.valuable:
+        has_valuable_entries = bool(self._store.budget.ranking.rows.valuable)
+        if not has_valuable_entries:
             self._account.note_valuable(0.0)
             return 0.0
-        valuable = _Ranking(self._valuable)
-        work_us = yield from valuable.count()
-        self._account.note_valuable(valuable.size_bytes)
-        if valuable.size_bytes:
-            self._spared_above = valuable.highest_beyond(SPARED_SHARE * self._room_bytes)
+
+        valuable_entries = _Ranking(self._list_valuable)
+        work_us = yield from valuable_entries.count()
+        self._account.note_valuable(valuable_entries.size_bytes)
+
+        if valuable_entries.size_bytes > 0:
+            max_protected_bytes = SPARED_SHARE * self._room_bytes
+            self._spared_above = valuable_entries.estimate_cutoff(max_protected_bytes)
         return work_us
 
-    def _valuable(self) -> Iterator[_Chunk]:
+    def _list_valuable(self) -> Iterator[_Chunk]:
         """Yield the scores and sizes of persistent entries that are expensive or often read.
 
         The caller uses them to decide which to protect from eviction. The internal entries that
         represent tags are left out: they would all qualify, whether their tags are in use or not.
         """
-        ledger = self._store.ledger_index
-        for slot in [*ledger.index.leaves]:
-            for leaf in ledger.index.leaves.get(slot, [])[:]:
-                is_current = leaf in ledger.index.leaves.get(slot, ())
-                own = self._key_hashes[:1]
-                rows = ledger.index.unexpired(leaf, own, self._clock()) if is_current else []
-                merits = list[int]()
-                sizes = list[float]()
-                for number, _, size in rows:
-                    if (merit := self._merit(slot << ROW_BITS | number)) is not None:
-                        merits.append(merit)
-                        sizes.append(_CHARGED[size])
-                yield _Chunk(merits, sizes, (), self._forget, LOOKUP_US + WORTH_US * len(rows))
+        ledger_index = self._store.ledger_index
+        for slot in list(ledger_index.index.leaves):
+            for leaf in list(ledger_index.index.leaves.get(slot, [])):
+                # The index may have dropped this section (leaf) since the last step.
+                rows = []
+                if leaf in ledger_index.index.leaves.get(slot, ()):
+                    rows = ledger_index.index.unexpired(leaf, [self._user_hashes], self._clock())
 
-    def _merit(self, id: int) -> int | None:
+                merits: list[int] = []
+                sizes: list[float] = []
+                for row_number, _key_hash, size_class in rows:
+                    merit = self._merit(slot << ROW_BITS | row_number)
+                    if merit is not None:
+                        merits.append(merit)
+                        sizes.append(_CHARGED_BYTES[size_class])
+
+                work_us = LOOKUP_US + WORTH_US * len(rows)
+                yield _Chunk(merits, sizes, handles=(), evict=self._forget, work_us=work_us)
+
+    def _merit(self, row_id: int) -> int | None:
         """Score how much a persistent entry deserves to be kept when its namespace is over quota.
 
         The score is the logarithm of the computing time that the entry saves per byte, divided by
@@ -448,62 +637,99 @@ class _Entries:
         Returns:
             None unless the entry is expensive to recompute or often read.
         """
-        band = band_in(self._store.ledger_index.worths.get(id))
+        # A band is the saved time per byte on a logarithmic scale.
+        band = band_in(self._store.ledger_index.worths.get(row_id))
         if not is_valuable(band):
             return None
-        age = max(self._last_row - (id & ROW_MASK), 1)
-        return round(_MERITS_AN_OCTAVE * (band / BANDS_AN_OCTAVE - log2(age)))
+
+        # Rows are numbered as they are written, so the age is the number of later writes.
+        row_number = row_id & ROW_MASK
+        age = max(self._last_row - row_number, 1)
+        log2_worth = band / BANDS_AN_OCTAVE
+        return round(_MERITS_PER_OCTAVE * (log2_worth - log2(age)))
 
     @property
     def _spares_any(self) -> bool:
         return self._spared_above < inf
 
-    def _is_spared(self, id: int) -> bool:
-        merit = self._merit(id)
+    def _is_spared(self, row_id: int) -> bool:
+        """Return whether a persistent entry is valuable enough to be evicted last."""
+        merit = self._merit(row_id)
         return merit is not None and merit > self._spared_above
 
     def _is_pinned(self, key: bytes, flags: int, value: bytes) -> bool:
         """Return whether this hot entry is to be evicted only after all ordinary entries."""
         if pinned_for(key, flags, value):
             return True
-        may_be_spared = (
-            self._spares_any and flags & PERSISTENT and key.startswith(self._prefixes[0])
-        )
-        found = self._store.ledger_index.find(key, slot_of(key)) if may_be_spared else None
-        return found is not None and self._is_spared(found[0])
+
+        # Otherwise only a user's persistent value can be protected, if it is valuable enough.
+        if not (self._spares_any and flags & PERSISTENT and key.startswith(self._user_prefix)):
+            return False
+
+        row = self._store.ledger_index.find(key, slot_of(key))
+        if row is None:
+            return False
+        row_id, _expires = row
+        return self._is_spared(row_id)
 
     def hot(self) -> Iterator[_Chunk]:
-        """Yield the namespace's entries in the hot tier, to be evicted least recently used first.
-
-        If the namespace is at its limit, the first pass also decrements each entry's read counter.
-        """
+        """Yield the namespace's entries in the hot tier, to evict the least recently used first."""
         store = self._store
-        hot = self._store.hot
-        accounts = self._store.accounts
-        prefixes = self._prefixes
-        is_first = not self._is_hot_counted
+        hot = store.hot
+        prefixes = self._key_prefixes
+        is_first_pass = not self._is_hot_counted
         self._is_hot_counted = True
-        for start in range(0, len(hot.policy.keys), PIECE):
-            keys = [k for k in hot.policy.keys[start : start + PIECE] if k.startswith(prefixes)]
+
+        for start in range(0, len(hot.policy.keys), BATCH_KEYS):
+            batch = hot.policy.keys[start : start + BATCH_KEYS]
+            keys = [key for key in batch if key.startswith(prefixes)]
+
+            # Leave out the expired and hidden entries, whose position is 0.
             positions = store.visible_positions(keys, slots_of(keys), self._clock())
-            keys = [*compress(keys, positions)]
-            positions = [*filter(None, positions)]
-            freq = hot.policy.freq
-            used_at = accounts.used_at
-            accounts.cover(len(hot.values))
-            if is_first:
-                for position in filter(freq.__getitem__, positions):
-                    used_at[position] = accounts.clock
-                    if self._is_full:
-                        freq[position] -= 1
-            values = [hot.values[position] for position in positions]
-            ranks = [used_at[position] for position in positions]
-            pins = map(self._is_pinned, keys, map(hot.flags.__getitem__, positions), values)
-            for at in compress(range(len(positions)), pins):
-                ranks[at] += _PINNED
-            sizes = [len(k) + len(v) + ENTRY_BYTES for k, v in zip(keys, values, strict=True)]
-            each_us = KEY_US + LOOKUP_US if self._spares_any else KEY_US
-            yield _Chunk(ranks, sizes, keys, self._evict_hot, PIECE / 10 + each_us * len(keys))
+            keys = list(compress(keys, positions))
+            positions = [position for position in positions if position]
+
+            store.accounts.cover(len(hot.values))
+            if is_first_pass:
+                self._note_recent_reads(positions)
+            yield self._make_hot_chunk(keys, positions)
+
+    def _note_recent_reads(self, positions: list[int]) -> None:
+        """Update the time of last use of those hot entries whose read counter is above zero.
+
+        If the namespace is at its limit, also decrement the counters, so that the entries can age.
+        """
+        accounts = self._store.accounts
+        read_counts = self._store.hot.policy.freq
+        used_at = accounts.used_at
+
+        for position in positions:
+            if read_counts[position]:
+                used_at[position] = accounts.clock
+                if self._is_full:
+                    read_counts[position] -= 1
+
+    def _make_hot_chunk(self, keys: list[bytes], positions: list[int]) -> _Chunk:
+        """Rank a batch of hot entries by their last use, with the protected ones last."""
+        values = self._store.hot.values
+        flags = self._store.hot.flags
+        used_at = self._store.accounts.used_at
+        is_pinned = self._is_pinned
+
+        ranks = []
+        sizes = []
+        for key, position in zip(keys, positions, strict=True):
+            value = values[position]
+            rank = used_at[position]
+            if is_pinned(key, flags[position], value):
+                rank += _PINNED
+            ranks.append(rank)
+            sizes.append(len(key) + len(value) + ENTRY_BYTES)
+
+        filtering_us = BATCH_KEYS / 10
+        us_per_entry = KEY_US + LOOKUP_US if self._spares_any else KEY_US
+        work_us = filtering_us + us_per_entry * len(keys)
+        return _Chunk(ranks, sizes, handles=keys, evict=self._evict_hot, work_us=work_us)
 
     def _evict_hot(self, rank: int, key: bytes) -> bool:
         """Evict an entry of the hot tier to enforce a quota, and return whether that happened.
@@ -512,11 +738,14 @@ class _Entries:
         rewritten or moved to a lower tier is kept.
         """
         position = self._store.directory.positions[slot_of(key)].get(key, 0)
-        return (
-            position > 0
-            and self._store.accounts.used_at[position] == rank % _PINNED
-            and self._forget(rank, key)
-        )
+        if position <= 0:
+            return False  # It is no longer in the hot tier.
+
+        used_at_when_chosen = rank % _PINNED
+        if self._store.accounts.used_at[position] != used_at_when_chosen:
+            return False
+
+        return self._forget(rank, key)
 
     def shared(self) -> Iterator[_Chunk]:
         """Yield the namespace's bookkeeping entries in warm or on disk, to be evicted oldest first.
@@ -524,26 +753,47 @@ class _Entries:
         These are leases on uploads and records about cached functions, which are stored under the
         prefixes in SHARED.
         """
-        sizes = self._account.shared
-        keys = [*self._account.shared]
-        for start in range(0, len(keys), LISTED_KEYS):
-            some = [key for key in keys[start : start + LISTED_KEYS] if key in sizes]
-            lower = []
-            for key, slot in zip(some, slots_of(some), strict=True):
-                if self._store.has_expired_entry(key, slot, self._clock()):
-                    if not self._spares_expired(sizes[key]):
-                        self._store.forget(key, slot)
-                        del sizes[key]
-                elif (tier_index := self._store.tier_of(key, slot, self._clock())) in (WARM, COLD):
-                    lower.append(key)
-                elif tier_index != HOT:
-                    del sizes[key]
-            ranks = range(start, start + len(lower))
+        sizes_by_key = self._account.shared
+        all_keys = list(sizes_by_key)
+
+        for start in range(0, len(all_keys), LISTED_KEYS):
+            # Some keys may have been removed since the last step.
+            batch = [key for key in all_keys[start : start + LISTED_KEYS] if key in sizes_by_key]
+            keys = self._select_shared_below_hot(batch)
             yield _Chunk(
-                ranks, [sizes[key] for key in lower], lower, self._forget, LOOKUP_US * len(some)
+                ranks=range(start, start + len(keys)),
+                sizes=[sizes_by_key[key] for key in keys],
+                handles=keys,
+                evict=self._forget,
+                work_us=LOOKUP_US * len(batch),
             )
 
+    def _select_shared_below_hot(self, keys: list[bytes]) -> list[bytes]:
+        """Return those of the namespace's bookkeeping keys that are in the warm tier or on disk.
+
+        On the way, remove expired entries, and stop charging for entries that no longer exist.
+        """
+        store = self._store
+        sizes_by_key = self._account.shared
+
+        keys_below_hot = []
+        for key, slot in zip(keys, slots_of(keys), strict=True):
+            if store.has_expired_entry(key, slot, self._clock()):
+                if not self._may_keep_expired(sizes_by_key[key]):
+                    store.forget(key, slot)
+                    del sizes_by_key[key]
+                continue
+
+            tier_index = store.tier_of(key, slot, self._clock())
+            if tier_index in (WARM, COLD):
+                keys_below_hot.append(key)
+            elif tier_index != HOT:
+                del sizes_by_key[key]
+
+        return keys_below_hot
+
     def _forget(self, rank: int, key: bytes) -> bool:
+        """Evict an entry by its key, whatever its rank, and return True."""
         self._store.forget(key, slot_of(key))
         return True
 
@@ -559,67 +809,101 @@ class _Entries:
             packed.index.pop(slot, key_hash, address)
             return packed.release(address)
 
-        return self._indexed(lambda: packed.index, evict)
+        return self._list_indexed(lambda: packed.index, evict)
 
     def persistent(self) -> Iterator[_Chunk]:
         """Yield the namespace's persistent entries that are only on disk, as eviction candidates.
 
-        The oldest are evicted first, apart from those that are protected.
-
-        They count toward the quota only while the disk accepts writes.
+        The oldest are evicted first, apart from those that are protected. They count toward the
+        quota only while the disk accepts writes.
         """
-        ledger = self._store.ledger_index
-        counts = self._store.is_disk_writable
+        if not self._store.is_disk_writable:
+            return iter(())
+
+        ledger_index = self._store.ledger_index
 
         def evict(slot: int, rank: int, key_hash: int) -> bool:
+            if not ledger_index.is_open:
+                return False
+
+            row_number = rank % _PINNED
+            address = address_of(slot << ROW_BITS | row_number)
             # The row is only hidden until the disk has removed it, which keeps invariant I8.
-            return ledger.is_open and ledger.discard(
-                slot, address_of(slot << ROW_BITS | rank % _PINNED), range(key_hash, key_hash + 1)
-            )
+            return ledger_index.discard(slot, address, range(key_hash, key_hash + 1))
 
-        return self._indexed(lambda: ledger.index, evict) if counts else iter(())
+        return self._list_indexed(lambda: ledger_index.index, evict)
 
-    def _indexed(
-        self, index: Callable[[], PackedIndex], evict: Callable[[int, int, int], bool]
+    def _list_indexed(
+        self, get_index: Callable[[], PackedIndex], evict: _EvictIndexed
     ) -> Iterator[_Chunk]:
-        ledger = self._store.ledger_index
-        for slot in [*index().leaves]:
-            for leaf in index().leaves.get(slot, [])[:]:
-                is_current = leaf in index().leaves.get(slot, ())
-                expired = (
-                    index().expired(leaf, self._key_hashes, self._clock()) if is_current else []
-                )
-                for address, key_hash, size in expired:
-                    if not self._spares_expired(_CHARGED[size]):
-                        evict(slot, address, key_hash)
-                entries = (
-                    index().unexpired(leaf, self._key_hashes, self._clock()) if is_current else []
-                )
-                each_us = ENTRY_US
-                if index() is ledger.index:
-                    first = slot << ROW_BITS
-                    entries = [row for row in entries if not ledger.is_copied(first | row[0])]
-                    if self._spares_any:
-                        entries = [self._pinned_if_spared(slot, *entry) for entry in entries]
-                        each_us += WORTH_US
-                addresses, key_hashes, sizes = (
-                    zip(*entries, strict=True) if entries else ((), (), ())
-                )
-                yield _Chunk(
-                    addresses,
-                    [_CHARGED[at] for at in sizes],
-                    key_hashes,
-                    partial(evict, slot),
-                    LOOKUP_US * (1 + len(expired)) + each_us * len(entries),
-                )
+        """Yield the namespace's entries in a key index, one section (leaf) of the index at a time.
 
-    def _pinned_if_spared(
-        self, slot: int, number: int, key_hash: int, size: int
-    ) -> tuple[int, int, int]:
-        is_spared = key_hash in self._key_hashes[0] and self._is_spared(slot << ROW_BITS | number)
-        return number + _PINNED if is_spared else number, key_hash, size
+        ``get_index`` is called again for each leaf, because the store may replace its index between
+        two steps.
+        """
+        for slot in list(get_index().leaves):
+            for leaf in list(get_index().leaves.get(slot, [])):
+                index = get_index()
+                if leaf in index.leaves.get(slot, ()):
+                    yield self._make_leaf_chunk(index, slot, leaf, evict)
+                else:
+                    # The leaf has been dropped since the last step.
+                    yield _Chunk(
+                        ranks=(), sizes=(), handles=(), evict=self._forget, work_us=LOOKUP_US
+                    )
 
-    def _spares_expired(self, size_bytes: float) -> bool:
+    def _make_leaf_chunk(
+        self, index: PackedIndex, slot: int, leaf: Leaf, evict: _EvictIndexed
+    ) -> _Chunk:
+        """Remove the namespace's expired entries from a leaf of a key index, and list the others.
+
+        An entry's address serves as its rank, so the oldest entries are evicted first.
+        """
+        expired_entries = index.expired(leaf, self._hash_ranges, self._clock())
+        for address, key_hash, size_class in expired_entries:
+            if not self._may_keep_expired(_CHARGED_BYTES[size_class]):
+                evict(slot, address, key_hash)
+
+        entries = index.unexpired(leaf, self._hash_ranges, self._clock())
+        us_per_entry = ENTRY_US
+        if index is self._store.ledger_index.index:
+            entries = self._rank_persistent(slot, entries)
+            if self._spares_any:
+                us_per_entry += WORTH_US
+
+        # Hot path: `zip` turns the list of entries into one sequence for each field.
+        ranks, key_hashes, size_classes = zip(*entries, strict=True) if entries else ((), (), ())
+        return _Chunk(
+            ranks=ranks,
+            sizes=[_CHARGED_BYTES[size_class] for size_class in size_classes],
+            handles=key_hashes,
+            evict=partial(evict, slot),
+            work_us=LOOKUP_US * (1 + len(expired_entries)) + us_per_entry * len(entries),
+        )
+
+    def _rank_persistent(self, slot: int, rows: list[_IndexEntry]) -> list[_IndexEntry]:
+        """Prepare persistent entries for eviction, by replacing their row numbers with ranks.
+
+        Entries that are also in the hot tier are left out, because they are counted there.
+        """
+        is_copied_to_hot = self._store.ledger_index.is_copied
+        spares_any = self._spares_any
+        first_row_id = slot << ROW_BITS
+
+        entries = []
+        for row_number, key_hash, size_class in rows:
+            row_id = first_row_id | row_number
+            if is_copied_to_hot(row_id):
+                continue
+
+            rank = row_number
+            if spares_any and key_hash in self._user_hashes and self._is_spared(row_id):
+                rank += _PINNED
+            entries.append((rank, key_hash, size_class))
+
+        return entries
+
+    def _may_keep_expired(self, size_bytes: float) -> bool:
         """Count an expired entry's size, and return whether the entry may stay stored for now.
 
         Expired entries do not count toward the quota, but persistent and replicated ones are kept

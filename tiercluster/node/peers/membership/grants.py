@@ -204,7 +204,8 @@ class Grants:
         view = self._view
         if member.id == view.node:
             # Only our previous process counts, and only if other nodes could grant it a lease.
-            is_predecessor = member.process == view.predecessor
+            process_id = member.process or None  # A restored member has none.
+            is_predecessor = process_id == view.predecessor
             if not is_predecessor or len(view.grantors) <= 1:
                 return False
 
