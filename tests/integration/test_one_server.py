@@ -1,4 +1,4 @@
-"""A team follows the one-server guide. Each machine is a directory, with a port and a host name."""
+"""A team follows the one-server guide. Each machine has its own home, port and host name."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REPORT = "an expensive report for 2026\n"
 WITH_A_WORKER = """
 import argparse, concurrent.futures, multiprocessing, tiercluster
 
-cache = tiercluster.Client.from_env(nodes="10.0.0.1:7701", timeout=30)
+cache = tiercluster.connect()
 
 @cache.cached
 def only_pickle_stores():
@@ -46,6 +46,7 @@ if __name__ == "__main__":
 class Machines:
     def __init__(self, directory: Path, port: int, stack: ExitStack) -> None:
         self.directory, self._port, self._stack = directory, port, stack
+        self.exports = ""  # the guide's commands that set a laptop's variables
 
     def here(self, code: str) -> str:
         """With this test's addresses."""
@@ -56,8 +57,10 @@ class Machines:
         return output_of(command, variables, 2 * WAIT_TIMEOUT_S)
 
     def python(self, machine: str, code: str, line: str) -> str:
-        (self.directory / "job.py").write_text(self.here(code))
-        return self.sh(machine, "python ../job.py 2>log", TIERCLUSTER_CREDENTIALS=line)
+        (self.directory / machine).mkdir(exist_ok=True)
+        (self.directory / machine / "job.py").write_text(self.here(code))
+        exports = self.exports.replace("TOKEN", line)
+        return self.sh(machine, f"{exports}\npython job.py 2>log")
 
     def start(self, machine: str, command: str) -> Process:
         start = partial(spawn, *self._command(machine, f"exec {command}", {}))
@@ -71,7 +74,7 @@ class Machines:
     ) -> tuple[list[str], dict[str, str]]:
         (home := self.directory / machine).mkdir(exist_ok=True)
         path = f"{Path(sys.executable).parent}:/usr/bin:/bin"
-        variables = environment(PATH=path, TIERCLUSTER_HOST=machine, **env)
+        variables = environment(PATH=path, HOME=str(home), TIERCLUSTER_HOST=machine, **env)
         return ["bash", "-ec", f"cd {home}\n{self.here(commands)}"], variables
 
 
@@ -82,7 +85,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_path: Path) -> None:
-    begin, job, export, join, wait, leave = left_to(
+    begin, machines.exports, job, export, join, wait, leave = left_to(
         "test_the_guide_leads_to_a_hit_and_to_three_voters"
     )
     keygen, start = begin.splitlines()
@@ -119,7 +122,8 @@ def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_pa
 
     with Client(nodes, credentials=line, timeout=WAIT_TIMEOUT_S) as client:
         assert client.get_many(values) == values
-    assert machines.python("colleague", job.replace("10.0.0.1:7701", nodes), line) == REPORT
+    machines.exports = machines.exports.replace("10.0.0.1:7701", nodes)
+    assert machines.python("colleague", job, line) == REPORT
     assert not any(line[20:40] in log.read_text() for log in tmp_path.glob("n?.err"))
 
 

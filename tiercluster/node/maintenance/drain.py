@@ -42,7 +42,7 @@ from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.parts.replicator import Replicator
-from tiercluster.tiermap import TIERS, AdminState, ReasonCode, relied_on
+from tiercluster.tiermap import TIERS, AdminState, DrainMode, relied_on
 
 REPORT_AGAIN_S = 2.0
 # Delay after a handover: each drained tier makes a new map, which would slow the new owners.
@@ -67,8 +67,8 @@ class _Drain:
     generation: int
     evacuation: Evacuation | None
     began_at: float
-    readable_at: float  # when the tier was last readable, or the drain began_at
-    result: DrainDone | None = None  # the result; set when the tier begins to close
+    readable_at: float  # when the tier was last readable, or the drain began
+    result: DrainDone | None = None  # set when the tier begins to close
     reported_at: float | None = None
 
 
@@ -364,7 +364,7 @@ class Drains(Job):
         OUTAGE_S.
         """
         record = self._tier_health.tiers[drain.tier_index].record
-        is_given_up = record is not None and record.reason_code is ReasonCode.DRAIN_GIVEN_UP
+        is_given_up = record is not None and record.drain_mode is DrainMode.GIVEN_UP
         is_tier_dead = now > drain.readable_at + OUTAGE_S
         are_entries_safe = self._are_entries_safe(drain)
         is_all_safe = are_entries_safe and self._are_parts_moved(drain)
@@ -446,7 +446,7 @@ class Drains(Job):
 
         The wipe keeps old entries invisible if the disk comes back. If the close is not carried
         out, the cold process is killed: a process that hangs at the disk releases its files only
-        on_closed.
+        then.
         """
 
         def finish(outcome: ColdResult, now: float) -> None:
@@ -572,5 +572,5 @@ class WarmEvacuation:
 
 
 # Moves the entries of a memory tier down for a drain or a clean stop. Each `step` begins to move
-# about ``max_bytes`` bytes, until nothing is left that can be moved (`is_done`).
+# about ``max_bytes``, until nothing is left that can be moved (`is_done`).
 Evacuation = HotEvacuation | WarmEvacuation

@@ -453,8 +453,9 @@ class _Ranking:
 
     Args:
         chunks: Starts a pass over the entries.
-        max_saved_entries: With at most this many entries, eviction reuses the chunks of the count instead of
-            making a second pass. Their ``evict`` must then spare entries that were written since.
+        max_saved_entries: With at most this many entries, eviction reuses the chunks of the count
+            instead of making a second pass. Their ``evict`` must then spare entries that were
+            written since.
     """
 
     def __init__(self, chunks: Callable[[], Iterator[_Chunk]], max_saved_entries: int = 0) -> None:
