@@ -374,15 +374,19 @@ class UnreadAnswers:
         is_sending: Callable[[int], bool] = lambda _: False,
         memory: MemoryBudget = AMPLE,
     ) -> None:
-        self._memory = memory
-        self._is_sending = is_sending
-        self._application_of = application_of
-        self._bytes_by_application = Counter[int]()  # bytes, by application
         self._identities = identities
         self._hang_up = hang_up
+        self._application_of = application_of
+        self._is_sending = is_sending
+        self._memory = memory
+
+        # By the client's identity.
         self._queues: dict[bytes, _Answers] = {}
-        self._uncounted: dict[bytes, int] = {}  # bytes since the last receipt
+        self._uncounted: dict[bytes, int] = {}  # the bytes sent since the last tracked answer
+
+        # The bytes of all counted answers that have not been sent yet.
         self.size_bytes = 0
+        self._bytes_by_application = Counter[int]()
 
     @property
     def is_full(self) -> bool:

@@ -1,4 +1,4 @@
-"""The messages between the shard and its cold process. All are frozen.
+"""Defines the messages between a shard and the subprocess that owns its disk (the cold process).
 
 The cold process stores *blocks* under numbers assigned by the node, and unpacks requested entries.
 Only the node knows which entries are still valid. The *parts* of large values are files beside the
@@ -366,14 +366,14 @@ class ColdOpening:
 
 @dataclass(frozen=True, slots=True)
 class ColdSpace:
-    """An unasked report of the size of the store's files plus the file system's free space."""
+    """An unsolicited report of the size of the store's files plus the file system's free space."""
 
     size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class ColdActivity:
-    """An unasked report that the disk has just answered a read, and of its work in ``took_s``.
+    """An unsolicited report that the disk has just answered a read, with its work in ``took_s``.
 
     Attributes:
         reads: The number of reads, by all programs if the system tells that.
@@ -405,7 +405,7 @@ class DiskTiming:
 
 @dataclass(frozen=True, slots=True)
 class ColdDelayed:
-    """An unasked report that the disk has kept real work waiting during the last second."""
+    """An unsolicited report that the disk has kept real work waiting during the last second."""
 
     timing: DiskTiming
 

@@ -1,4 +1,4 @@
-"""The outputs of the shard core, and the one outbox in which they collect.
+"""Defines the actions (effects) that a shard's components ask for, and the outbox for them.
 
     any component of the shard --> Outbox --the end of `ShardCore.step`--> Effect: for the shell
                                 ^                  \\--> InnerEffect: `Requests.complete`

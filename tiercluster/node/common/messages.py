@@ -1,4 +1,4 @@
-"""The messages between the shard and the control worker of one node. All are frozen.
+"""Defines the messages between a node's shard, which serves requests, and its control worker.
 
     shard -> control  ShardReport          control -> shard  ShardOrder
 
@@ -115,7 +115,7 @@ class SplitBrainLost:
 
     Attributes:
         address: A member that has the winning map.
-        version: The map in which the voters were recovered by force, and which this node lacks.
+        version: The map in which the voters were recovered by force, which this node does not have.
     """
 
     address: str

@@ -284,15 +284,17 @@ class Drains(Job):
         )
 
     def _needs_copies(self, drain: _Drain) -> bool:
-        """Return whether the tier still has entries that others must have before it can close.
+        """Return whether the tier has entries that other members must have before it can close.
 
-        This is False while entries are being moved, and if this node does not serve or has no
+        This is False while entries are still being moved, and if this node does not serve or has no
         replicas.
         """
         me = self.view.me
         if me is None or not me.serves or not self._has_replicas:
             return False
-        return self._has_finished_moving(drain) and self.store.count(drain.tier_index) > 0
+
+        has_entries_left = self.store.count(drain.tier_index) > 0
+        return has_entries_left and self._has_finished_moving(drain)
 
     @property
     def _has_replicas(self) -> bool:
@@ -471,9 +473,11 @@ class Drains(Job):
         """Put a closed tier back into use, empty, if its drain was cancelled just as it ended."""
         if not self._tier_health.is_called_off(tier_index):
             return
+
         if tier_index != COLD:
             self._tier_health.reopen(tier_index)
         elif not self._is_opening:
+            # The store on disk must be opened first, which takes a request to the cold process.
             self._is_opening = True
             self.cold_queue.submit(partial(ColdOpen, wipe=True), self._finish_reopening, now)
 
@@ -489,16 +493,18 @@ class Drains(Job):
     def _remove_closed_entries(self, tier_index: TierIndex) -> bool:
         """Remove a batch of a closed tier's entries, and return True if none are left.
 
-        Only hot needs this; removing all its entries at once would stall the shard.
+        Only the hot tier needs this. Removing all its entries at once would stall the shard.
         """
         if tier_index != HOT:
             return True
-        policy = self.store.hot.policy
+
+        hot_entries = self.store.hot.policy
         for _ in range(ENTRIES_REMOVED_PER_TICK):
-            if not policy.count:
+            if hot_entries.count == 0:
                 return True
-            key = policy.keys[policy.victim()]
+            key = hot_entries.keys[hot_entries.victim()]
             self.store.directory.remove(key, slot_of(key))
+
         return False
 
 

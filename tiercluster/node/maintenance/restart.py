@@ -311,8 +311,9 @@ class Shutdown(Job):
         for _ in range(SLOTS_SWEPT_PER_TICK):
             self.sweep.sweep_slot(now)
         self._swept_slots += SLOTS_SWEPT_PER_TICK
+
         if not self.store.is_disk_writable:
-            self._close(now)
+            self._close(now)  # Nothing more can be saved.
         elif self._swept_slots >= SLOTS:
             self._begin_to_move()
 
@@ -714,8 +715,9 @@ class Startup(Job):
         The cold tier is not marked as failed meanwhile, or the cluster would resume with entries
         that nobody can read. See `control/lifecycle.py`.
         """
-        is_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
-        return is_closed and not (self.view.incarnation or self.store.is_sealed)
+        is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
+        has_joined = bool(self.view.incarnation)
+        return is_disk_closed and not has_joined and not self.store.is_sealed
 
     @property
     def is_late(self) -> bool:
@@ -744,10 +746,11 @@ class Startup(Job):
         self.outbox.cold(ColdOpen(OPEN_REQUEST_ID, wipe=False, process=self._ledger_process_id))
 
     def tick(self, now: float) -> None:
-        """Retry opening the cold store, or fail its tier once the node runs without it."""
-        if self.state is DiskState.MISSING and not self.is_awaited:
+        """Retry opening the disk, or mark its tier as failed once the node runs without it."""
+        runs_without_disk = self.state is DiskState.MISSING and not self.is_awaited
+        if runs_without_disk:
             failure = self._open_failure
-            self._open_failure = None
+            self._open_failure = None  # Each failure is reported only once.
             if failure is not None:
                 self.store.tier_health.trip(COLD, failure, now)
         elif now >= self._reopen_at:
@@ -842,6 +845,7 @@ class Startup(Job):
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
         """Process the result of opening the disk store, and tell the control worker what it has."""
         if self._is_resumed_unopened:
+            # The cold tier is already marked as failed, so another failure changes nothing.
             if isinstance(answer, ColdOpened):
                 self._use_late_disk(answer, now)
         elif isinstance(answer, ColdFailed):
