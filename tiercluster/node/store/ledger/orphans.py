@@ -209,7 +209,7 @@ class Orphans(Job):
         candidates: list[tuple[bytes, _Orphan]] = []
         for row in rows:
             record = _parse_catalog_record(row)
-            if record:
+            if record and not record.is_version_record:
                 result_key = namespaced_key(record.namespace, record.key)
                 candidates.append((result_key, _Orphan(row.key, row.version, record.retention_s)))
 
