@@ -127,9 +127,9 @@ nav:
           - Overview: reference/api/overview.md
           - Connecting: reference/api/connect.md
           - Client: reference/api/client.md
+          - Cached functions: reference/api/functions.md
           - AsyncClient: reference/api/async-client.md
           - Local cache: reference/api/local.md
-          - Cached functions: reference/api/functions.md
           - Archives: reference/api/archives.md
           - Files and mappings: reference/api/objects.md
           - Result types: reference/api/results.md
