@@ -170,7 +170,9 @@ nav:
               - internals/stories/15-a-lost-answer.md
               - internals/stories/16-a-disk-that-seems-well.md
               - internals/stories/17-a-proposal-without-a-majority.md
+          - internals/data-loss.md
           - Simulation: internals/simulation.md
+          - internals/evidence.md
       - Design:
           - Overview: design/README.md
           - design/structure.md
