@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import doctest
 import inspect
 import os
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 
 import tiercluster
+from tests import ROOT
 from tiercluster import Client, testing
 
 
@@ -29,16 +31,20 @@ def public_objects() -> dict[str, Any]:
                 for method_name, method in inspect.getmembers(exported, inspect.isroutine):
                     if not method_name.startswith("_"):
                         objects[f"{name}.{method_name}"] = method
-    return {name: one for name, one in objects.items() if is_ours(one)}
+    return {name: member for name, member in objects.items() if is_ours(member)}
 
 
-def is_ours(one: Any) -> bool:
-    return callable(one) and (getattr(one, "__module__", None) or "").startswith("tiercluster")
+def is_ours(member: Any) -> bool:
+    return callable(member) and (getattr(member, "__module__", None) or "").startswith(
+        "tiercluster"
+    )
 
 
 def docstrings_with_examples() -> dict[str, str]:
     objects = {"tiercluster": tiercluster, **public_objects()}
-    return {name: one.__doc__ for name, one in objects.items() if ">>>" in (one.__doc__ or "")}
+    return {
+        name: member.__doc__ for name, member in objects.items() if ">>>" in (member.__doc__ or "")
+    }
 
 
 EXAMPLES = docstrings_with_examples()
@@ -100,8 +106,17 @@ def test_the_help_of_the_package_starts_with_the_decorator_and_shows_the_public_
 def test_no_parameter_is_called_first() -> None:
     """That name tells a reader nothing about what to pass."""
     offenders = []
-    for name, one in public_objects().items():
-        function = one.__init__ if inspect.isclass(one) else one
+    for name, member in public_objects().items():
+        function = member.__init__ if inspect.isclass(member) else member
         if "first" in inspect.signature(function).parameters:
             offenders.append(name)
     assert offenders == []
+
+
+def test_no_parameter_of_an_adapter_or_of_admin_is_called_first() -> None:
+    """This reads the source, because importing an adapter needs its framework."""
+    package = ROOT / "tiercluster"
+    paths = [*package.glob("contrib/*.py"), package / "telemetry.py", package / "client/admin.py"]
+    for path in paths:
+        nodes = ast.walk(ast.parse(path.read_text("utf-8")))
+        assert "first" not in {node.arg for node in nodes if isinstance(node, ast.arg)}, path

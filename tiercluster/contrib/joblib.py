@@ -52,7 +52,7 @@ class TierclusterMemory(joblib.Memory):
         compress: As for ``joblib.Memory``.
         verbose: As for ``joblib.Memory``.
         backend_options: Has no effect.
-        lock: Single flight, as for `Client.get_or_set`. By default one caller computes a result
+        lock: The same as for `Client.get_or_set`. By default one caller computes a result
             while the others wait.
         **options: Any argument of `Client`, ``url`` and ``hmac_key``. ``timeout`` defaults to 10 s.
             All results are persistent, unless the client has ``persist=False``.
