@@ -60,7 +60,7 @@ def test_export_and_import_move_a_value_and_refuse_a_cut_file(tmp_path: Path) ->
     os.truncate(file, file.stat().st_size - 1)
     code, said = run("import", "results.zip", "--local=new")
     assert (code, said.count("\n")) == (1, 1)
-    assert said.startswith("error: results.zip is damaged, cut off")
+    assert said.startswith("error: results.zip is damaged, truncated")
     assert not (tmp_path / "new").exists()
 
 

@@ -417,7 +417,7 @@ def test_the_cache_of_another_user_id_is_named_when_a_new_one_begins_beside_it(
     for _ in range(2):
         use(place)
     (warning,) = caplog.messages
-    assert f"begins with an empty cache: {other} is" in warning
+    assert f"starts with an empty cache: {other} is" in warning
 
 
 @pytest.mark.parametrize("kind", ["local", "async_local", "pickled"])

@@ -73,7 +73,7 @@ def test_all_who_create_the_secret_at_once_get_the_same_private_one(home: Path) 
 @pytest.mark.parametrize("state", [".cache/state", "cache/state"])
 def test_the_secret_is_never_where_a_cache_is(home: Path, monkeypatch: Patch, state: str) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(home / state))
-    with pytest.raises(SerializationError, match="restored together with the cache"):
+    with pytest.raises(SerializationError, match="is inside the cache directory"):
         keys_for(home / "cache")
     assert not secret_path().exists()
 

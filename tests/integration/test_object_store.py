@@ -157,7 +157,7 @@ def test_a_presigned_url_is_imported_and_its_signature_is_not_shown(machine: Mac
     command = 'tiercluster import "$URL" --local=other'
     assert "imported: 1," in machine.run(command, URL=url).stderr
     message = machine.run(command, code=1, URL=url.replace("results", "forged")).stderr
-    assert message.endswith("forged.zip?***: the server has answered with HTTP status 403\n")
+    assert message.endswith("forged.zip?***: the server answered with HTTP status 403\n")
 
 
 def test_each_mistake_gets_one_clear_line(machine: Machine) -> None:

@@ -1161,7 +1161,8 @@ class Api:
             raise KeyError(key)
         if not counter.integer:
             raise SerializationError(
-                f"the value of {key!r} is not an integer, was stored with tags, or would overflow"
+                f"cannot increment {key!r}: its value is not an integer, was stored with tags, or "
+                "would overflow"
             )
         return counter.value
 
@@ -1730,13 +1731,12 @@ class Swallowed:
 
 
 def _log_swallowed_error(error: TierclusterError, consequence: str, subject: str) -> None:
-    """Log ``subject: Error: message (consequence)`` on one line."""
-    error_name = public_name(error)
+    """Log an error and its consequence on one line, under the name of its cached function."""
     if subject:
-        prefix = f"{subject}: {error_name}: "
-        suffix = f" ({consequence})"
+        prefix = f"{subject}: {consequence}: "
+        suffix = ""
     else:
-        prefix = f"{error_name}: "
+        prefix = f"{public_name(error)}: "
         suffix = f" ({consequence}; further errors are only counted in client.stats())"
 
     single_line = " ".join(str(error).split())

@@ -64,7 +64,9 @@ def open_file(
     if mode not in ("rb", "wb"):
         raise ValueError(f"mode must be 'rb' or 'wb', not {mode!r}")
     if api.values.signs:
-        raise SerializationError("a file cannot be signed: with hmac_key, use get and set")
+        raise SerializationError(
+            "a file cannot be signed, so a client with hmac_key must use get() and set() instead"
+        )
     if mode == "rb":
         return (yield from _open_for_reading(api, key))
 

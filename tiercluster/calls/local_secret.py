@@ -97,7 +97,10 @@ def _check_outside_caches(path: Path, directory: LocalDirectory) -> None:
     for cache in caches:
         # A folder that contains the whole home is exempt: nobody restores that from a stranger.
         if real_path.is_relative_to(cache) and not home.is_relative_to(cache):
-            raise ValueError(f"it would be restored together with the cache in {cache}")
+            raise ValueError(
+                f"it is inside the cache directory {cache}, so anyone with a copy of the cache "
+                "would have it"
+            )
 
 
 def _resolve(path: str | Path) -> Path:
@@ -119,7 +122,9 @@ def read_or_create(path: Path) -> bytes:
         is_regular_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
         is_private = is_regular_file and revoke_group_access(descriptor)
         if not is_private:
-            raise ValueError("it is not a file that only you can access; remove it")
+            raise ValueError(
+                "it must be a regular file that only you can access; delete it to get a new secret"
+            )
         return file.read(MAX_FILE_BYTES).strip()
 
 

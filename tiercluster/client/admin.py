@@ -274,7 +274,7 @@ class Admin:
     def _require_member(self, node: str) -> None:
         member = self.hello().member(node)
         if member is None or member.state is NodeState.LEFT:
-            raise UnknownRef(f"no node {node} in the map")
+            raise UnknownRef(f"the cluster has no node {node}")
 
     def _execute_step(self, step: Step) -> None:
         assert isinstance(step, Operation)

@@ -57,7 +57,7 @@ P = ParamSpec("P")
 Q = ParamSpec("Q")
 
 _ATTRIBUTES_SET_BY_INIT = (*functools.WRAPPER_ASSIGNMENTS, "__wrapped__", "__made_of__")
-_DECORATION_FAILED = "its decoration has met a bug in tiercluster"
+_DECORATION_FAILED = "a bug in tiercluster caused an error while the function was being decorated"
 _OPTIONS_IN_SUMMARY = ("key", "version", "tags", "lock", "ignore", "untracked")
 
 

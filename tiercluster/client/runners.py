@@ -34,8 +34,8 @@ from .setup import BaseClient, resumer_of, runner_of
 MIN_FREE_FRAMES: Final = 60  # for the cache's own work; with fewer, a call runs uncached
 
 _MISLEADING_SIGNATURE = Caveat(
-    "runs without the cache: its arguments do not fit its signature",
-    remedy="Put the decorator below the one that changes the arguments",
+    "runs without the cache: its arguments do not match its signature",
+    remedy="If another decorator changes the arguments, put @cached below that decorator",
 )
 
 
@@ -144,7 +144,7 @@ class Runner:
             if fits(signature, args, kwargs):
                 raise  # the error has another cause
 
-        self._raise_if_cached_only(reason="its arguments do not fit its signature")
+        self._raise_if_cached_only(reason="its arguments do not match its signature")
         result = yield Compute(partial(self._function, *args, **kwargs))
 
         # The call worked after all, so another decorator must be advertising a wrong signature.

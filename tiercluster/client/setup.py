@@ -146,7 +146,7 @@ class BaseClient(StandsFor, Generic[C]):
 
         if cluster_store is not None and disk_options is not None:
             cluster_store.on_disk_error = partial(
-                self._swallowed.note, consequence="read from the cluster"
+                self._swallowed.note, consequence="the value was read from the cluster instead"
             )
 
         # Streamlit reruns its script on every interaction, and never closes the clients.

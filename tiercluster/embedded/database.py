@@ -134,7 +134,7 @@ class Database:
         # Require exactly our schema, so that a view or a trigger planted by an attacker never runs.
         expected_schema = [(statement,) for statement in SCHEMA]
         if self.query("SELECT sql FROM sqlite_master") != expected_schema:
-            raise CorruptionError("it has other tables")
+            raise CorruptionError("its database has unexpected tables")
         if self.read_state().commit_number < synced_commit:
             raise CorruptionError(
                 "it has lost changes that were on disk, or was copied during a write"
@@ -156,7 +156,7 @@ class Database:
         self.sql = resources.enter_context(closing(_connect(self._path)))
         self.sql.executescript(_SETTINGS)
         if self.query("PRAGMA journal_mode") != [(b"wal",)]:
-            raise CorruptionError("it has no log")
+            raise CorruptionError("its database has no write-ahead log")
         _verify_opened_files(store / DATABASE_FILE, store / LOG_FILE, store / LOG_INDEX_FILE)
 
         for file_name, lock_offset in _IN_USE_LOCK_OFFSETS.items():

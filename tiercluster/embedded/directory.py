@@ -81,7 +81,7 @@ class CacheFolders:
         """Open the directory, creating it if needed. Raise Unavailable if it is not usable."""
         foreign_cache_notice = directory.foreign_cache_warning()
         if foreign_cache_notice:
-            _log.warning("local() begins with an empty cache: %s", foreign_cache_notice)
+            _log.warning("local() starts with an empty cache: %s", foreign_cache_notice)
 
         directory.prepare()
         self.directory = directory.open_pinned()
@@ -236,8 +236,8 @@ class CacheFolders:
         sync_directory(self._root)
 
         _log.warning(
-            "the local cache is damaged (%s), so it begins anew; its database was moved to %s, "
-            "which you can remove",
+            "the local cache is damaged (%s), so it was replaced with an empty one; its database "
+            "was moved to %s, which you can remove",
             str(error),
             self.directory.name / DAMAGED_FOLDER,
         )

@@ -450,8 +450,9 @@ def _warn_of_other_machine(parent: Path, original_host: str) -> None:
     Workers unpickle a client with every task, so each warning is given only once.
     """
     _log.warning(
-        "a local() client of %s has arrived on %s, where %s is a separate cache: neither results "
-        "nor invalidations are shared. To share them, run a cluster and use tiercluster.Client",
+        "a local() client from the host %s is being used on %s, where %s is a separate cache: "
+        "neither results nor invalidations are shared. To share them, run a cluster and use "
+        "tiercluster.Client",
         original_host,
         platform.node(),
         parent,

@@ -163,7 +163,10 @@ class Engine:
             with self._mutex:
                 # The mutex is reentrant, so it does not keep out code that interrupts this thread.
                 if self._is_call_running:
-                    raise Overloaded("a signal handler or a finalizer has interrupted another call")
+                    raise Overloaded(
+                        "the cache cannot be used from a signal handler or a finalizer that "
+                        "interrupted another cache call"
+                    )
 
                 try:
                     self._is_call_running = True

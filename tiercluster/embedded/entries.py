@@ -171,7 +171,7 @@ def _decode_body(database: Database, header: EntryHeader, body: object) -> bytes
 @lru_cache(maxsize=16)
 def warn_of_unreadable_value(reason: str) -> None:
     """Log that a value cannot be read, once for each reason."""
-    _log.warning("a value in the local cache counts as a miss, because %s", reason)
+    _log.warning("a value in the local cache is treated as a miss, because %s", reason)
 
 
 def verify_next_batch(database: Database, after_key: bytes) -> dict[bytes, bool]:
@@ -622,7 +622,7 @@ class Transaction:
 
         cursor = sql.executemany("DELETE FROM entries WHERE position = ?", positions)
         if cursor.rowcount != len(positions):
-            raise CorruptionError("an entry is not in its place")
+            raise CorruptionError("an entry is missing from its table")
 
         self._make_attachments_evictable()  # This reads the ranks that are deleted next.
         sql.executemany("DELETE FROM ranks WHERE position = ?", self._removed_ranks)

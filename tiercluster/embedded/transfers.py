@@ -37,7 +37,10 @@ MAX_VALUE_SHARE: Final = 0.8  # the largest share of the cache that one value ma
 MAX_OPEN_PARTS: Final = 16  # how many files a reader opens ahead of its position
 
 NO_SPACE_MESSAGE = "the disk has too little space for the value"
-NOT_WORTH_MESSAGE = "the cache is full of values that would take much longer to compute again"
+NOT_WORTH_MESSAGE = (
+    "the cache is full of values that would take much longer to recompute than this one; pass "
+    "local() a larger size"
+)
 GONE_MESSAGE = "the value was overwritten, deleted or lost while it was being read"
 
 

@@ -25,9 +25,12 @@ from .caveats import Caveat, Caveats
 T = TypeVar("T")
 
 _BUG_WARNING = "runs without the cache, because of a bug in tiercluster: {}"
-_BUG_REMEDY = f"Please report it, with the traceback that {switches.VARIABLE}=strict gives"
+_BUG_REMEDY = (
+    f"Please report it, with the traceback that you get by setting {switches.VARIABLE}=strict"
+)
 NEAR_RECURSION_LIMIT = Caveat(
-    "runs without the cache near the recursion limit", remedy="Raise it by sys.setrecursionlimit"
+    "runs without the cache near the recursion limit",
+    remedy="Raise the limit with sys.setrecursionlimit()",
 )
 
 
@@ -124,7 +127,7 @@ def with_bug_fallback(
     except Exception as error:
         if not user_call.has_started and is_bug(error):
             # The fallback would run the function, which the user may have forbidden.
-            why = "its lookup has met a bug in tiercluster"
+            why = "a bug in tiercluster caused an error while the result was being looked up"
             switches.check_run_allowed(caveats.function, why)
         if not _should_tolerate(error):
             raise

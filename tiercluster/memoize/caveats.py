@@ -17,7 +17,9 @@ from .catalog.reports import escape_unprintable
 
 MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not repeat
 MAX_SUBJECTS: Final = 12  # subjects that one sentence names; the others are only counted
-UNNOTICED: Final = "will not notice changes of {}"  # the caveats that ``depends_on`` answers
+
+# The caveats that ``depends_on`` answers.
+UNNOTICED: Final = "will not notice changes to {}, so it may return outdated results"
 
 _log = logging.getLogger("tiercluster")
 _logged: Recent[tuple[object, Caveat | str], bool] = Recent(MAX_REMEMBERED)

@@ -109,8 +109,8 @@ class LocalDirectory:
         belongs_to_node = (self.parent / "lock").exists() and (self.parent / "cold").is_dir()
         if belongs_to_node:
             raise Unavailable(
-                f"{self.parent} is the --data of `tiercluster start`: connect to that node with "
-                "Client('HOST:PORT'), or choose another directory"
+                f"{self.parent} is the --data directory of `tiercluster start`: connect to that "
+                "node with Client('HOST:PORT'), or choose another directory"
             )
 
         self.parent.mkdir(0o700, parents=True, exist_ok=True)
@@ -142,8 +142,8 @@ class LocalDirectory:
         other_cache = self.parent / min(other_names)
         uid = system.geteuid()
         return (
-            f"{other_cache} is the cache of another user id, and is not used; if it is yours, move "
-            f"it in place of {self.name} and run `chown -R {uid} {self.name}`"
+            f"{other_cache} is the cache of another user id, and is not used; if it is yours, "
+            f"rename it to {self.name} and run `chown -R {uid} {self.name}`"
         )
 
     def open_pinned(self) -> LocalDirectory:

@@ -74,7 +74,8 @@ class Selection:
             return self.prefix
         if self.is_too_long:
             raise InvalidKey(
-                f"a pattern to delete has at most {MAX_FILTER_BYTES} bytes from its first wildcard"
+                f"a pattern to delete can have at most {MAX_FILTER_BYTES} bytes from its first "
+                "wildcard to its end"
             )
 
         fields = [encode_text(text) for text in (self.glob, self.separators, self.excluded)]

@@ -85,7 +85,9 @@ def check_dtype_names(text: str) -> None:
     """
     match = _DIVIDED_UNIT.search(text)
     if match:
-        raise ValueError(f"the dtype {match[0]!r:.100}... divides its unit; name a whole unit")
+        raise ValueError(
+            f"the dtype {match[0]!r:.100}... uses a fraction of a time unit; use a whole unit"
+        )
 
 
 # --- Attributes -----------------------------------------------------------------------------------

@@ -720,7 +720,7 @@ _VALUE_SIZE = struct.Struct(">I")
 _TAG_COUNT_OFFSET = 1
 _HAS_TRACE = 0x80  # a bit in the byte that holds the number of tags
 _MANIFEST_FLAGS = bytes((MANIFEST,))
-_INVALID_ENVELOPE_MESSAGE = "stored bytes are not a valid envelope"
+_INVALID_ENVELOPE_MESSAGE = "stored bytes are not a valid cache entry"
 
 # The tag of every claim. It never has a token, so all reads treat a claim as an invalidated value.
 _CLAIM_TAG_ID = bytes(16)

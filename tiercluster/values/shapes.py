@@ -435,7 +435,7 @@ def _find_stored_class(name: str) -> type:
         cls = _find_library_class(name)
 
     if cls is None:
-        raise ValueError(f"{name} is not loaded here; import its module first")
+        raise ValueError(f"{name} is not loaded in this process; import its module first")
     return cls
 
 
@@ -502,7 +502,7 @@ def _defaultdict_components(mapping: defaultdict[Any, Any]) -> list[Any]:
     for name, factory in _DEFAULTDICT_FACTORIES.items():
         if mapping.default_factory is factory:
             return [name, *_dict_components(mapping)]
-    raise TypeError("the factory of this defaultdict cannot be stored; store dict() of it")
+    raise TypeError("the factory of this defaultdict cannot be stored; convert it with dict()")
 
 
 def _make_defaultdict(cls: type, factory_name: Any, *components: Any) -> Any:
@@ -1030,7 +1030,7 @@ def _unsupported_class_error(cls: type) -> TypeError:
 
 
 def _class_changed_error(cls: type) -> ValueError:
-    return ValueError(f"{cls.__qualname__} has changed since this was written")
+    return ValueError(f"{cls.__qualname__} has changed since the value was stored")
 
 
 def _pydantic_zone_arguments(zone: Any) -> list[float]:

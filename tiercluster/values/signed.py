@@ -45,8 +45,8 @@ _ARRAYS_HEADER = struct.Struct(">Q32s16s")  # the number of arrays, the salt and
 _HEADER_WITHOUT_ARRAYS = _ARRAYS_HEADER.pack(0, b"", b"")
 _NONCE = bytes(12)  # A constant nonce is safe, because each key is used only once.
 _BAD_SIGNATURE_MESSAGE = (
-    "its pickle was not signed for this key with this client's secret, so it was not loaded; all "
-    f"who share results need the same {VARIABLE}"
+    "its pickle was not signed for this key with this client's secret, so it was not loaded; "
+    f"everyone who shares results needs the same {VARIABLE}"
 )
 
 

@@ -30,7 +30,7 @@ def check(place: Path, ledger: Ledger) -> None:
     with connect(place) as cache:
         User(cache, ledger).read_all()
     # The file of a cheap value may be torn by a power cut. That is a miss, with this warning.
-    assert not [line for line in ledger.complaints() if "counts as a miss" not in line]
+    assert not [line for line in ledger.complaints() if "is treated as a miss" not in line]
 
 
 def restart(disk: Ext4Disk) -> None:

@@ -143,7 +143,7 @@ def test_the_examples_of_the_page_ask_each_question_once(request, tiercluster_ur
             server.shutdown()
     assert outputs[0] == ""
     (warning,) = outputs[1].splitlines()
-    assert "from before a change of the secret OPENAI_API_KEY" in warning
+    assert "computed before a change to the secret OPENAI_API_KEY" in warning
 
 
 def test_with_only_a_new_prompt_does_not_reach_the_model(make, monkeypatch):

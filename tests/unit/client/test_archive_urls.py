@@ -80,7 +80,7 @@ def test_an_export_refuses_to_replace_what_it_would_refuse_at_a_path(
     with fsspec.open(url, "wb") as file:
         file.write(b"a data set")
     for call in (export_archive, import_archive):
-        with pytest.raises(ArchiveError, match="no archive of tiercluster"):
+        with pytest.raises(ArchiveError, match="not a tiercluster archive"):
             call(cache, url)
 
 

@@ -492,7 +492,7 @@ def test_a_file_that_changes_after_its_check_is_refused(file: Path) -> None:
 def test_a_newer_format_is_refused(source: Client, file: Path) -> None:
     with patch.dict(container.VERSIONS, archive=99):
         export_archive(source, file)
-    with pytest.raises(ArchiveError, match="import it with the release"):
+    with pytest.raises(ArchiveError, match="import it with the version"):
         import_archive(source, file)
 
 
@@ -520,7 +520,7 @@ def test_an_export_replaces_no_other_kind_of_file(source: Client, file: Path, is
         with zipfile.ZipFile(file, "w") as archive:
             archive.writestr("0.bin", "a shard of a data set")
     old = file.read_bytes()
-    with pytest.raises(ArchiveError, match="is no archive of tiercluster"):
+    with pytest.raises(ArchiveError, match="is not a tiercluster archive"):
         export_archive(source, file)
     assert file.read_bytes() == old
 

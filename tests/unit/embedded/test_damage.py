@@ -21,7 +21,7 @@ from tiercluster.errors import Unavailable
 from .places import store_of
 
 KEYS = [f"key {number:03}" for number in range(300)]
-MISS = "a value in the local cache counts as a miss, because it does not match its checksum"
+MISS = "a value in the local cache is treated as a miss, because it does not match its checksum"
 Truth = dict[str, bytes]
 
 

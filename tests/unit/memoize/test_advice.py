@@ -196,7 +196,7 @@ HIDDEN = "class H:\n def __init__(self): self.rows = iter([])\n"
 def test_hash_by_gives_a_closure_a_key(project: Project, caplog: Log) -> None:
     source = program(f"{HIDDEN}def make(held): return lambda x: RUNS.append(held)", "pass")
     warnings_of(project, caplog, f"{source}\nf = cache.cached(make(H()))", "0")
-    assert advised(caplog, "its variable 'held' has no key") == {"hash_by"}
+    assert advised(caplog, "its variable 'held' cannot be hashed") == {"hash_by"}
     assert_silent_hit(
         project, caplog, f"{source}\nf = cache.cached(hash_by={{H: bool}})(make(H()))"
     )
@@ -225,7 +225,7 @@ MARKER = "untracked=['data/'], depends_on=['stamp.txt']"
 READ_ALL = "[path.read_text() for path in pathlib.Path('data').iterdir()]"
 FILE_CASES = {
     "all changes in data": FileCase(READ_ALL, MARKER, limit=("files.MAX_FILES", 9)),
-    "changes of the rest": FileCase(READ_ALL, MARKER, limit=("watching.MAX_WATCHED", 9)),
+    "files beyond that limit": FileCase(READ_ALL, MARKER, limit=("watching.MAX_WATCHED", 9)),
     "too long to be stored": FileCase(READ_ALL, MARKER, limit=("traces.MAX_TRACE_BYTES", 200)),
     "holds more than": FileCase(
         "pass", "depends_on=['stamp.txt']", "depends_on=['data']", ("files.MAX_FILES", 9)
@@ -323,9 +323,9 @@ def test_hmac_key_lets_a_pickle_be_stored(
 @pytest.mark.parametrize(
     ("about", "name", "options"),
     [
-        ("until a run is slow", "f", {}),
+        ("until a call takes longer", "f", {}),
         ("is slower with the cache", "f", {"ttl": 600}),
-        ("holds up the event loop", "slowly", {}),
+        ("blocks the event loop", "slowly", {}),
     ],
 )
 def test_constant_ends_a_warning_about_slow_checks(

@@ -215,7 +215,7 @@ def test_a_colleague_is_told_once_of_another_random_secret(
     assert (function(), caplog.text) == (len(token), "")
     monkeypatch.setenv("SHOP_API_KEY", f"{token}0")
     assert [function(), function()] == [len(token)] * 2
-    assert caplog.text.count("another value of the secret SHOP_API_KEY") == 1
+    assert caplog.text.count("a different value of the secret SHOP_API_KEY") == 1
 
 
 @pytest.mark.parametrize("kind", [Kind.FILE, Kind.PICKLED])

@@ -282,7 +282,7 @@ def test_a_client_whose_credentials_renew_themselves_has_no_key(start: Start, ca
     app = start("C = None", "return bool(C)")
     app.C = made("Client", headers={}, credentials=made("Provider", refresh=len))
     assert runs(app, 0, 0) == 2
-    assert "its account is unknown" in caplog.text
+    assert "cannot tell which account it uses" in caplog.text
 
 
 def test_a_preview_hides_a_secret_under_any_name(start: Start) -> None:

@@ -189,8 +189,8 @@ def test_hash_by_says_what_identifies_an_object(cache: Client, tmp_path: Path) -
         ({"key": "k", "ignore": ["x"]}, "cannot be combined"),
         ({"depends_on": "a.csv"}, "must be a list"),
         ({"depends_on": ["s3://a"]}, "cannot check"),
-        ({"depends_on": ["package:no-such-one"]}, "not installed"),
-        ({"depends_on": [lambda y: y]}, "no argument"),
+        ({"depends_on": ["package:no-such-one"]}, "not an installed package"),
+        ({"depends_on": [lambda y: y]}, "not an argument of the cached"),
         ({"serializer": "yaml"}, "unknown serializer"),
     ],
 )

@@ -417,7 +417,7 @@ def test_tables_and_sparse_matrices_come_out_as_from_the_function(
         (lambda items: [{"id": at} for at, _ in enumerate(items)], "position of each item"),
         (lambda items: pandas.DataFrame({items[0]: items}), "different columns"),
         (lambda items: pandas.Series(items, dtype="category"), "different dtypes"),
-        (lambda items: pandas.Series(items, items).sort_index(), "another order"),
+        (lambda items: pandas.Series(items, items).sort_index(), "a different order"),
         (lambda items: pandas.Series(items, range(1, len(items) + 1)), "index of numbers"),
     ],
 )
@@ -442,7 +442,7 @@ def test_repeated_items_are_named_if_the_function_draws_by_chance(
     f([1, 2])
     assert not caplog.messages
     f([1, 1])
-    assert "gives equal items one result" in caplog.text
+    assert "gives equal items the same result" in caplog.text
 
 
 @pytest.mark.parametrize("mode", [Mode.ADD, Mode.CAS])

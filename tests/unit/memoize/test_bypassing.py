@@ -36,7 +36,7 @@ pytestmark = pytest.mark.usefixtures("lenient")
 
 Log = pytest.LogCaptureFixture
 Patch = pytest.MonkeyPatch
-TIMES = "checking its inputs takes 30 ms, and running it 5 ms"
+TIMES = "checking its inputs takes 30 ms, and running it takes 5 ms"
 
 
 @pytest.mark.parametrize("load", [1, 10])
@@ -58,7 +58,7 @@ def test_an_argument_is_named(machine: Machine, cache: Client, caplog: Log) -> N
     f = cache.cached(**machine.options)(machine.app.of_argument)
     machine.runs_in(JUDGED, f, 1, machine.app.TABLE)
     assert "Slowest to check: the argument table." in caplog.text
-    assert "If that never changes, wrap it in tiercluster.constant()" in caplog.text
+    assert "If that value never changes, wrap it in tiercluster.constant()" in caplog.text
 
 
 def test_slow_keys_of_misses_are_time_lost(machine: Machine, cache: Client) -> None:
@@ -108,7 +108,7 @@ def test_quick_checks_that_add_up_get_the_warning(machine: Machine, caplog: Log)
     machine.runs_in(int(WARN_AFTER_TOTAL_S / machine.check_s), f, 1, 0.0001)
     assert not caplog.messages
     assert machine.runs_in(JUDGED, f, 1, 0.0001) == 0
-    assert "takes 9 ms, and running it under 1 ms" in caplog.text
+    assert "takes 9 ms, and running it takes under 1 ms" in caplog.text
 
 
 def test_results_that_are_not_stored_are_judged_too(machine: Machine) -> None:
@@ -172,7 +172,7 @@ def test_the_slow_checks_of_gathered_calls_take_turns(
         patch.setattr(default_keys.DefaultKeys, "slowest_input", lambda *_: "")
         asyncio.run(main())
     assert min(b - a for a, b in itertools.pairwise(checks.values())) >= FREE_TURNS
-    assert caplog.text.count("holds up the event loop") == warnings
+    assert caplog.text.count("blocks the event loop") == warnings
 
 
 def test_only_means_cached(machine: Machine, monkeypatch: Patch) -> None:
@@ -263,5 +263,5 @@ def test_a_slow_download_names_the_disk_cache_where_that_would_help(
         patch.setattr("tiercluster.calls.api.monotonic", itertools.count(monotonic()).__next__)
         f = client.cached(**machine.options)(machine.app.f)
         assert machine.runs_in(3, f, Random(1).randbytes(100_000), run_s) == 1
-    assert caplog.text.count("1.0 s against 5 ms. Give the client a disk_cache=") == hints
+    assert caplog.text.count("1.0 s, and running it takes 5 ms. Pass disk_cache=") == hints
     assert len(caplog.messages) == hints

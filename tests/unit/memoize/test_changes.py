@@ -102,8 +102,8 @@ def test_a_change_is_not_stored_and_is_named(
         one.model(0)
     assert [app.f(one, 1) for one in shops[:2]] == app.RUNS == [1, 1]
     (warning,) = caplog.messages
-    assert "has changed its argument 'x'" in warning
-    assert "not stored: it has changed its argument 'x'" in str(app.f.explain(shops[2], 1))
+    assert "modified its argument 'x'" in warning
+    assert "not stored: it modified its argument 'x'" in str(app.f.explain(shops[2], 1))
 
 
 @pytest.mark.parametrize("name", ["total", "_model", "_cache"])

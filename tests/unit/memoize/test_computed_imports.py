@@ -290,7 +290,7 @@ def test_nothing_is_stored_if_such_a_script_was_edited_until_it_runs_again(
         run_script(project, monkeypatch, NET.format(n), has_file=True).SIZE = 0
         monkeypatch.setattr(plugins, "_PROCESS_START_NS", 0)
         assert (get(), get.explain().reason) == (n, reason)
-    assert "main.py was edited after its import" in caplog.text
+    assert "main.py was edited after it was imported" in caplog.text
 
 
 def test_the_script_does_not_count_if_a_library_asks_for_nothing_in_it(
@@ -376,7 +376,7 @@ def test_old_code_is_not_stored_under_the_hash_of_an_edited_file(
     assert app.f() == 11
     (project.checkout / "base.py").write_text("N = 200")
     assert (app.f(), app.f.explain().reason) == (11, "not stored")
-    assert "base.py was edited after its import" in caplog.text
+    assert "base.py was edited after it was imported" in caplog.text
     reload(sys.modules["base"])
     assert (app.f(), bool(app.f.explain())) == (210, True)
 

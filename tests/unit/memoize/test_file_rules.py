@@ -423,7 +423,7 @@ def test_a_name_that_goes_from_a_file_to_a_native_reader_is_reported(
 ) -> None:
     create("query.sql", text="select * from 'data/*.csv'")
     defined(project, f"{reader}.__name__, Path('query.sql').read_text()").f()
-    assert ["changes of data/*.csv" in text for text in caplog.messages] == [True] * count
+    assert ["changes to data/*.csv" in text for text in caplog.messages] == [True] * count
 
 
 def test_a_name_is_sought_only_in_so_many_directories(project: Project) -> None:

@@ -133,14 +133,14 @@ def test_a_name_an_identity_or_a_handle_has_no_key(
     project: Project, above: str, value: str
 ) -> None:
     app = given(project, value, above)
-    with pytest.raises(SerializationError, match="argument 'x' has no key"):
+    with pytest.raises(SerializationError, match="argument 'x' cannot be hashed"):
         app.f.key_for(app.given)
 
 
 def test_what_is_pickled_as_the_way_to_find_it_has_no_key() -> None:
     memory = shared_memory.SharedMemory(create=True, size=1)
     try:
-        with pytest.raises(SerializationError, match="elsewhere"):
+        with pytest.raises(SerializationError, match="has state that cannot be inspected"):
             key(memory)
     finally:
         memory.close()
@@ -235,7 +235,7 @@ def test_the_number_of_such_files_is_limited(
     monkeypatch.setattr(fingerprints, "MAX_PATHS", 1)
     (file := tmp_path / "a.csv").touch()
     app = given(project, f"kit.Plain([{str(file)!r}] * 2)")
-    assert "names more than 1 files" in str(app.f.explain(app.given))
+    assert "refers to more than 1 files" in str(app.f.explain(app.given))
 
 
 def test_a_new_file_counts_for_the_pattern_of_a_lazy_frame(tmp_path: Path) -> None:
@@ -307,7 +307,7 @@ def test_under_the_strict_switch_it_raises(cache: Client, monkeypatch: pytest.Mo
     assert truth(1)
     assert truth.explain(1)
     for call in (truth, truths):
-        with pytest.raises(SerializationError, match="has no key"):
+        with pytest.raises(SerializationError, match="cannot be hashed"):
             call([object()])
 
 

@@ -327,4 +327,4 @@ def test_memoized_helpers_share_one_limit_and_are_still_reported(
     assert (app.f(1), app.f(2), walks.call_count, caplog.messages) == (9, 9, 1, [])
     app.N8 = 2
     app.f()
-    assert "h8 remembers" in caplog.text
+    assert "h8 still holds" in caplog.text

@@ -215,7 +215,7 @@ def test_an_assignment_to_self_that_other_code_may_need_is_repeated(
     for embedder in (app.Embedder("a"), app.Embedder("a")):
         embedder.embed(1)
         assert embedder.model is not None
-    assert "has changed its argument 'self'" in caplog.text
+    assert "modified its argument 'self'" in caplog.text
 
 
 @pytest.mark.slow_after_first

@@ -67,7 +67,7 @@ def test_a_batch_needs_all_its_items(cache: Client) -> None:
     double([1, 2])
     assert_refused("1 of 3 items miss, the first at index 2", double, iter([1, 2, 3]))
     assert_refused("refresh", double.refresh, [1])
-    assert_refused("no items", double, [])
+    assert_refused("list of items is empty", double, [])
     with only():
         assert double([2, 1]) == [4, 2]
 
@@ -121,8 +121,8 @@ def test_a_miss_takes_no_lock(cache: Client) -> None:
 
 
 def test_no_warning_claims_a_run(cache: Client, caplog: pytest.LogCaptureFixture) -> None:
-    assert_refused("no key", cache.cached(lambda item: paid()), object())
+    assert_refused("cannot be hashed", cache.cached(lambda item: paid()), object())
     assert not caplog.messages
     with Client("127.0.0.1:1", timeout=0.05) as absent:
         assert_refused("cannot be used", absent.cached(paid))
-    assert "cached functions miss for now" in caplog.text
+    assert "cached functions run without it" in caplog.text

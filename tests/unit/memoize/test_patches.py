@@ -202,7 +202,7 @@ def test_a_result_is_not_stored_if_an_older_patch_took_the_wrapper_away(run: Any
     patch = mock.patch("os.stat", wraps=os.stat)
     patch.start()
     run(lambda: (patch.stop(), is_done(), run(int, 1)))
-    assert "another patch of os.stat ended" in run.explain(int).detail
+    assert "a mock or patch of os.stat was removed" in run.explain(int).detail
 
 
 def test_the_file_of_a_program_counts_although_a_library_wraps_popen(run: Any) -> None:

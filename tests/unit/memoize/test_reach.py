@@ -506,7 +506,7 @@ def test_a_helper_with_a_custom_key_is_named_in_a_warning(project: Project, capl
     project.load(program(helper, "return rate()", "untracked=['rate']")).f()
     assert not caplog.messages
     project.load(program(helper, "return rate()")).f()
-    assert "what rate has cached before an edit" in caplog.text
+    assert "because it calls rate, which uses key=" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -682,7 +682,7 @@ def test_a_pool_whose_initializer_cannot_be_read_causes_a_warning(
 ) -> None:
     pool = "from concurrent.futures import Executor\nPOOL = Executor()\n"
     project.load(f"{HEAD}{pool}@cache.cached\ndef f(): return bool(POOL)").f()
-    assert "will not notice changes of the initializer of the global app.POOL" in caplog.text
+    assert "will not notice changes to the initializer of the global app.POOL" in caplog.text
 
 
 def test_a_function_counts_that_its_wrapper_finds_only_by_its_attribute(project: Project) -> None:

@@ -615,7 +615,7 @@ def test_what_a_memo_has_read_counts_for_later_calls(project: Project, caplog: L
 @pytest.mark.parametrize(
     ("body", "named"),
     [
-        ("random.random()", "of random:"),
+        ("random.random()", "(from random)"),
         ("numpy.random.rand()", "of numpy.random:"),
         ("numpy.random.rand(), random.random(), eval('1')", "of numpy.random, random:"),
         ("RNG.random()", "changes the global app.RNG"),
@@ -639,7 +639,7 @@ def test_a_method_of_an_own_generator_is_no_draw_from_the_global_one(
     project: Project, caplog: Log
 ) -> None:
     defined(project, "return choice([1, 2])", above="choice = random.Random(0).choice").f()
-    assert "of random:" not in caplog.text
+    assert "(from random)" not in caplog.text
 
 
 def test_untracked_silences_the_warning_of_a_stored_result(project: Project, caplog: Log) -> None:
@@ -684,7 +684,7 @@ def test_too_many_files_to_watch_are_reported(
 ) -> None:
     monkeypatch.setattr(watching, "MAX_WATCHED", 1)
     defined(project, "return [one.read_text() for one in DATA.glob('a*')]").f()
-    assert "will not notice changes of the rest" in caplog.text
+    assert "will not notice changes to the files beyond that limit" in caplog.text
 
 
 def test_a_trace_that_is_too_large_is_not_stored(project: Project, monkeypatch: Patch) -> None:

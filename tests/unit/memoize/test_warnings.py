@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import ast
+import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import tiercluster
+from tests.harness.pages import DOCS
 from tests.harness.projects import Project
 from tiercluster.calls.api import NOT_CACHED, Swallowed
 from tiercluster.errors import SerializationError
@@ -49,6 +52,47 @@ def test_every_caveat_has_a_remedy_unless_it_quotes_an_error() -> None:
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "Caveat"
         if len(node.args) < 3 and "remedy" not in (word.arg for word in node.keywords)
     } == {"'runs without the cache: {}'", "'returns a result that is not cached: {}'"}
+
+
+def warning_texts(module: ast.Module) -> Iterator[str]:
+    """Yield the source of each text that a module gives to `Caveat` or names ``..._WARNING``."""
+    nodes = list(ast.walk(module))
+    first_arguments = [
+        node.args[0]
+        for node in nodes
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "Caveat"
+    ]
+    names = {node.id for node in first_arguments if isinstance(node, ast.Name)}
+    values = [node for node in first_arguments if not isinstance(node, ast.Name)]
+
+    constants: dict[str, str] = {}
+    for node in nodes:
+        match node:
+            case (
+                ast.Assign(targets=[ast.Name(id=name)], value=value)
+                | ast.AnnAssign(target=ast.Name(id=name), value=ast.expr() as value)
+            ):
+                constants[name] = ast.unparse(value)
+                if name in names or name.endswith("_WARNING"):
+                    values.append(value)
+
+    for value in values:
+        included = [
+            constants.get(each.id, "") for each in ast.walk(value) if type(each) is ast.Name
+        ]
+        yield " ".join([ast.unparse(value), *included])
+
+
+def test_every_warning_contains_a_heading_of_the_page_about_warnings() -> None:
+    page = (DOCS / "functions/warnings.md").read_text()
+    headings = re.findall(r"^### (.+)", page.lower(), re.MULTILINE)
+
+    sources = (path.read_bytes() for path in Path(tiercluster.__file__).parent.rglob("*.py"))
+    modules = [ast.parse(source) for source in sources if b"Caveat" in source]
+    texts = [text.lower() for module in modules for text in warning_texts(module)]
+
+    assert len(texts) > len(headings) / 2, "the search no longer finds the warnings"
+    assert [text for text in texts if not any(heading in text for heading in headings)] == []
 
 
 APP = """

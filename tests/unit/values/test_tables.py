@@ -330,7 +330,7 @@ def test_a_decimal_whose_scale_is_beyond_the_tables_of_arrow_is_refused(scale):
 )
 def test_metadata_for_pandas_names_no_dtype_that_numpy_crashes_on(name):
     table = pyarrow.table({"a": [1]}, metadata={"pandas": f'{{"numpy_type": "{name}"}}'})
-    with pytest.raises(SerializationError, match="divides its unit"):
+    with pytest.raises(SerializationError, match="a fraction of a time unit"):
         read(named("pyarrow.Table", SECTION), stream(table))
     zoned = pyarrow.table(pandas.DataFrame({"Flow M8[l/s]": BERLIN}, BERLIN))
     assert_same(back(zoned), zoned)
@@ -598,8 +598,11 @@ def test_pandas_is_not_led_to_spell_out_a_long_label_for_each_of_its_codes():
     label = named("pandas.Index", named("numpy.ndarray", named("tuple", 1), False, ["x"]), None)
     index = named("pandas.CategoricalIndex", named("pandas.Categorical", ARRAY, label, False), None)
     for why, value in (
-        ("unique are not", named("pandas.MultiIndex", [index], [ARRAY], [None], None)),
-        ("unique are not", named("pandas.Series", named("tuple", {}, False), index, None, ARRAY)),
+        ("has duplicate labels", named("pandas.MultiIndex", [index], [ARRAY], [None], None)),
+        (
+            "has duplicate labels",
+            named("pandas.Series", named("tuple", {}, False), index, None, ARRAY),
+        ),
         ("neither numbers", named("pandas.IntervalArray", index, index, "left")),
     ):
         with pytest.raises(SerializationError, match=why):

@@ -311,7 +311,7 @@ def _temporary_file() -> Iterator[IO[bytes]]:
 def _check_is_replaceable(path: str | os.PathLike[str], resolved_path: Path) -> None:
     """Raise ArchiveError unless an existing path is an archive or an empty file."""
     if not resolved_path.is_file():
-        raise ArchiveError(f"{path} is not a regular file: name one, such as results.zip")
+        raise ArchiveError(f"{path} is not a regular file: pass a file name, such as results.zip")
     with open(resolved_path, "rb") as file:
         _refuse_to_replace_other_file(path, file.read(_ARCHIVE_START_BYTES))
 
@@ -320,7 +320,8 @@ def _refuse_to_replace_other_file(path: str | os.PathLike[str], first_bytes: byt
     """Raise ArchiveError if a file is not empty, and does not begin like an archive."""
     if first_bytes and not _ARCHIVE_START.match(first_bytes):
         raise ArchiveError(
-            f"{path} exists and is no archive of tiercluster: name another file, or delete it"
+            f"{path} exists and is not a tiercluster archive: choose another file name, or delete "
+            "the file"
         )
 
 
@@ -335,8 +336,8 @@ def _refuse_to_replace_values_with_nothing(
 
     if any(batch.entries for batch, _size_bytes in archive.batches()):
         raise ArchiveError(
-            f"there are no values to export, and {path} has some: check that you have named "
-            "the right cache and namespace, or delete the file"
+            f"there are no values to export, so the existing archive {path} was not overwritten: "
+            "check that you chose the right cache and namespace, or delete the file"
         )
 
 
@@ -463,7 +464,9 @@ def _open_regular_file(path: str | os.PathLike[str]) -> _LimitedFile:
     try:
         # Check before opening, because opening a named pipe would block.
         if not stat.S_ISREG(os.stat(expanded_path).st_mode):
-            raise ArchiveError(f"{path} is not a regular file: name one that an export has written")
+            raise ArchiveError(
+                f"{path} is not a regular file: pass an archive that was created by an export"
+            )
         return _LimitedFile(io.FileIO(expanded_path))
     except OSError as error:
         raise ArchiveError(f"cannot read {path}: {error.strerror}") from error
@@ -503,7 +506,7 @@ class Archive:
         self._large_values: dict[int, LargeValue] = {}
         self._verified_bytes = 0
 
-        with self._translating_errors("is damaged, cut off, or no archive of tiercluster"):
+        with self._translating_errors("is damaged, truncated, or not a tiercluster archive"):
             self._zip_file = zipfile.ZipFile(file)
             self._verify_zip_directory()
             description = self._read_description()
@@ -573,15 +576,15 @@ class Archive:
         """Return the archive's JSON description, which has its versions and number of batches."""
         description: dict[str, Any] = json.loads(self._read_member(_DESCRIPTION_FILE))
         is_well_formed = isinstance(description, dict) and type(description["batches"]) is int
-        _require(is_well_formed, problem="its description")
+        _require(is_well_formed, problem="its description is invalid")
         return description
 
     def _check_versions(self, description: dict[str, Any]) -> None:
         """Raise ArchiveError if the archive, or its values, have a format that we cannot read."""
         if any(description[name] != version for name, version in VERSIONS.items()):
             raise ArchiveError(
-                f"{self._path} has a format that this tiercluster cannot read: import it with "
-                "the release that has exported it, or a later one"
+                f"{self._path} has a format that this version of tiercluster cannot read: import "
+                "it with the version that exported it, or a later one"
             )
 
     def _read_member(self, name: str) -> bytes:

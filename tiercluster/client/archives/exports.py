@@ -339,7 +339,8 @@ class _Exporter:
             raise UnknownRef(f"no key {missing_key}: see `tiercluster scan`")
         if self._unstable_value_count:
             self._gaps.append(
-                f"large values that changed whenever they were read: {self._unstable_value_count}"
+                "large values that were left out because they kept changing during the export: "
+                f"{self._unstable_value_count}"
             )
 
         self._progress("exporting", 1.0)
@@ -353,7 +354,7 @@ class _Exporter:
     def _record_unreachable_components(self) -> None:
         for name in self._run(self._api.store.failed_components()):
             self._gaps.append(
-                f"{name} is down: the archive lacks the values that have no other copy"
+                f"{name} is down: the archive lacks the values that are stored only there"
             )
 
     def _default_namespaces(self) -> set[bytes]:
@@ -365,7 +366,7 @@ class _Exporter:
         if listing.unnamed_entries:
             self._gaps.append(
                 f"about {listing.unnamed_entries:,} values may be missing, because a node lists "
-                "only its largest namespaces: name the others"
+                "only its largest namespaces: export the other namespaces by name"
             )
         return listing.names
 

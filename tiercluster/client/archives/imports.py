@@ -75,21 +75,25 @@ MAX_REASONS: Final = 10
 # A custom serializer may use pickle too, so its values are treated as unsafe.
 _UNSIGNED_PICKLES = frozenset((Encoding.PICKLE, Encoding.PICKLE_SECTIONS, Encoding.CUSTOM))
 _HOW_TO_TRUST = (
-    "if you would run a program from its source, pass --trust-pickles (trust_pickles=True)"
+    "if you trust the archive's author to run code on your machine, pass --trust-pickles "
+    "(trust_pickles=True)"
 )
 UNSIGNED: Final = f"values of pickle or a custom serializer can run code when read: {_HOW_TO_TRUST}"
 OTHER_SECRET: Final = (
-    f"results are pickles that another secret has signed: set {signed.VARIABLE} to that, or, "
-    f"{_HOW_TO_TRUST}"
+    f"results are pickles that were signed with another secret: set {signed.VARIABLE} to that "
+    f"secret, or, {_HOW_TO_TRUST}"
 )
 NO_SECRET: Final = (
-    f"results are signed pickles: set {signed.VARIABLE} to the secret of their readers"
+    f"results are signed pickles: set {signed.VARIABLE} to the secret of the programs that will "
+    "read them"
 )
 NO_VARIANT: Final = (
-    f"calls already have {MAX_VARIANTS} results for other inputs, and an import replaces "
-    "none: invalidate those calls or clear their function, and import again"
+    f"calls already have the maximum of {MAX_VARIANTS} results for other inputs, and an import "
+    "never replaces a result: invalidate those calls or clear their function, and import again"
 )
-EVICTED: Final = "values were evicted again: the cache is too small, or the quota of the namespace"
+EVICTED: Final = (
+    "values were evicted right after the import: the cache or the namespace's quota is too small"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,8 +239,8 @@ class Importer:
     ) -> None:
         if into is not None and len(archive.namespaces) > 1:
             raise ValueError(
-                f"the archive has {len(archive.namespaces)} namespaces, whose keys would be mixed "
-                "in one: export one at a time"
+                f"the archive has {len(archive.namespaces)} namespaces, which cannot be imported "
+                "into a single namespace: export one at a time"
             )
 
         self._api = api_of(cache)

@@ -50,7 +50,7 @@ class RemoteFile:
 
     def folder_error(self) -> ArchiveError:
         """Return the error for a URL that names a folder."""
-        return ArchiveError(f"{self.name} is a folder: name a file, such as results.zip")
+        return ArchiveError(f"{self.name} is a folder: pass a file name, such as results.zip")
 
     def read_start(self, size_bytes: int) -> bytes:
         """Return the first bytes of the file, or no bytes if the file does not exist."""
@@ -138,7 +138,7 @@ class RemoteFile:
             case FileNotFoundError():
                 return self._describe_missing_file(cause)
             case PermissionError():
-                return "access denied: check your credentials for the store, and their rights"
+                return "access denied: check your credentials for the store, and their permissions"
             case NotImplementedError():
                 return "this kind of file system does not support that"
 
@@ -158,7 +158,7 @@ class RemoteFile:
 
         http_status = getattr(cause, "status", None)
         if http_status:
-            return f"the server has answered with HTTP status {http_status}"
+            return f"the server answered with HTTP status {http_status}"
         return "no such file, folder or bucket"
 
 

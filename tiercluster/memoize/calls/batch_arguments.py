@@ -199,8 +199,8 @@ class BatchParameters:
         columns = value.values() if isinstance(value, Mapping) else [value]
         if any(_count_rows(column) != item_count for column in columns):
             raise ValueError(
-                f"{self._function_name} splits {argument.name!r} with its items, so that must have "
-                f"{item_count} rows"
+                f"{self._function_name} lists {argument.name!r} in split=, so that argument must "
+                f"have {item_count} rows, one for each item"
             )
         return argument._replace(value=value)
 

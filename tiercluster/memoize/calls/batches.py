@@ -165,7 +165,9 @@ def calls_of(
     if not is_generator(function):
         return calls
 
-    calls.caveats.add(Caveat("is a generator, and cannot be cached", remedy="Return a list"))
+    calls.caveats.add(
+        Caveat("is a generator, and cannot be cached", remedy="Return a list instead")
+    )
     calls.caveats.log()
     uncached = UncachedCalls(function, "it is a generator")
     uncached.tracking = calls.tracking  # cached callers still inherit its ``depends_on``
@@ -212,7 +214,7 @@ class BatchedCalls(CachedCalls):
         if misused_names:
             raise ValueError(
                 f"ignore= and depends_on= cannot use {min(misused_names)!r}, which holds the "
-                "items; say what identifies an item with hash_by="
+                "items; use hash_by= to choose what identifies an item"
             )
 
     # --- the operations of `CachedCalls` ----------------------------------------------------------
@@ -298,7 +300,7 @@ class BatchedCalls(CachedCalls):
 
     def _why_not_split(self, batch: Batch) -> str | None:
         if not batch.items:
-            return "it has no items"
+            return "the list of items is empty"
         ambiguous_names = self._parameters.find_ambiguous(batch)
         if ambiguous_names:
             return f"{ambiguous_names[0]} is in neither split= nor shared="
@@ -425,7 +427,10 @@ class BatchedCalls(CachedCalls):
             try:
                 return (yield from self._call_item_by_item(batch, mode))
             except Unsplittable as error:
-                remedy = "An item's result must not depend on the other items"
+                remedy = (
+                    "Return one row for each item, in the order of the items, that does not "
+                    "depend on the other items"
+                )
                 self.caveats.add(Caveat(f"{error}, {_NOT_SPLIT}", remedy=remedy))
 
                 # If the run that showed the problem covered all items, it need not be repeated.
@@ -574,9 +579,10 @@ class BatchedCalls(CachedCalls):
             if self.tracking.is_untracked(source):  # the user has silenced this warning
                 continue
             caveat = Caveat(
-                "gives equal items one result, although it uses {}",
+                "gives equal items the same result, although it uses random numbers from {}",
                 subject=source,
-                remedy="For several samples, pair each item with a number",
+                remedy="To get different samples for an item, pair each copy of the item with a "
+                "different number",
                 name=source,
             )
             self.caveats.add(caveat)
@@ -899,7 +905,8 @@ def _ambiguous_argument_warning(name: str) -> Caveat:
     return Caveat(
         f"got {{}}, which may have one row for each item, {_NOT_SPLIT}",
         subject=f"the argument {name}",
-        remedy=f"If so, pass split=[{name!r}] to batched(), and otherwise shared=[{name!r}]",
+        remedy=f"If it does, pass split=[{name!r}] to batched(). If it applies to all items, pass "
+        f"shared=[{name!r}]",
     )
 
 
@@ -936,7 +943,8 @@ def _build_item_traces(
     has_written_input_files = call_after_run.files != whole_call.files
     if has_written_input_files:
         raise SerializationError(
-            "it has written files that are in its key; pass outputs as strings"
+            "it wrote to files that are also its inputs; pass output paths as strings, not as "
+            "Path objects"
         )
     return (yield from run.build_traces(whole_call, result, items))
 

@@ -34,12 +34,16 @@ from .payoff import SLOW_CHECK_S, Check, Payoff, RunTime, State
 MAX_RECORDS_READ: Final = 1000  # records that are searched for a costly result
 MAX_NESTED_FUNCTIONS: Final = 256  # whose `Payoff` is kept for their next decoration
 
-_BYPASS_WARNING = "runs without the cache until a run is slow: {}"
+_BYPASS_WARNING = (
+    "runs without the cache until a call takes longer, because caching slows it down: {}"
+)
 _SLOWER_WARNING = "is slower with the cache: {}"
-_BLOCKING_WARNING = "holds up the event loop at each call: {}"
+_BLOCKING_WARNING = "blocks the event loop at each call: {}"
 _DOWNLOAD_WARNING = "is slower to download than to run: {}"
-_REMEDY_FOR_VALUE = "If that never changes, wrap it in tiercluster.constant()"
-_REMEDY_FOR_CODE_OR_FILES = "Pass it less, or cache only its caller"
+_REMEDY_FOR_VALUE = "If that value never changes, wrap it in tiercluster.constant()"
+_REMEDY_FOR_CODE_OR_FILES = (
+    "Make the function depend on less code or fewer files, or cache its caller instead"
+)
 
 _nested_payoffs = Recent[object, Payoff](MAX_NESTED_FUNCTIONS)
 
@@ -47,12 +51,12 @@ _nested_payoffs = Recent[object, Payoff](MAX_NESTED_FUNCTIONS)
 class KeepReason(Enum):
     """Why a function stays cached even if that is slower. Each value follows the word "because"."""
 
-    PERSIST = "of persist="
-    LOCK = "of lock="
-    TTL = "of its TTL"
-    ASYNC = "it is async, and may cost money"
-    HAS_WAITED = "it has waited, which may cost money"
-    CACHED_CALLER = "its cached caller must learn what it reads"
+    PERSIST = "it has persist="
+    LOCK = "it has lock="
+    TTL = "it has a TTL"
+    ASYNC = "it is async, and may be calling a paid service"
+    HAS_WAITED = "it spends time waiting, and may be calling a paid service"
+    CACHED_CALLER = "the cached function that calls it needs to know its inputs"
 
 
 def payoff_for(function: object, options: tuple[object, ...]) -> Payoff:
@@ -269,7 +273,7 @@ class PayoffMonitor:
 
 def _describe_times(check_s: float, run_s: float) -> str:
     run = format_duration(run_s) if round(run_s, 3) else "under 1 ms"
-    return f"checking its inputs takes {format_duration(check_s)}, and running it {run}"
+    return f"checking its inputs takes {format_duration(check_s)}, and running it takes {run}"
 
 
 def _check_of(call: Call, started_at: float, key: Key, item_count: int) -> Check:
@@ -305,6 +309,9 @@ def warn_about_slow_download(caveats: Caveats, download_s: float, cost_s: float)
     """Recommend ``disk_cache`` if a large result took longer to download than to compute."""
     is_slow = download_s > max(cost_s, SLOW_CHECK_S)
     if is_slow and not switches.is_strict() and caveats.is_first_mention(_DOWNLOAD_WARNING):
-        times = f"{format_duration(download_s)} against {format_duration(cost_s)}"
-        remedy = "Give the client a disk_cache=, which keeps large results on this machine"
+        times = (
+            f"downloading its result takes {format_duration(download_s)}, and running it takes "
+            f"{format_duration(cost_s)}"
+        )
+        remedy = "Pass disk_cache= to the client, to keep large results on this machine"
         caveats.add(Caveat(_DOWNLOAD_WARNING, times, remedy))

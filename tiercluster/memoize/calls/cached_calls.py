@@ -489,7 +489,7 @@ class CachedCalls:
         try:
             return (yield from derivation)
         except UncheckableInput as error:
-            consequence = "the call cannot be cached; try passing the content"
+            consequence = "the call ran without the cache"
             self._api.swallowed.note(error, consequence, self._keys.name)
         except SerializationError as error:
             yield from self._report_missing_key(error)
@@ -506,7 +506,7 @@ class CachedCalls:
             return
 
         self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
-        brief = error.brief if isinstance(error, NoKey) else "its files have no key"
+        brief = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
         yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(brief))
 
     # --- a miss -----------------------------------------------------------------------------------
@@ -1195,13 +1195,13 @@ def reason_not_to_store(decorated: Decorated, value: Any, are_inputs_unchanged: 
         are_inputs_unchanged: Whether the key still described the inputs when the function began.
     """
     if inspect.iscoroutine(value):
-        remedy = "Put the decorator directly on the async def"
+        remedy = "Put the decorator directly on the async def function that creates the coroutine"
         caveat = Caveat("returns a coroutine, which is not cached", remedy=remedy)
         decorated.context.keys.caveats.add(caveat)
         return "it returns a coroutine"
 
     if not are_inputs_unchanged:
-        return "its inputs changed after its key was derived"
+        return "its inputs changed between the cache lookup and the start of the function"
     if not decorated.caching.allows(value):
-        return "unless= or cache_none= has left its result out"
+        return "its result was excluded by unless= or cache_none="
     return None

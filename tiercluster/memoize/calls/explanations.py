@@ -179,7 +179,7 @@ class Explainer:
 
         details = [detail] if detail else []
         if changes:
-            details.append(f"before a change of the {listed(changes)}")
+            details.append(f"before a change to the {listed(changes)}")
         return self.explanation("hit", ", ".join(details), changes)
 
     def _read_stored_results(self, call: Call) -> Procedure[dict[bytes, Envelope]]:
@@ -369,7 +369,9 @@ class Explainer:
 
         details = []
         if any(record.is_sample for record in self._recent_records):
-            details.append("or else no longer stored (most items of a quick batch have no history)")
+            details.append(
+                "or no longer stored (tiercluster keeps no history for most items of a fast batch)"
+            )
         if changed:
             details.append(f"the most similar call differs in {listed(changed)}")
         return self.explanation("never computed", "; ".join(details), changed)

@@ -430,7 +430,7 @@ class PluginInputs:
                 digest = self._keys.code.hash_global(variable.qualified_name)
                 self._watch.globals[variable.qualified_name] = [digest]
             elif not is_in_key:
-                remedy = "List its inputs in depends_on="
+                remedy = "List the files and other inputs that it uses in depends_on="
                 yield Caveat(UNNOTICED, f"the {variable.symbol}", remedy, variable.qualified_name)
 
 
@@ -700,7 +700,9 @@ def _check_not_edited_since_import(paths: Collection[str]) -> None:
 
         status = status_of(path)
         if status and status.st_ctime_ns > _load_time_ns(path, namespace):
-            raise SerializationError(f"{path} was edited after its import; reload it, or restart")
+            raise SerializationError(
+                f"{path} was edited after it was imported; reload the module, or restart Python"
+            )
 
 
 def _load_time_ns(path: str, namespace: Namespace) -> int:

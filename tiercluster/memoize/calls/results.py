@@ -19,12 +19,12 @@ from typing import Any, Final, NamedTuple
 from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.calls.circuit_breaker import OUTAGE_ERRORS, DeferredResult
 from tiercluster.common.clock import monotonic
-from tiercluster.errors import TierclusterError
+from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import SAMPLE_ROWS, Record, is_sampled
 from tiercluster.memoize.inputs.traces import Input, contains_path, double_inputs, unpack_trace
 from tiercluster.memoize.keys.call import Call
-from tiercluster.memoize.keys.errors import ChangedArgument
+from tiercluster.memoize.keys.errors import ChangedArgument, NoKey
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
@@ -39,7 +39,9 @@ from .previews import preview_arguments
 from .single_flight import LockState, Outcome, Status
 from .variants import Variants
 
-SEE_THE_LOG: Final = "it ran, but its result could not be stored; see the logger tiercluster"
+SEE_THE_LOG: Final = (
+    "it ran, but its result could not be stored; see the warnings of the 'tiercluster' logger"
+)
 
 _FAILED = (Status.UNPREPARED, Status.NOT_STORED)
 
@@ -113,6 +115,8 @@ class StoreContext:
 
     def report_not_stored(self, value: Any, error: TierclusterError) -> Outcome:
         """Log the error that keeps a result from being stored, and return the call's outcome."""
+        if isinstance(error, NoKey):  # its message repeats the name of the function
+            error = SerializationError(error.why)
         if not isinstance(error, ChangedArgument):  # which has a warning of its own
             self.api.swallowed.note(error, NOT_CACHED, self.keys.name)
         # The log shows only the first of many errors, so keep the reason for `explain`.

@@ -154,7 +154,7 @@ def _index_identifies_items(
             return True
         is_reordered = len(labels) == len(input_labels) and set(labels) == set(input_labels)
         if is_reordered:
-            raise Unsplittable("returns its rows in another order than its items", result)
+            raise Unsplittable("returns its rows in a different order than its items", result)
 
     # Only integers can be mistaken for row numbers.
     has_integer_labels = result.index.dtype.kind in "iu"  # signed or unsigned

@@ -55,9 +55,10 @@ from .plugins import PluginInputs
 T = TypeVar("T")
 
 _UNSEEDED_GENERATOR = (
-    "has code that draws from the global generator of {}: a hit repeats the first draw"
+    "uses the global random generator (from {}), so every cache hit repeats the random numbers "
+    "of the first call"
 )
-_PASS_A_SEED = "Pass the function a seed, and make a generator from that"
+_PASS_A_SEED = "Pass the function a seed, and create a generator from that seed"
 
 _pack_with_cache = lru_cache(MAX_CACHED_TRACES)(Trace.pack)
 
@@ -233,7 +234,7 @@ class DefaultKeyRun:
             attempted_imports = imports_in_code.modules & self._watch.imports
 
             if attempted_imports:
-                _check_all_loaded(attempted_imports, problem="it has failed to import")
+                _check_all_loaded(attempted_imports, problem="it failed to import")
             elif self._watch.has_workers:
                 _check_all_loaded(
                     imports_in_code.possibly_in_workers, problem="a worker may have imported"
@@ -461,8 +462,8 @@ def _check_all_loaded(modules: set[str], problem: str) -> None:
     missing = sorted(name for name in modules if name not in sys.modules)
     if missing:
         raise SerializationError(
-            f"{problem} {listed(missing)}, so that code is not in its key; move the import to "
-            "the top of the module"
+            f"{problem} {listed(missing)}, so changes to that code would go unnoticed; move the "
+            "import to the top of the module"
         )
 
 

@@ -74,12 +74,13 @@ ABSENT_VERSION = 0  # the version that the store reports for a key without an en
 STORE_RETRY_INTERVAL_S = 0.5  # between a holder's tries to store its value
 
 _LOCK_LOST_WARNING = (
-    "a single-flight lock was lost. Either a node or tier failed, or the function blocks other "
-    f"threads for {SINGLE_FLIGHT_LOCK_S:g} s and needs a fixed duration: lock=SECONDS"
+    "a single-flight lock was lost, so the result may be computed twice. Either a node or tier "
+    f"failed, or the function blocked other threads for {SINGLE_FLIGHT_LOCK_S:g} s. If it blocks "
+    "them, give the lock a fixed duration with lock=SECONDS"
 )
 _OVERDUE_WARNING = (
-    "waiting for a result whose process has stopped renewing its lock, and may have been killed. "
-    "The lock expires in %.0f s"
+    "waiting for a result from another process, which has stopped renewing its lock and may have "
+    "been killed. The lock expires in %.0f s"
 )
 
 _log = logging.getLogger("tiercluster")

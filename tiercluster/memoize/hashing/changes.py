@@ -21,11 +21,13 @@ from .cache_attributes import Role
 MAX_FILLS: Final = 100_000  # the most that a process remembers; older ones are part of keys again
 MAX_COUNTERS: Final = 3  # the most attributes that a warning names
 USE_CONSTANT: Final = (
-    "If nothing depends on that change, and nothing else ever changes the object, wrap it in "
-    "tiercluster.constant()"
+    "If the change never affects a result, and no other code changes the object, wrap the object "
+    "in tiercluster.constant()"
 )
 
-_PASS_SEED = "If it draws random numbers, pass it a seed, and make the generator from that"
+_PASS_SEED = (
+    "If the function draws random numbers, pass it a seed, and create the generator from that seed"
+)
 _RANDOM_GENERATORS = {"random.Random", "numpy.Generator", "numpy.RandomState", "torch.Generator"}
 
 
@@ -203,10 +205,10 @@ def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
 
     counters = _changed_counters(before, after)
     if 0 < len(counters) <= MAX_COUNTERS:
-        return f"If it only counts or times calls, pass untracked={counters}"
+        return f"If the change only counts or times calls, pass untracked={counters}"
 
     if "torch.Module" in class_names:
-        return f"Call a model's eval() and to() beforehand. {USE_CONSTANT}"
+        return f"Call the model's eval() and to() before you call the function. {USE_CONSTANT}"
     return USE_CONSTANT
 
 

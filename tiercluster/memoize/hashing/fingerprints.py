@@ -671,7 +671,7 @@ class Description:
                 graph.plain_strings.add(text)  # to avoid looking for such a file again
 
         if texts and len(self.paths) > MAX_PATHS:
-            raise TooLarge(f"it names more than {MAX_PATHS:,} files")
+            raise TooLarge(f"it refers to more than {MAX_PATHS:,} files")
 
     # --- values that are hashed separately ------------------------------------------------------
 
@@ -1403,7 +1403,10 @@ class Description:
         """Describe an HTTP API client by its settings, without its connections and credentials."""
         settings = self._read_client_settings(client)
         if settings.has_credentials_provider:
-            error = TypeError("its credentials renew themselves, so its account is unknown")
+            error = TypeError(
+                "its credentials are refreshed automatically, so tiercluster cannot tell which "
+                "account it uses"
+            )
             if not self._tolerate_error(error, client):
                 raise error
 

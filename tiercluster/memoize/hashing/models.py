@@ -489,7 +489,7 @@ def _public_names(image: Any) -> set[str]:
 def _read_whole_file(file: Any) -> bytes:
     """Return the content of an image's open file, and leave the file's position unchanged."""
     if file is None:
-        raise TypeError("the file of the image was closed before its load()")
+        raise TypeError("the image's file was closed before load() was called")
 
     # Other threads may be using the file, so avoid seeking if possible.
     if type(file) is io.BytesIO:

@@ -138,7 +138,7 @@ def _attributes(value: Any) -> dict[str, Any]:
 def _state_from_attributes(value: Any) -> State:
     attrs = _attributes(value)
     if not attrs and is_proxy(type(value)):
-        raise TypeError(f"a {type(value).__qualname__} keeps its state elsewhere")
+        raise TypeError(f"a {type(value).__qualname__} has state that cannot be inspected")
     return State(attrs, is_direct=True)
 
 
@@ -434,7 +434,9 @@ def _state_of_global(value: Any, name: str) -> State:
     modules = [sys.modules.get(module_of(kind)), sys.modules.get(package_of(kind))]
     is_exported = any(globals_in(module).get(name) is value for module in modules)
     if not is_exported or attributes(value):
-        raise TypeError(f"a {kind.__qualname__} is pickled as a mere name")
+        raise TypeError(
+            f"a {kind.__qualname__} is pickled by name only, so its state cannot be inspected"
+        )
     return State({}, extras=(name,))
 
 
@@ -446,7 +448,7 @@ def _refuse_if_holds_os_resource(value: Any) -> None:
     for attribute in attributes(value).values():
         kind: type = type(attribute)
         if module_of(native_base(kind)) in _OS_RESOURCE_MODULES:
-            raise TypeError(f"a {type(value).__qualname__} keeps its state elsewhere")
+            raise TypeError(f"a {type(value).__qualname__} has state that cannot be inspected")
 
 
 def _relevant_unpickled_attributes(value: Any, pickled: Mapping[str, Any]) -> dict[str, Any]:

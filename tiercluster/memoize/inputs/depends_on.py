@@ -92,13 +92,16 @@ class DependsOn:
             case "package", ":", name:
                 version = distribution_version(name)
                 if not version:
-                    raise ValueError(f"depends_on names {name!r}, which pip has not installed")
+                    raise ValueError(
+                        f"depends_on names {name!r}, which is not an installed package"
+                    )
                 self._add_package_version(name, version)
             case "http" | "https", ":", _:
                 self._urls.append(text)
             case scheme, ":", rest if rest.startswith("//"):
                 raise ValueError(
-                    f"depends_on cannot check {scheme}://; give it a function that does"
+                    f"depends_on cannot check {scheme}:// URLs; pass a function that returns the "
+                    "version of the data instead"
                 )
             case _:
                 self._paths.append(os_path.expanduser(text))
@@ -142,7 +145,8 @@ class DependsOn:
             self._probes.append(_Probe(symbol, function, passed))
         elif is_lambda:  # A lambda is written only to be called, so this must be a mistake.
             raise ValueError(
-                f"a lambda in depends_on takes {unavailable[0]!r}, which is no argument"
+                f"a lambda in depends_on takes {unavailable[0]!r}, which is not an argument of "
+                "the cached function"
             )
 
         # The cached function may itself call this function, with other arguments. A single result

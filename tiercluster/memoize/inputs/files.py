@@ -109,8 +109,8 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
 
         if len(other_states) + len(regular_files) + len(pending) > MAX_FILES:
             raise SerializationError(
-                f"{path} holds more than {MAX_FILES} files; give depends_on= "
-                "a file that changes with them"
+                f"{path} holds more than {MAX_FILES} files, which is too many to check; in "
+                "depends_on=, list a single file that changes whenever they do"
             )
 
     return other_states | hash_files(regular_files)

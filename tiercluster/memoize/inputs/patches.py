@@ -88,7 +88,7 @@ def _check_patches() -> None:
     """
     for patch in filter(Patch.is_undone, PATCHES):
         for watch in list(RUNNING):
-            watch.interruption = f"another patch of {patch} ended"
+            watch.interruption = f"a mock or patch of {patch} was removed"
 
 
 def _end_inherited_runs() -> None:

@@ -41,7 +41,8 @@ _NATIVE_READERS = frozenset(
     )
 )
 _LARGE_FOLDER_REMEDY = (
-    "List the folder in untracked=, and a file that changes with it in depends_on="
+    "List the folder in untracked=. Then, in depends_on=, list a file that changes whenever the "
+    "folder does"
 )
 
 
@@ -475,13 +476,17 @@ class Recording:
             yield Caveat(what, folder, remedy=_LARGE_FOLDER_REMEDY)
 
         if self._watch.is_incomplete and not self._rules.too_large:
-            what = f"uses {limit}, and will not notice changes of the rest"
+            what = f"uses {limit}, and will not notice changes to the files beyond that limit"
             yield Caveat(what, remedy=_LARGE_FOLDER_REMEDY)
 
         overlooked_file = self._find_file_named_in_settings()
         if overlooked_file is not None:
-            what = "will not notice changes of {}, whose name it gets from another file"
-            yield Caveat(what, overlooked_file, "If it reads that file, list it in depends_on=")
+            what = "will not notice changes to {}, whose name it gets from another file"
+            yield Caveat(
+                what,
+                overlooked_file,
+                "If the function reads that file, list the file in depends_on=",
+            )
 
     def _find_file_named_in_settings(self) -> str | None:
         """Return a file that a settings file names, and that native code probably read unseen.

@@ -207,7 +207,7 @@ class Trace:
         """
         for advisory in self.advisories:
             if advisory.kind not in (Kind.LIBRARY, Kind.SECRET):
-                raise ValueError(f"a {advisory.kind} is no advisory")
+                raise ValueError(f"expected a library version or a secret, not a {advisory.kind}")
 
     def pack(self) -> bytes:
         """Serialize and compress the trace. An empty trace gives empty bytes.
@@ -224,7 +224,8 @@ class Trace:
         if stored_size > MAX_TRACE_BYTES or len(serialized) > MAX_UNCOMPRESSED_BYTES:
             raise SerializationError(
                 f"the names of its {len(self.inputs):,} inputs are too long to be stored; list "
-                "their directory in untracked=, and a file that changes with them in depends_on="
+                "their directory in untracked=, and in depends_on= list a file that changes "
+                "whenever they do"
             )
         return compressed
 

@@ -38,10 +38,10 @@ from .call import Call
 MAX_REMEMBERED: Final = 64  # the most sets of advisories that are remembered for one function
 PUBLIC_HASH_BYTES: Final = 3  # of a random secret; one difference in 16 million goes unnoticed
 
-_OTHER_ACCOUNT = "returned a result that was computed elsewhere with another value of {}"
+_OTHER_ACCOUNT = "returned a result that was computed elsewhere with a different value of {}"
 _NAME_ACCOUNT = "If the result depends on the account, pass the account's name as an argument"
-_KEEP_IT = 'To keep it without this warning, pass untracked=["{}:NAME"]'
-_OUTDATED = "returned a result from before a change of {}"
+_KEEP_IT = 'To keep the result and silence this warning, pass untracked=["{}:NAME"]'
+_OUTDATED = "returned a result that was computed before a change to {}"
 
 
 class Advisories:

@@ -35,8 +35,13 @@ from .key_settings import KeySettings
 
 MAX_ARGUMENT_SYMBOLS: Final = 4096  # that a process keeps for reuse
 
-_CHANGED = "has changed its argument {}, which a hit would not do, so its result is not stored"
-_UNSEEDED = "seeds a random generator with {}, which is None, so all hits return the same draw"
+_CHANGED = (
+    "modified its argument {}. A cache hit would skip that change, so the result is not stored"
+)
+_UNSEEDED = (
+    "seeds a random generator with {}, which is None, so every cache hit repeats the same random "
+    "numbers"
+)
 _NO_FINGERPRINT = Fingerprint(b"", b"")
 
 
@@ -181,20 +186,20 @@ class ArgumentHasher:
         """Return the error for an argument that cannot be hashed, with advice on how to fix it."""
         kind = type(argument.value)
         # If a list cannot be hashed, the rule is needed for the class of an item, not for `list`.
-        class_to_list = "its class" if module_of(kind) == "builtins" else kind.__name__
+        class_to_list = "CLASS" if module_of(kind) == "builtins" else kind.__name__
         first_line = str(reason).partition("\n")[0]
         return NoKey(
             self._settings.name,
-            f"its argument {argument.name!r} has no key",
-            f" ({first_line}). Identify it by hash_by={{{class_to_list}: a function}} or "
-            "__cache_key__, or, only if the result does not depend on it, pass "
-            f"ignore=[{argument.name!r}]",
+            f"its argument {argument.name!r} cannot be hashed",
+            f" ({first_line}). Pass hash_by={{{class_to_list}: FUNCTION}}, where FUNCTION returns "
+            "what identifies the object, or give its class a __cache_key__ method. Pass "
+            f"ignore=[{argument.name!r}] only if the result does not depend on the argument",
         )
 
     def _warn_if_seed(self, parameter: str) -> None:
         if parameter in self._seed_parameters:
             self._settings.caveats.add(
-                Caveat(_UNSEEDED, repr(parameter), "Pass a number", parameter)
+                Caveat(_UNSEEDED, repr(parameter), "Pass a number as the seed", parameter)
             )
 
     def _warn_of_data_store(self, parameter: str) -> None:
@@ -274,11 +279,11 @@ class ArgumentHasher:
     def _report_changed(self, advice_by_name: Mapping[str, str]) -> ChangedArgument:
         """Warn about each argument that the function has changed, and return the error to raise."""
         for name, advice in advice_by_name.items():
-            remedy = f"Change a copy and return that. {advice}"
+            remedy = f"Modify a copy and return the copy. {advice}"
             self._settings.caveats.add(Caveat(_CHANGED, repr(name), remedy))
 
         quoted_names = [repr(name) for name in advice_by_name]
-        return ChangedArgument(f"it has changed its argument {listed(quoted_names)}")
+        return ChangedArgument(f"it modified its argument {listed(quoted_names)}")
 
 
 def _is_default_string(argument: Argument) -> bool:

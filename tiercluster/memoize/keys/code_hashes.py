@@ -36,7 +36,7 @@ from .key_settings import KeySettings
 
 MAX_REACHES: Final = 64  # reaches of the code in arguments and plugins that one function caches
 
-_NOT_IN_KEY = "finds {} through a pickle or a name, and will not notice edits of it"
+_NOT_IN_KEY = "finds {} through a pickle or by name, and will not notice edits to that code"
 
 
 # The code and variables that a key covers, and the hashes of the definitions that were added last.
@@ -91,7 +91,11 @@ class CodeHasher:
         self._settings.caveats.add(*warnings)
 
     def _no_key_error(self, error: UnhashableVariable) -> NoKey:
-        reason = f"its variable {error.name!r} has no key" if error.name else "it has no key"
+        reason = (
+            f"its variable {error.name!r} cannot be hashed"
+            if error.name
+            else "the function cannot be hashed"
+        )
         remedy = advise_hash_by(error.classes)
         return NoKey(self._settings.name, reason, f" ({error}). {remedy}")
 
@@ -309,7 +313,7 @@ class CodeHasher:
                 as_class in code.symbols or as_function in code.symbols for code in call.reaches
             )
             if not is_in_key and not self._settings.tracking.is_untracked(name, full_name):
-                yield Caveat(_NOT_IN_KEY, full_name, "List it in depends_on=", name)
+                yield Caveat(_NOT_IN_KEY, full_name, "List that code in depends_on=", name)
 
 
 def _with_most_summaries(reaches: Sequence[Reach]) -> Reach | None:

@@ -42,8 +42,9 @@ class ImportedLate(SerializationError):
 
     def __init__(self, modules: Iterable[str], changed: Iterable[str]) -> None:
         super().__init__(
-            f"it imported {listed(sorted(modules))} while it was running, so that code was not in "
-            "its key; move the import to the top of the module or of the cached function"
+            f"it imported {listed(sorted(modules))} while it was running, so changes to that code "
+            "would go unnoticed; move the import to the top of the module or of the cached "
+            "function"
         )
         self.changed = frozenset(changed)
 
@@ -72,7 +73,7 @@ def advise_hash_by(classes: Collection[type]) -> str:
     """
     names = {kind: _name_in_code(kind) for kind in classes}
     if not all(names.values()):
-        return "Say what identifies the object that holds it with hash_by="
+        return "Use hash_by= to identify the object that contains this value"
 
     rules = []
     for kind, name in names.items():

@@ -25,8 +25,9 @@ from .key_settings import KeySettings
 
 _MISSING_FILE = "depends on the file {}, which does not exist"
 _CALLEE_NEEDS_ARGUMENTS = Caveat(
-    "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
-    remedy="Give it a depends_on= of its own",
+    "calls a cached function whose depends_on= takes arguments, and will not notice changes to "
+    "those dependencies",
+    remedy="List the same dependencies in this function's own depends_on=",
 )
 
 
@@ -60,7 +61,9 @@ class ExternalInputs:
                 try:
                     digest = hasher.digest(value)
                 except TypeError as error:
-                    raise NoKey(settings.name, f"the {symbol} has no key", f" ({error})") from error
+                    raise NoKey(
+                        settings.name, f"the {symbol} cannot be hashed", f" ({error})"
+                    ) from error
 
                 digests[_make_unique(symbol, labels)] = digest
                 call.paths = [*call.paths, *hasher.paths]

@@ -203,7 +203,7 @@ class CustomKeys:
         try:
             return self.template.fill(bound.args, bound.arguments, self._suffix)
         except (TypeError, ValueError, LookupError, AttributeError) as error:
-            brief = f"its arguments do not fit the key {self._key!r}"
+            brief = f"its arguments do not fit the key template {self._key!r}"
             raise NoKey(self._name, brief, f" ({error})") from error
 
     def is_unchanged(self, call: Call) -> bool:

@@ -62,9 +62,9 @@ def check_memos(
         has_changed_input = _record_and_compare(first_digests, inputs)
 
         if has_changed_input:
-            yield _stale_memo_warning(memo, since="a change of the code or its inputs")
+            yield _stale_memo_warning(memo, since="the code or its inputs changed")
         elif has_unknown_inputs:
-            yield _stale_memo_warning(memo, since="its first call")
+            yield _stale_memo_warning(memo, since="the function's first call")
 
 
 def _is_filled_helper(memo: Any) -> bool:
@@ -151,5 +151,11 @@ def _stale_memo_warning(memo: Any, since: str) -> Caveat:
         name = memo.name
         reset = f"reset {name}"
 
-    what = f"may store what {{}} remembers from before {since}"  # the name replaces the braces
-    return Caveat(what, name, f"If that is outdated, {reset} and clear() this function", name)
+    # The name replaces the braces.
+    what = f"may store an outdated result, because {{}} still holds values from before {since}"
+    return Caveat(
+        what,
+        name,
+        f"If those values are outdated, {reset}, and then call clear() on the cached function",
+        name,
+    )

@@ -172,7 +172,10 @@ class Trust:
         if not self._has_trusted_signature(call, data):
             forbidden = self._find_forbidden_input(call, trace.inputs)
             if forbidden is not None:
-                reason = f"unchecked: the writer does not share your {VARIABLE}"
+                reason = (
+                    "not checked, because the result was stored by someone who does not share "
+                    f"your {VARIABLE}"
+                )
                 return [f"{forbidden.label} ({reason})"]
 
         started_at = cpu_time()

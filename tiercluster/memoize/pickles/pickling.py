@@ -363,7 +363,9 @@ class _LossCheckingPickler(_Pickler):
         ids_only_in_libraries = _ids_not_within(user_containers, self._anonymous_object_ids)
         ids_in_user_data = self._anonymous_object_ids - ids_only_in_libraries
         if ids_in_user_data:
-            raise WouldBeLost("a copy of a plain object() is another object; make it a global")
+            raise WouldBeLost(
+                "a copy of a plain object() would not equal the original; make it a global"
+            )
 
     def _reduce_with_overrides(self, item: Any) -> Any:
         """Reduce an object by its own pickling methods, and record what those leave out."""
@@ -555,7 +557,7 @@ def _refuse_if_owns_resource(kind: type) -> None:
     uses_default_pickling = native_base(kind) is object and not _pickling_overrides(kind)
     would_copy_descriptor = uses_default_pickling and "fileno" in definitions(kind)
     if kind is weakref.finalize or would_copy_descriptor:
-        raise WouldBeLost("it holds an open file or another resource, which a copy would not own")
+        raise WouldBeLost("it holds an open file or another resource, which cannot be stored")
 
 
 def _attributes_to_preserve(item: Any) -> dict[str, Any]:
@@ -724,9 +726,9 @@ def _class(name: str, fields: list[str]) -> type:
         kind = _global(module, path)
 
     if kind is None:
-        raise LookupError(f"{name} is not defined here")
+        raise LookupError(f"{name} is not defined in this process")
     if _field_names(kind) != fields:
-        raise ValueError(f"{path} has changed since this was written")
+        raise ValueError(f"{path} has changed since the value was stored")
     return kind
 
 
@@ -734,7 +736,7 @@ def _sentinel(module: str, name: str, class_name: str, attrs: dict[str, Any]) ->
     """Look up a sentinel, and check that it still has the same class and attributes."""
     sentinel = _global(module, name)
     if type(sentinel).__qualname__ != class_name or repr(attributes(sentinel)) != repr(attrs):
-        raise ValueError(f"{module}.{name} has changed since this was written")
+        raise ValueError(f"{module}.{name} has changed since the value was stored")
     return sentinel
 
 
@@ -767,5 +769,5 @@ def _of_parts(kind: type, *parts: Any) -> Any:
     """Recreate an instance of a registered type from its parts."""
     shape = shapes.registered_shape(kind)
     if shape is None:
-        raise LookupError(f"{kind.__qualname__} is not registered here")
+        raise LookupError(f"{kind.__qualname__} is not registered in this process")
     return shape.make(kind, *parts)

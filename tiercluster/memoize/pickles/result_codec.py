@@ -46,7 +46,7 @@ MAX_FAILURES: Final = 100  # failed reads that are remembered for explanations
 MAX_SEARCHED_BYTES: Final = 64 * 1024
 CLOCK_LAG_S: Final = 0.02  # the times of files come from a coarser clock
 
-_SET_SECRET = f"set {VARIABLE} to a secret that all its readers share, or pass hmac_key="
+_SET_SECRET = f"set {VARIABLE} to a secret that all users of the cache share, or pass hmac_key="
 _RETURN_DATA = (
     "which every reader of the cache would get. Return only the data, such as response.json(), "
     "without the request, session or client"
@@ -214,7 +214,7 @@ class ResultCodec(ValueCodec):
         try:
             self._secret.keys()
         except SerializationError as error:
-            raise Unlogged(f"{error}; mend that, or set {VARIABLE}") from None
+            raise Unlogged(f"{error}; fix that problem, or set {VARIABLE}") from None
         return self._secret
 
     def with_trace(self, data: Buffer, flags: int, trace: bytes) -> Buffer | _Traced:
@@ -283,7 +283,8 @@ def _unpickle(pickled: Pickled) -> Any:
         raise_wrapped_interrupt(error)
         reason = f"{type(error).__name__}: {error}"
         raise SerializationError(
-            f"its pickle cannot be loaded: {reason}; check its classes"
+            f"its pickle cannot be loaded: {reason}; check that its classes can be imported and "
+            "unpickled"
         ) from error
 
 

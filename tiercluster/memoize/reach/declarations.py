@@ -20,7 +20,10 @@ from .descriptions import UnguardedDescription
 T = TypeVar("T")
 
 _NO_EFFECT = "has no effect on a value that cannot be hashed: {}"
-_REMEDY = "Remove it, and declare the large parts, or identify the value by hash_by= of cached()"
+_REMEDY = (
+    "Remove it from this value. Either wrap only the value's large parts, or identify the value "
+    "with the hash_by= option of cached()"
+)
 
 
 def constant(value: T) -> T:

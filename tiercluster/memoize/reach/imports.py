@@ -299,7 +299,7 @@ class _EarlyImporter:
             if may_import and is_user_package(package):
                 __import__(name, fromlist=statement.path if statement.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
-            failure = f"{statement.module or '.'}: {error!r}"
+            failure = f"a module that failed to import ({statement.module or '.'}: {error!r})"
             self.warnings.append(Caveat(UNNOTICED, failure, "Fix the import"))
             return None
 

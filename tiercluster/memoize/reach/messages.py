@@ -7,23 +7,23 @@ from typing import Final
 from tiercluster.memoize.caveats import UNNOTICED, Caveat
 
 OWN_CHANGE: Final = "changes {}, which it also reads"
-UNSEEN_FIELDS: Final = "will not notice changes of the fields of its {} classes"
+UNSEEN_FIELDS: Final = "will not notice changes to the fields of its {} classes"
 
 
 def unnoticed_input(subject: str, name: str) -> Caveat:
     """Return the general warning about something that the code reads and the key omits."""
-    return Caveat(UNNOTICED, subject, "List that in depends_on=", name)
+    return Caveat(UNNOTICED, subject, "List what the result depends on in depends_on=", name)
 
 
 def unnoticed_store(label: str, name: str) -> Caveat:
     """Return the warning about a variable or argument that holds a client of a data store."""
-    remedy = "List a function that returns the version of that data in depends_on="
+    remedy = "In depends_on=, list a function that returns the version of that data"
     return Caveat(UNNOTICED, f"the data behind the {label}", remedy, name)
 
 
 def unnoticed_table(name: str) -> Caveat:
     """Return the warning about a table that a query reads from DuckDB's default connection."""
-    remedy = "Keep its rows in a global frame, or list their sources in depends_on="
+    remedy = "Keep the table's rows in a global DataFrame, or list their sources in depends_on="
     return Caveat(UNNOTICED, f"the table {name}", remedy, name)
 
 
@@ -35,7 +35,7 @@ def unnoticed_fields(framework: str) -> Caveat:
 
 def changed_by_function(label: str, name: str, advice: str | None) -> Caveat:
     """Return the warning about a variable that a cached function both reads and changes."""
-    remedy = "A hit does not repeat that, so make the change in the caller"
+    remedy = "A cache hit skips that change, so make the change in the caller"
     if advice is not None:
         remedy += f". {advice}"
     return Caveat(OWN_CHANGE, f"the {label}", remedy, name)
@@ -43,5 +43,8 @@ def changed_by_function(label: str, name: str, advice: str | None) -> Caveat:
 
 def callee_has_custom_key(name: str) -> Caveat:
     """Return the warning about calling a cached function whose key does not cover its code."""
-    what = "may store what {} has cached before an edit, as that has a key="
-    return Caveat(what, name, "Clear both after an edit", name)
+    what = (
+        "may store an outdated result, because it calls {}, which uses key= and so does not "
+        "notice edits to its code"
+    )
+    return Caveat(what, name, "After such an edit, call clear() on both functions", name)

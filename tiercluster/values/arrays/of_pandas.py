@@ -587,7 +587,7 @@ def _check_labels_are_unique(indexes: Iterable[Any]) -> None:
     """
     for index in indexes:
         if not _has_unique_labels(index):
-            raise ValueError("labels that must be unique are not")
+            raise ValueError("an index that must be unique has duplicate labels")
         index._cache["is_unique"] = True  # Now pandas will not run its own check.
 
 
@@ -979,7 +979,7 @@ def _decode_python_strings(cls: type, strings: Any, uses_pandas_na: Any) -> Any:
     _require_1d_array(strings, kinds="O")
     item_types = set(map(type, strings))
     if not all(issubclass(item_type, str | None) for item_type in item_types):
-        raise ValueError("a column of text holds something else")
+        raise ValueError("a column of text holds a value that is not text")
 
     dtype = _string_dtype("python", require_type(bool, uses_pandas_na))
     return pandas.array(strings, dtype)
@@ -989,7 +989,7 @@ def _decode_arrow_strings(cls: type, column: Any, uses_pandas_na: Any) -> Any:
     """Rebuild an `ArrowStringArray` from an untrusted Arrow column."""
     _require_arrow_column(column)
     if str(column.type) not in ("string", "large_string"):
-        raise ValueError("a column of text holds something else")
+        raise ValueError("a column of text holds a value that is not text")
 
     dtype = _string_dtype("pyarrow", require_type(bool, uses_pandas_na))
     return dtype.__from_arrow__(column)

@@ -112,7 +112,9 @@ def _check_is_supported(tensor: Any) -> None:
 
 def _check_is_on_cpu(tensor: Any) -> None:
     if tensor.device.type != "cpu":
-        raise WouldBeLost(f"the tensor is on {tensor.device}, which a reader may lack; use cpu()")
+        raise WouldBeLost(
+            f"the tensor is on {tensor.device}, which another machine may not have; use cpu()"
+        )
 
 
 def _toggle_lazy_flags(tensor: Any, *, conjugate: bool, negate: bool) -> Any:
