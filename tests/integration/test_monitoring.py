@@ -15,6 +15,7 @@ import pytest
 
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.pages import left_to
 from tiercluster.cluster.protocol.messages import Status
 from tiercluster.node.monitoring.health import findings
 from tiercluster.node.monitoring.health.findings import FindingKind, Level
@@ -52,6 +53,13 @@ def test_a_node_exports_every_metric_that_is_queried_and_the_docs_list_all(tmp_p
     for pattern in re.findall(r'events_total{[^}]*kind=~?"(.+?)"', asked):
         for wanted in pattern.split("|"):
             assert any(re.fullmatch(wanted, kind) for kind in kinds), wanted
+
+
+def test_the_guide_configures_prometheus_as_compose_does() -> None:
+    scrape_config, rule_files = left_to("test_the_guide_configures_prometheus_as_compose_does")
+    compose_config = (COMPOSE / "prometheus.yaml").read_text()
+    assert scrape_config.replace("10.0.0.", "n") in compose_config
+    assert rule_files in compose_config
 
 
 def test_every_grave_finding_that_a_node_can_make_has_an_alert() -> None:

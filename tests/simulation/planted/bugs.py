@@ -125,7 +125,7 @@ def _skips_backfill(original: Any) -> Any:
 def _no_hold_down(original: Any) -> Any:
     def hold(self: Any, watch: Any, now: float, jitter: float) -> None:
         original(self, watch, now, jitter)
-        watch.due = now
+        watch.next_probe_at = now
 
     return hold
 
@@ -195,7 +195,7 @@ BUGS: dict[str, Bug] = (
             lags=0.3,
         ),
         "a lease too long": Bug(
-            wrapped(ServingLease, "_recompute", _longer_lease), 52, only(NO_LEASE, OWNER)
+            wrapped(ServingLease, "_update_held_until", _longer_lease), 52, only(NO_LEASE, OWNER)
         ),
         "grants to the reported": Bug(
             wrapped(Heartbeats, "answer_ping", _grants_all),
@@ -269,14 +269,14 @@ BUGS: dict[str, Bug] = (
         ),
         "no minimum epochs": Bug(NO_MIN_EPOCHS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
         "a lease without voters": Bug(
-            wrapped(Heartbeats, "_needed", _those_up),
+            wrapped(Heartbeats, "_count_grants_needed", _those_up),
             2,
             only(NO_LEASE),
             ("alone",),
             every_s=2.0,
         ),
         "a lease that counts the first voters": Bug(
-            wrapped(Heartbeats, "_needed", _first_voters),
+            wrapped(Heartbeats, "_count_grants_needed", _first_voters),
             21,
             only(NO_LEASE),
             ("alone",),
@@ -303,7 +303,7 @@ BUGS: dict[str, Bug] = (
             only("generations grow"),
         ),
         "no hold-down": Bug(
-            wrapped(prober.Prober, "_hold", _no_hold_down),
+            wrapped(prober.Prober, "_start_hold_down", _no_hold_down),
             3,
             only("hold-down"),
             ("disk", "operator"),
