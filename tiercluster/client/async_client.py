@@ -476,7 +476,7 @@ class AsyncClient(BaseClient[AsyncConnection]):
 
                 await asyncio.sleep(EVENTS_POLL_INTERVAL_S)
             except TierclusterError as error:
-                _log.info("following events: %s: %s", type(error).__name__, error)
+                _log.info("cannot fetch events: %s: %s", type(error).__name__, error)
                 await asyncio.sleep(EVENTS_RETRY_DELAY_S)
 
     def _known_map_version(self) -> int:

@@ -269,7 +269,7 @@ class EventWatcher:
                     # The node that answered may be lagging, so ask once more after each change.
                     needs_recheck = map_has_changed
             except TierclusterError as error:
-                _log.info("following events: %s: %s", type(error).__name__, error)
+                _log.info("cannot fetch events: %s: %s", type(error).__name__, error)
                 self._sleep_before_retry()
 
     def _fetch_new_events(self, session: Session) -> list[Event]:

@@ -140,4 +140,4 @@ def test_a_local_client_says_once_that_it_is_on_another_machine(
     monkeypatch.setattr("platform.node", lambda: "worker-7")
     pickle.loads(sent), pickle.loads(sent)
     [warning] = caplog.messages
-    assert f"arrived on worker-7, where {tmp_path} is a separate cache" in warning
+    assert f"is being used on worker-7, where {tmp_path} is a separate cache" in warning

@@ -616,8 +616,8 @@ def test_what_a_memo_has_read_counts_for_later_calls(project: Project, caplog: L
     ("body", "named"),
     [
         ("random.random()", "(from random)"),
-        ("numpy.random.rand()", "of numpy.random:"),
-        ("numpy.random.rand(), random.random(), eval('1')", "of numpy.random, random:"),
+        ("numpy.random.rand()", "(from numpy.random)"),
+        ("numpy.random.rand(), random.random(), eval('1')", "(from numpy.random, random)"),
         ("RNG.random()", "changes the global app.RNG"),
         ("random.Random(n).random(), numpy.random.default_rng(n).random()", ""),
     ],

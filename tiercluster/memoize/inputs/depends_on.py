@@ -210,4 +210,7 @@ def _fetch_validator(url: str, label: str) -> str:
             problem = str(getattr(error, "reason", type(error).__name__))
             break  # The server is unreachable, so another method would not help.
 
-    raise UncheckableInput(f"the {label} cannot be checked ({problem})")
+    raise UncheckableInput(
+        f"the {label} cannot be checked ({problem}); if that keeps happening, download the "
+        "content first, and pass it as an argument"
+    )

@@ -149,7 +149,10 @@ def _path_for_helper(path: str, status: os.stat_result) -> bytes:
     # Reading one of the kernel's restricted files can have side effects: /proc/kmsg is consumed.
     is_world_readable = status.st_mode & stat.S_IROTH
     if real_path.startswith(_KERNEL_FOLDERS) and not is_world_readable:
-        raise UncheckableInput(f"the special file {path} cannot be checked without consuming it")
+        raise UncheckableInput(
+            f"the special file {path} cannot be checked without consuming it; read it first, and "
+            "pass the content as an argument"
+        )
     return os.fsencode(real_path)
 
 

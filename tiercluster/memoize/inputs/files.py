@@ -105,7 +105,10 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         else:
             # A pipe inside a directory is ignored, but one that was asked for is an error.
             if current == path and _is_stream(status):
-                raise UncheckableInput(f"the stream {path} cannot be checked without consuming it")
+                raise UncheckableInput(
+                    f"the stream {path} cannot be checked without consuming it; read it first, "
+                    "and pass the content as an argument"
+                )
 
         if len(other_states) + len(regular_files) + len(pending) > MAX_FILES:
             raise SerializationError(
