@@ -148,7 +148,7 @@ def test_only_an_unseeded_draw_by_the_user_s_code_warns(
     project: Project, caplog: Log, above: str, body: str, generator: str
 ) -> None:
     project.load(program(f"import random, time\n{above}", body), KIT).f()
-    assert [f"of {generator}:" in text for text in caplog.messages] == [True] * bool(generator)
+    assert [f"(from {generator})" in text for text in caplog.messages] == [True] * bool(generator)
 
 
 TAGGER = """
