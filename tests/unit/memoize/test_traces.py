@@ -630,8 +630,9 @@ def test_each_process_repeats_the_warning_of_a_result_once(
         caplog.clear()
         app = defined(project, f"return {body}", above="RNG = random.Random(0)")
         app.f(), app.f()
-        assert ("with eval" in caplog.text) == ("eval" in body)
-        assert [named in text for text in caplog.messages] == [True] * bool(named)
+        others = [text for text in caplog.messages if "with eval" not in text]
+        assert len(caplog.messages) - len(others) == body.count("eval")
+        assert [named in text for text in others] == [True] * bool(named)
         assert len(app.RUNS) == runs
 
 
