@@ -162,6 +162,7 @@ def _finding_fields(finding: Finding) -> dict[str, Any]:
         "subjects": finding.subjects,
         "who": finding.who,
         "text": finding.text,
+        "advice": finding.advice,
     }
 
 

@@ -100,7 +100,16 @@ assert.equal(
 
 const evidence = { out_s: 15.1, holds_bytes: 500, left_behind: 3 };
 assert.deepEqual(Object.entries(evidence).map(page.fact), [
-  ["out for", "15.1 s"],
+  ["out of service for", "15.1 s"],
   ["holds", "500 B"],
   ["left behind", "3"],
 ]);
+
+// A failed tier gets a line with the advice; other findings do not.
+assert.deepEqual(
+  page.remedies([
+    { kind: "tier_down", text: "n2/cold is DOWN: its disk is full", advice: "free up space" },
+    { kind: "moving", text: "keys are moving to other owners", advice: "wait" },
+  ]),
+  ["n2/cold is DOWN: its disk is full. What to do: free up space."],
+);

@@ -45,6 +45,11 @@ def test_the_document_has_the_findings_from_all_statuses() -> None:
     assert ("silent", OTHERS[0]) not in {(one["kind"], one["subject"]) for one in heard}
 
 
+def test_the_document_says_what_to_do_about_a_failed_tier() -> None:
+    advice = {finding["subject"]: finding["advice"] for finding in document()["findings"]}
+    assert advice["n1/warm"] == "run `tiercluster tier probe n1/warm` to see the error"
+
+
 def test_the_page_has_words_only_for_kinds_that_exist() -> None:
     script = (files("tiercluster.node.monitoring.page") / "files" / "history.js").read_text()
     words = script.partition("const WORDS = {")[2].partition("};")[0]

@@ -10,7 +10,7 @@ export const moment = (time) =>
   day(time) === day(Date.now() / 1000) ? clock(time) : `${day(time)} ${clock(time)}`;
 
 export function stateWord(state) {
-  const word = state === "LEFT" ? "no member" : state.toLowerCase();
+  const word = state === "LEFT" ? "not a member" : state.toLowerCase();
   return h("b", { class: state.toLowerCase() }, word);
 }
 

@@ -31,7 +31,7 @@ function show(told) {
   $("functions").hidden = !all.length;
   $("functions-title").textContent =
     saved <= -1
-      ? `Cached functions have lost ${duration(-saved)}`
+      ? `Caching has cost ${duration(-saved)} more than it has saved`
       : `Cached functions have saved ${told.partial ? "at least " : ""}${duration(saved)}`;
   $("functions-partial").hidden = !told.partial;
   $("function-rows").replaceChildren(...(isAll ? all : all.slice(0, FEW)).map(row));

@@ -23,6 +23,7 @@ const WORDS = {
   tier_drained: "drained",
 };
 const MAX_WORDS = 5; // clauses of the headline
+const TIER_FAILURES = ["tier_down", "tier_failing", "disk_stuck"];
 const ROLES = ["VOTER", "NON_VOTER"]; // their events say nothing about a node's health
 
 /** A tier's state for readers: DOWN with its node, unless an operator took it out. */
@@ -127,6 +128,13 @@ export function headline(findings, tiers) {
   return tiers === 0 ? "No node has joined yet" : `All ${tiers} tiers are up`;
 }
 
+/** One line for each failed tier, with the problem and the advice that `doctor` gives. */
+export function remedies(findings) {
+  return findings
+    .filter((finding) => TIER_FAILURES.includes(finding.kind))
+    .map((finding) => `${finding.text}. What to do: ${finding.advice}.`);
+}
+
 function listed(words) {
   return words.length < 2 ? words.join("") : `${words.slice(0, -1).join(", ")} and ${words.at(-1)}`;
 }
@@ -168,7 +176,12 @@ export function commands(ref, address) {
   ];
 }
 
-const LABELS = { out: "out for", stable: "stable for", silent: "silent for", to_trip: "noticed in" };
+const LABELS = {
+  out: "out of service for",
+  stable: "stable for",
+  silent: "no response for",
+  to_trip: "noticed in",
+};
 
 /** One item of an event's evidence in words, as a label and a value with its unit. */
 export function fact([name, value]) {

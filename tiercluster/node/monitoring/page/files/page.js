@@ -3,7 +3,7 @@
 import { Card } from "./card.js";
 import { h, put } from "./dom.js";
 import { clock, day, eventItem, moment } from "./events.js";
-import { count, headline, percent, ticks } from "./history.js";
+import { count, headline, percent, remedies, ticks } from "./history.js";
 import { MachineRow, indexed, isUp } from "./machines.js";
 import { NodeRow, head } from "./rows.js";
 
@@ -78,6 +78,7 @@ function show(told) {
   put($("headline"), sentence);
   document.title = `${sentence} · ${told.cluster}`;
   put($("where"), `tiercluster · ${told.cluster}`);
+  showRemedies(told);
   showTotals(told);
   showEvents(told);
 }
@@ -105,6 +106,12 @@ function drawAxis(from, to) {
     return mark;
   });
   axis.replaceChildren(...marks);
+}
+
+function showRemedies(told) {
+  const lines = remedies(told.findings);
+  $("remedies").hidden = lines.length === 0;
+  put($("remedies"), lines.join("\n"));
 }
 
 function showTotals(told) {
