@@ -114,7 +114,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: critical}
             exp_annotations:
-              summary: a reports that members disagree, which should never happen
+              summary: a reports that members disagree about the tier map or a replica, which should never happen
               what_to_do: docs/operate/troubleshooting.md#members-disagree
 
   - name: No node serves
@@ -166,7 +166,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
-              summary: a has lost the last complete replica of some slots or costly values
+              summary: a has lost the last complete replica of some keys, or of expensive or frequently read values
               what_to_do: docs/operate/troubleshooting.md#missing-replicas
       - alertname: TierclusterValuesLost
         eval_time: 40m
@@ -175,7 +175,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
-              summary: a is shedding load
+              summary: a is overloaded, and is refusing requests or dropping entries
               what_to_do: docs/concepts/reliability.md#overload
       - alertname: TierclusterCopiesMissing
         eval_time: 40m

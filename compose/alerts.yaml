@@ -54,7 +54,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} reports that members disagree, which should never happen"
+          summary: "{{ $labels.instance }} reports that members disagree about the tier map or a replica, which should never happen"
           what_to_do: docs/operate/troubleshooting.md#members-disagree
 
       - alert: TierclusterTwoClusters
@@ -133,7 +133,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has lost the last complete replica of some slots or costly values"
+          summary: "{{ $labels.instance }} has lost the last complete replica of some keys, or of expensive or frequently read values"
           what_to_do: docs/operate/troubleshooting.md#missing-replicas
 
       - alert: TierclusterOldCredentials
@@ -151,7 +151,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} is shedding load"
+          summary: "{{ $labels.instance }} is overloaded, and is refusing requests or dropping entries"
           what_to_do: docs/concepts/reliability.md#overload
 
       - alert: TierclusterDrainForgotten

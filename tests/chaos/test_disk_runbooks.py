@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -61,6 +62,9 @@ class Site(ClusterUnderTest):
         self.wait_state(REF, "DOWN")
         assert reason in self.do("tier", "why", REF)
         assert self.cli("doctor").code != 0
+
+    def generation(self) -> int:
+        return int(json.loads(self.do("tier", "why", REF, "--json"))["generation"])
 
     def found(self) -> int:
         """How many values can be read; each must be right."""
@@ -188,7 +192,7 @@ def test_a_drain_that_the_guard_refuses_is_done_once_the_other_tier_is_back(
 ) -> None:
     with site:
         site.do("tier", "drain", REF, *WAIT)
-        assert site.shows("refused by the guard", "tier", "drain", "n3/cold")
+        assert site.shows("refused by a safety check", "tier", "drain", "n3/cold")
         site.do("tier", "restore", REF, *WAIT)
         site.do("tier", "drain", "n3/cold", *WAIT)
         assert site.found() == len(site.values)
@@ -279,7 +283,10 @@ def test_a_tier_returns_after_a_runaway_log_has_taken_all_that_it_freed(site: Si
         writer = pool.submit(run_away)
         try:
             site.wait_state(REF, "DOWN")
-            wait_until(lambda: site.shows("take its copies", "events"), "it has been out for long")
+            wait_until(
+                lambda: site.shows("now store its values instead", "events"),
+                "it has been out for long",
+            )
         finally:
             is_over.set()
         writer.result()
@@ -319,9 +326,11 @@ def test_a_slow_disk_returns_with_its_data_when_it_is_as_fast_as_the_others(tmp_
         site.disks["n2"].set(Call.READ, delay_s=0.05)
         wait_until(is_out, "it is taken out", 2 * WAIT_TIMEOUT_S)
         site.is_down("slow: for several seconds")
+        generation = site.generation()
         site.disks["n2"].set(Call.READ)
         site.has_lost_nothing()
-        assert "its data is kept" in site.do("tier", "why", REF)
+        assert "probes succeeded" in site.do("tier", "why", REF)
+        assert site.generation() == generation, "a new generation would discard the disk's data"
 
 
 # --- Planned disk maintenance, and the replicas that are missing meanwhile ----------------------

@@ -147,7 +147,7 @@ def test_a_fenced_node_serves_once_a_majority_runs(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path) as cluster:
         order(cluster, "status --wait")
         cluster.kill("n2", "n3")
-        serves_no_keys(cluster, "n1", "it is in a minority")
+        serves_no_keys(cluster, "n1", "it can reach only a minority of the nodes")
         cluster.restart("n2")
         wait_until(lambda: readyz(cluster, "n1")[0] == 200, "n1 is ready")
         cluster.wait_state("n3", "DOWN")
@@ -235,7 +235,7 @@ def test_an_owner_that_is_frozen_without_a_quorum_is_named_by_doctor(
         (key,) = owned_by(client, "n2", 1)
         cluster.freeze("n2")
         cluster.freeze("n3")
-        serves_no_keys(cluster, "n1", "it is in a minority")
+        serves_no_keys(cluster, "n1", "it can reach only a minority of the nodes")
         with pytest.raises(errors.NoQuorum, match="quorum is lost"):
             client.get(key)
         shows(cluster, "doctor", "start n2, n3")

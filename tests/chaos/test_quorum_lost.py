@@ -26,7 +26,7 @@ def test_without_a_quorum_calls_say_so_and_a_drain_is_refused_in_time(tmp_path: 
         keys = [key for node in cluster.ids for key in owned_by(client, node, 1)]
         assert all(write(client, oracle, key) for key in keys)
         cluster.kill("n2", "n3")
-        wait_until(lambda: "in a minority" in cluster.cli("status", at="n1").out, "n1 knows it")
+        wait_until(lambda: "only a minority" in cluster.cli("status", at="n1").out, "n1 knows it")
         with cluster.client("n1", timeout=0.3) as newcomer:
             for key in keys:
                 with pytest.raises(NoQuorum, match="quorum is lost: n1 cannot reach a majority"):

@@ -37,7 +37,7 @@ Where a command lists one of these without a description, it means:
 
 Commands that connect to a cluster accept these options. They may also come before the name of the
 command. For commands that list `--local`, see
-[Running without a cluster](../../functions/local-cache.md#use-the-command-line).
+[Limit the size of the local cache](../../functions/local-cache.md#use-the-command-line).
 
 {connection}
 

@@ -160,7 +160,7 @@ def test_doctor_finds_damage_and_an_unusable_directory(place: Path) -> None:
 def test_doctor_warns_of_a_size_that_the_disk_cannot_hold(place: Path) -> None:
     with local(place, size=2 * shutil.disk_usage(place).total) as cache:
         cache.set("k", 1)
-    assert "evict before it reaches its size" in command("doctor", "--local", place)[1]
+    assert "evict values before it reaches its size limit" in command("doctor", "--local", place)[1]
 
 
 @slow

@@ -223,8 +223,10 @@ def _item_document(key: str, item: Item[Any]) -> dict[str, Any]:
 @click.option(
     "--persist/--no-persist",
     default=None,
-    help="Whether the value survives a crash of all its nodes. "
-    "[default: only if it is large, on a cluster]",
+    help=(
+        "Whether the value survives a crash of all the nodes that store it. [default: only if it "
+        "is large, on a cluster]"
+    ),
 )
 @namespace_flag
 @deadline_flag

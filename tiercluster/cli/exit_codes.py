@@ -88,8 +88,8 @@ def advice_on(error: Exception) -> str:
             return f"; {START_OR_NAME}{local_hint}"
         case ErrorCause.VOTERS_UNREACHABLE:
             return (
-                "; if they will not come back, run `tiercluster voter recover NODE` for one that "
-                "runs"
+                "; if they will not come back, run `tiercluster voter recover NODE` with a node "
+                "that is still running"
             )
         case ErrorCause.NO_RESPONSE:
             return "; check the address, and that the machine is up"

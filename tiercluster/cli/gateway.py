@@ -37,7 +37,10 @@ FILES_PER_CONNECTION = 4  # its own socket, and those that transfer its large va
     "--password-file",
     type=Location(exists=True, dir_okay=False),
     metavar="FILE",
-    help="File with the password that clients must give. Required beyond loopback.",
+    help=(
+        "File with the password that clients must give. Required unless the gateway listens on a "
+        "loopback address."
+    ),
 )
 @namespace_flag
 @deadline_flag
@@ -48,9 +51,9 @@ def gateway(
 ) -> None:
     """Serve the cache to Redis clients, for programs in other languages.
 
-    The gateway has strings of up to 512 MiB, counters, expiry and SCAN. Its clients share one
-    namespace, and have the rights of its --credentials. It prints `ready` when it serves, and
-    runs until ctrl-c or SIGTERM.
+    The gateway supports strings of up to 512 MiB, counters, expiry and SCAN. Its clients share one
+    namespace, and have the rights of its --credentials. It prints `ready` when it serves, and runs
+    until ctrl-c or SIGTERM.
 
     \b
     Example:

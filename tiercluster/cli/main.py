@@ -65,7 +65,7 @@ SECTIONS = {
         ("functions", "admin.functions:functions", "List cached functions and the time they save."),
         ("clear", "admin.clear:clear", "Delete a function's results, a namespace or everything."),
         ("export", "admin.archives:export", "Write results to one file."),
-        ("import", "admin.archives:import_", "Add the results in such a file to the cache."),
+        ("import", "admin.archives:import_", "Add the results in an exported file to the cache."),
         ("status", "admin.status:status", "Show the state of the cluster, its nodes and tiers."),
     ),
     "Application Developer Commands": (
@@ -84,7 +84,11 @@ SECTIONS = {
         ("start", "run.start:start", "Run a node in the foreground."),
         ("stop", "admin.stop:stop", "Shut down the whole cluster and keep its values."),
         ("node", "admin.node:node", "List, drain, restore and remove nodes."),
-        ("tier", "admin.tier:tier", "List, drain, restore and probe tiers; ask why one is out."),
+        (
+            "tier",
+            "admin.tier:tier",
+            "List, drain, restore and probe tiers, and explain their state.",
+        ),
         ("voter", "admin.voter:voter", "Add, remove and replace Raft voters."),
         ("namespace", "admin.namespace:namespace", "Set or remove the quota of a namespace."),
     ),

@@ -243,7 +243,7 @@ yes_flag = click.option(
 force_drain_flag = click.option(
     "--force",
     is_flag=True,
-    help="Drain even if values may be lost. The other nodes still take what they can.",
+    help="Drain even if values may be lost. The other nodes still copy as many as they can.",
 )
 
 replicas_flag = click.option(

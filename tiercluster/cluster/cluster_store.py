@@ -240,8 +240,8 @@ class ClusterStore(Store):
         router = yield from fetch_map()
         if router.tier_map.may_hide_entries:
             raise Unavailable(
-                "some results cannot be listed while a node or a disk is out: try again when "
-                "`tiercluster status` shows that it is back"
+                "some results cannot be listed while a node or a disk is unavailable: try again "
+                "when `tiercluster status` shows that it is back"
             )
 
     def apply_deadline(self, until: float, delete: Procedure[T]) -> Procedure[T]:
@@ -340,7 +340,7 @@ class _BackgroundPool(Pool):
         except TierclusterError:  # Some of these are also OSErrors, and must pass unchanged.
             raise
         except (OSError, zmq.ZMQError) as error:  # for example, no file descriptors are left
-            _log.info("a request in the background: %s", error)
+            _log.info("a background request failed: %s", error)
             raise Unavailable(str(error)) from error
 
 

@@ -254,7 +254,10 @@ def _collect_usages() -> Procedure[list[NodeUsage]]:
         if _has_same_owners(router_before, router_after):
             return usages
 
-    raise Unavailable("members keep joining and leaving: name the namespaces")
+    raise Unavailable(
+        "the namespaces cannot be listed, because members keep joining and leaving: name the "
+        "namespaces"
+    )
 
 
 def _wait_for_usage(node: str) -> Procedure[NodeUsage]:

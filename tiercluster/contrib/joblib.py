@@ -36,7 +36,10 @@ ROOT = "joblib/"  # of all keys, so that a client can be shared
 MAX_NAME = 200  # characters of a function's name in a key; a longer one is hashed
 OUTPUT = "output"
 METADATA = "metadata"
-_WHY_RUN = "no usable result is stored for this code and these arguments, or call() was used"
+_WHY_RUN = (
+    "no usable result is stored for this code and these arguments, or the function was run with "
+    "call()"
+)
 
 CallId = Sequence[str]  # the function, and the hash of its code and arguments
 

@@ -95,7 +95,7 @@ class TierclusterCache(BaseCache):
         try:
             encoded = self._encode(list(return_val))
             if self._decode_generations(encoded) != list(return_val):
-                raise ValueError("it would not come back equal")
+                raise ValueError("it would not be equal to the original when read back")
 
             # A response has been paid for, so it survives a crash unless the client opts out.
             run(api.set(key, encoded, self._ttl, persist=api.options.persist is not False))

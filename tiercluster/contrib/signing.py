@@ -142,7 +142,10 @@ class _InheritedSecret(Secret):
     def keys(self) -> tuple[bytes, ...]:
         self._keys = self._keys or _inherited_keys()
         if not self._keys:
-            raise SerializationError(f"this copy of a client that signs needs {VARIABLE}")
+            raise SerializationError(
+                "this client signs its values, so a copy of it in another process needs the "
+                f"secret in {VARIABLE}"
+            )
         return self._keys
 
     def __reduce__(self) -> tuple[Any, ...]:

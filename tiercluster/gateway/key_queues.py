@@ -61,4 +61,6 @@ async def _wait_for(predecessors: set[asyncio.Event]) -> None:
         await finished.wait()
 
     if loop.time() - started_at > MAX_WAIT_S:
-        raise CommandError("TRYAGAIN earlier changes of the key took too long; nothing was applied")
+        raise CommandError(
+            "TRYAGAIN earlier changes to this key took too long; nothing was applied"
+        )

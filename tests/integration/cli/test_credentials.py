@@ -81,7 +81,10 @@ def test_the_checks_of_a_configuration_see_the_credentials_of_the_flag(
         given = run("--credentials", directory, *command, str(file))
         assert "open to the network" in without.out + without.err
         assert "open to the network" not in given.out + given.err
-    assert "names none" in run("doctor", "--config", str(file), "--credentials", directory).out
+    assert (
+        "names no credentials"
+        in run("doctor", "--config", str(file), "--credentials", directory).out
+    )
 
 
 @pytest.mark.parametrize(("flags", "meant"), [((), "a"), (("--credentials=~/b",), "b")])

@@ -162,7 +162,7 @@ def test_a_refusal_by_the_guard_exits_6_with_its_reason(run: Run, cluster: Stage
     cluster.commit(failed("n1/cold"))
     ran = run("tier", "drain", "n2/cold")
     assert ran.code == 6
-    assert "refused by the guard" in ran.err
+    assert "refused by a safety check" in ran.err
 
 
 def test_force_overrules_the_guard(run: Run, cluster: StagedCluster) -> None:

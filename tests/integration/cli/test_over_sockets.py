@@ -101,11 +101,11 @@ def test_no_quorum_exits_3_within_two_seconds(shell: Shell) -> None:
 
 
 def test_a_refusal_by_the_guard_reaches_the_user(shell: Shell) -> None:
-    refused = Decided("refused", "refused by the guard: too many", 10)
+    refused = Decided("refused", "refused by a safety check: too many", 10)
     for node in shell.cluster.nodes.values():
         node.script(Kind.PROPOSE, lambda _: (Status.OK, refused, b""))
     code, _, err = shell("tier", "drain", "n1/cold")
-    assert (code, err) == (6, "error: refused by the guard: too many\n")
+    assert (code, err) == (6, "error: refused by a safety check: too many\n")
 
 
 @pytest.mark.slow

@@ -58,7 +58,7 @@ def test_nodes_that_answer_for_each_other_hang_and_say_so(
 ) -> None:
     monkeypatch.setattr(MapView, "is_someone_else", lambda self, recipient: False)
     cluster = make()
-    with pytest.raises(Violation, match="its handoff is stuck"):
+    with pytest.raises(Violation, match="it is stuck taking over keys"):
         survive_a_swap_and_a_failover(cluster, "231")
 
     statuses = {n.name: decode_status(n.core.status(n.clock())) for n in cluster.nodes if n.core}

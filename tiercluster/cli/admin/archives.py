@@ -30,7 +30,9 @@ from tiercluster.values.signed import VARIABLE
 def _parse_archive_location(ctx: click.Context, param: click.Parameter, text: str) -> str:
     """Validate the FILE argument, which is a path or a URL."""
     if text == "-":
-        raise click.BadParameter("an archive cannot go through a pipe: name a file.")
+        raise click.BadParameter(
+            "an archive cannot be written to or read from a pipe: name a file."
+        )
     return text if is_url(text) else str(Location(readable=False).convert(text, param, ctx))
 
 
@@ -72,9 +74,10 @@ def export(
 ) -> None:
     """Write the cache's values to one FILE, for `tiercluster import`.
 
-    The archive has their TTLs, costs and tags, and the records of cached functions. The cache may
-    be in use. FILE is replaced only once the archive is complete, and only if it is an archive
-    itself. One that has values is not replaced by an empty one.
+    The archive includes their TTLs, costs and tags, and the records of cached functions. The cache
+    may be in use during the export. An existing FILE is replaced only once the new archive is
+    complete, and only if it is an archive itself. An archive that has values is never replaced by
+    an empty one.
 
     FILE may be an fsspec URL, such as s3://bucket/results.zip.
 
@@ -103,8 +106,9 @@ def export(
     print_note(f"values exported to {redact(file)}: {result.values:,} ({size})")
     if result.signed_pickles:
         print_note(
-            f"signed pickles among them: {result.signed_pickles:,}. Their secret is not in the "
-            f"archive: another user or machine needs the same {VARIABLE}, or --trust-pickles"
+            f"signed pickles among them: {result.signed_pickles:,}. The secret that signed them "
+            "is not in the archive, so to import them, another user or machine needs the same "
+            f"{VARIABLE}, or --trust-pickles"
         )
     for gap in result.gaps:
         print_note(f"warning: {gap}")
@@ -118,8 +122,11 @@ def export(
 @click.option(
     "--trust-pickles",
     is_flag=True,
-    help="Also import pickles that none of your secrets has signed. Whoever could write to the "
-    "archive, or to the cache that it came from, can then run code in their readers.",
+    help=(
+        "Also import pickles that are not signed with one of your secrets. Anyone who could "
+        "write to the archive, or to the cache that it came from, can then run code in the "
+        "programs that read those values."
+    ),
 )
 @deadline_flag
 @reach_cache
@@ -135,12 +142,12 @@ def import_(
 ) -> None:
     """Add the values in a FILE of `tiercluster export` to the cache.
 
-    No value that is there is replaced, but an import can bring back what was deleted or invalidated
-    since the export. A damaged archive is refused before anything is written. With --local, the
-    cache is created if there is none.
+    Values that are already in the cache are never replaced, but an import can bring back what was
+    deleted or invalidated since the export. A damaged archive is refused before anything is
+    written. With --local, the cache is created if there is none.
 
-    Exits with 1 if values were left out for lack of room or as untrusted pickles, and with 6 if for
-    lack of rights. The others are imported all the same.
+    Exits with 1 if values were left out for lack of room or as untrusted pickles, and with 6 if
+    they were left out for lack of permission. The other values are still imported.
 
     FILE may be an fsspec URL, such as s3://bucket/results.zip.
 
@@ -174,7 +181,7 @@ def _print_counts(result: Imported) -> None:
     counts += f", expired: {result.expired:,}, refused: {result.refused:,}"
     if result.refused:
         counts += f" (untrusted pickles: {result.untrusted:,}, no room: {result.no_room:,}"
-        counts += f", no right: {result.denied:,})"
+        counts += f", no permission: {result.denied:,})"
     print_note(counts)
 
     if any(result.namespaces):
@@ -184,8 +191,8 @@ def _print_counts(result: Imported) -> None:
     user_namespace = _namespace_from_env()
     if result.namespaces and user_namespace and user_namespace not in result.namespaces:
         print_note(
-            f"none went into your namespace {user_namespace}: "
-            f"for that, pass --into {user_namespace}"
+            f"no values were imported into your namespace {user_namespace}: to put them there, "
+            f"pass --into {user_namespace}"
         )
 
 

@@ -101,7 +101,8 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
     A tier is out of service if it is down, failing or recovering; a node that is down counts as
     three tiers. Drained tiers are listed but not counted. Loss of quorum, no response and
     disagreement between members are CRITICAL. Unusable credentials are UNKNOWN. Any other problem
-    is a WARNING, including missing replicas, and costly values with too few copies.
+    is a WARNING, including missing replicas, and expensive or frequently read values with too few
+    copies.
 
     \b
     Example:

@@ -35,8 +35,10 @@ CALL_S = 10.0
     "--namespace",
     envvar="TIERCLUSTER_NAMESPACE",
     metavar="NAME",
-    help=f'Clear this namespace, or only look there for the function. "{DEFAULT}" means the keys '
-    "without one. [env: TIERCLUSTER_NAMESPACE]",
+    help=(
+        f'Clear this namespace, or with NAME, look for the function only there. "{DEFAULT}" means '
+        "the keys without a namespace. [env: TIERCLUSTER_NAMESPACE]"
+    ),
 )
 @click.option("--all", "everything", is_flag=True, help="Clear every namespace.")
 @yes_flag
@@ -46,7 +48,7 @@ CALL_S = 10.0
     default=300.0,
     show_default=True,
     metavar="S",
-    help="Seconds to wait for the disk space before exiting with 5.",
+    help="Seconds to wait for the disk space to be freed before exiting with 5.",
 )
 @reach_cache
 @json_flag
@@ -64,9 +66,9 @@ def clear(
 
     The command waits until the disk space is free.
 
-    NAME is as for `tiercluster functions`. If the function has a custom key, the command fails
-    while an outage hides some entries. On a cluster, the command asks first. Locks stay
-    until they expire, because running programs rely on them.
+    NAME is a name that `tiercluster functions` lists. If the function has a custom key, the command
+    fails while some entries are unreachable because of an outage. On a cluster, the command asks
+    for confirmation first. Locks stay until they expire, because running programs rely on them.
 
     \b
     Example:
@@ -83,7 +85,7 @@ def clear(
         raise click.UsageError("say what to clear: a function's NAME, --namespace NAME, or --all")
     if namespace == "":  # as from an unset variable
         raise click.UsageError(
-            f'--namespace must not be empty: for the keys without one, pass "{DEFAULT}"'
+            f'--namespace must not be empty: for the keys without a namespace, pass "{DEFAULT}"'
         )
 
     invocation = invocation_of(ctx)
@@ -174,5 +176,6 @@ def _free_space(client: Client, timeout_s: float) -> None:
         raise Stop(
             Code.TIMED_OUT,
             f"the entries are deleted, but {', '.join(busy_nodes)} has not freed their space yet; "
-            "it will when it needs the room. `tiercluster status` shows whether its disk works",
+            "it will do so when it needs the room. `tiercluster status` shows whether its disk "
+            "works",
         )

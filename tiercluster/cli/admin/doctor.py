@@ -118,7 +118,9 @@ def _diagnose_settings(
     given = {name for name, origin in effective.origins.items() if origin != "default"}
     describes_node = file or given - {"credentials"}  # operators set that variable, too
     if cluster_responds and not describes_node:
-        yield Diagnosis(OK, "configuration", "none given; to check a node's, pass --config FILE")
+        yield Diagnosis(
+            OK, "configuration", "none given; to check a node's configuration, pass --config FILE"
+        )
         return
     yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
 
@@ -131,8 +133,11 @@ def _diagnose_settings(
             settings = load(file, environ).settings
     for diagnosis in diagnose_host(settings, admin):
         if diagnosis.check == "credentials" and invocation.credentials and not settings.credentials:
-            advice = "set them there, or pass them to `start` too"
-            yield Diagnosis(WARN, "credentials", "the configuration names none", advice)
+            advice = (
+                "add the credentials to the node's configuration, or pass --credentials to "
+                "`start` too"
+            )
+            yield Diagnosis(WARN, "credentials", "the configuration names no credentials", advice)
         else:
             yield diagnosis
 
@@ -302,7 +307,7 @@ def _diagnose_earlier_losses(
         status = view.statuses.get(node)
         if status is None or not status.count("costly_values_lost"):
             check = Topic.LOSSES.format(node)
-            advice = "`tiercluster events` shows when, and how many"
+            advice = "`tiercluster events` shows when they were lost, and how many"
             yield Diagnosis(WARN, check, event.reason, advice)
 
 
@@ -335,5 +340,9 @@ def _diagnose_clock(events: Iterable[Event], now: float) -> Diagnosis:
     ahead = latest.time - now if latest else 0.0
     if latest is None or ahead < CLOCK_AHEAD_S:
         return Diagnosis(OK, "clock", "no event has a timestamp in the future")
-    advice = "run NTP on all machines: expiry across restarts and event times rely on it"
-    return Diagnosis(WARN, "clock", f"{latest.by} is {ahead:.0f} s ahead of this machine", advice)
+    advice = (
+        "run NTP on all machines: expiry across restarts and event times rely on accurate clocks"
+    )
+    return Diagnosis(
+        WARN, "clock", f"the clock of {latest.by} is {ahead:.0f} s ahead of this machine", advice
+    )

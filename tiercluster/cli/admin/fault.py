@@ -42,7 +42,7 @@ def fault() -> None:
     default=DEFAULT_MS,
     show_default=True,
     metavar="N",
-    help="Duration of each operation, for the kind slow. A hang lasts as long as the fault.",
+    help="How long each operation takes with --kind slow. A hang lasts until the fault is cleared.",
 )
 @click.option(
     "--rate",

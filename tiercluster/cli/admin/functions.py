@@ -33,15 +33,19 @@ from tiercluster.values.labels import DEFAULT
 @click.option(
     "--prune",
     is_flag=True,
-    help="Delete the results of earlier code that nobody has used for a while. The code that a "
-    "function has used last always keeps its results.",
+    help=(
+        "Delete the results of earlier versions of a function's code that have not been used for "
+        "a while. The results of the most recently used version are always kept."
+    ),
 )
 @click.option(
     "--older-than",
     type=Seconds(min=0),
     metavar="TIME",
-    help="With --prune: for how long the code must have been unused, such as 12h, or 0 for all "
-    "earlier code. [default: 30d]",
+    help=(
+        "With --prune: how long a version must have been unused, such as 12h, or 0 for all "
+        "earlier versions. [default: 30d]"
+    ),
 )
 @click.option("--dry-run", is_flag=True, help="With --prune: only count what would be deleted.")
 @click.option(

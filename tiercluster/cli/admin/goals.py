@@ -279,11 +279,13 @@ def _describe_pending_parts(view: View, node: str) -> list[str]:
 
     parts_to_copy = status.count("parts_to_copy")
     if parts_to_copy:
-        return [f"{node} is passing on {parts_to_copy:,} parts of large values"]
+        return [f"{node} is copying {parts_to_copy:,} parts of large values to other nodes"]
 
     parts_without_room = status.count("parts_without_room")
     if parts_without_room:
-        return [f"no other disk takes {parts_without_room:,} parts of large values from {node}"]
+        return [
+            f"no other disk has room for {parts_without_room:,} parts of large values from {node}"
+        ]
     return []
 
 
@@ -304,7 +306,7 @@ def _describe_earlier_drains(goal: Goal, view: View, member: Member) -> list[str
         for record in other.tiers:
             has_priority = other.is_going or record.since_version < start_version
             if record.state is TierState.DRAINING and has_priority:
-                messages.append(f"{other.id}/{record.tier} is drained first")
+                messages.append(f"{other.id}/{record.tier} has to finish draining first")
     return messages
 
 

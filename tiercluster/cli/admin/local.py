@@ -64,7 +64,7 @@ def doctor(ctx: click.Context, timeout: float, as_json: bool) -> None:
     """Check a local cache: its directory, its whole database and the free space.
 
     Damaged values are removed. If the database's structure is damaged, it is set aside, and the
-    cache begins anew. Exits with 1 if the cache cannot be used.
+    cache starts empty. Exits with 1 if the cache cannot be used.
 
     \b
     Example:
@@ -80,18 +80,23 @@ def _diagnose(ctx: click.Context, timeout_s: float) -> Iterator[Diagnosis]:
             damaged: int = run(store.verify())
             usage: Usage = run(store.usage())
     except TierclusterError as error:
-        yield Diagnosis(FAIL, "cache", str(error), "fix this, or nothing is cached")
+        yield Diagnosis(FAIL, "cache", str(error), "fix this, or nothing will be cached")
         return
 
     yield Diagnosis(OK, "directory", f"{store.location} is usable")
     yield Diagnosis(OK, "database", f"intact; entries: {usage.entries:,}")
     if damaged:
-        advice = "their keys miss until they are written again; if this recurs, check the disk"
+        advice = (
+            "these values are cache misses until they are written again; if this recurs, check "
+            "the disk"
+        )
         yield Diagnosis(WARN, "values", f"damaged and removed: {damaged:,}", advice)
 
     available_bytes = usage.used_bytes + usage.free_disk_bytes
     if available_bytes < usage.limit_bytes:
-        advice = "free some space, or the cache will evict before it reaches its size"
+        advice = (
+            "free some disk space, or the cache will evict values before it reaches its size limit"
+        )
         yield Diagnosis(WARN, "space", _describe_space(usage), advice)
     else:
         yield Diagnosis(OK, "space", _describe_space(usage))

@@ -32,7 +32,9 @@ STATE_DESCRIPTIONS: dict[str, str] = {
     IndexState.WANTED: "still reading its disk, and requests are waiting",
     IndexState.CHANGED: "still reading its disk, and changes are waiting",
     IndexState.WANTED_AND_CHANGED: "still reading its disk, and requests and changes are waiting",
-    ValidationState.UNCHECKED: "hides older entries until the owner confirms them",
+    ValidationState.UNCHECKED: (
+        "hides older entries until the owner confirms that they are up to date"
+    ),
     ValidationState.SUSPENDED: "hides older entries until it learns which have changed",
     ValidationState.RESTORING: "restoring older entries that have not changed",
     ValidationState.RESTORING_AFTER_BACKFILL: "restoring the last entries that have not changed",

@@ -94,8 +94,8 @@ def drain(
 
     All shards of the node are drained. The node stays DRAINING until the other nodes have all the
     replicas they need; --wait shows what is still missing. The cluster refuses (exit code 6) if too
-    little would remain in service, or if the last copy of a costly value would be lost. Nothing is
-    drained then.
+    little would remain in service, or if the last copy of an expensive or frequently read value
+    would be lost. Nothing is drained then.
 
     \b
     Example:
@@ -144,10 +144,11 @@ def remove(ctx: click.Context, id_: str, force: bool, timeout: float, as_json: b
     on every node, and send the nodes SIGHUP.
 
     If the node is a voter, a healthy non-voter takes its vote. If there is none, the removal is
-    refused until you give up the vote with `voter remove`.
+    refused until you remove it as a voter with `voter remove`.
 
     A cluster of two nodes keeps no replicas, so removing one of three is refused (exit code 6)
-    while the other two are missing replicas, or have costly values with too few copies.
+    while the other two are missing replicas, or have expensive or frequently read values with too
+    few copies.
 
     \b
     Example:
@@ -190,7 +191,7 @@ def _hand_over_votes(admin: Admin, leaving: list[Member], timeout: float) -> Non
     # The cluster would refuse to lose values too, but only after the votes have moved.
     loss = kept_by_stopped(leaving)
     if loss:
-        raise Stop(Code.REFUSED, f"{loss}; to give them up, add --force")
+        raise Stop(Code.REFUSED, f"{loss}; to accept losing these values, add --force")
     for node in voters:
         if not voter.hand_over_vote(admin, node, timeout):
             text = f"{node} is a voter and would still count toward the quorum"
@@ -287,7 +288,7 @@ def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> N
     loss = kept_by_stopped([member for member in tier_map.present if member.id in shard_ids])
     if loss:
         override = f"`voter replace {old} {new}` and `node remove {old} --force`"
-        raise Stop(Code.REFUSED, f"{loss}; to give them up, run {override}")
+        raise Stop(Code.REFUSED, f"{loss}; to accept losing these values, run {override}")
 
 
 def _is_half_replaced(admin: Admin, tier_map: TierMap, old: str) -> bool:

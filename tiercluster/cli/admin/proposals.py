@@ -348,7 +348,10 @@ def _warn_of_abandoned_entries(tier_map: TierMap, target: Target) -> None:
 
         count = dict(record.evidence).get("left_behind")
         if count:
-            text = f"{ref} left {count} entries behind; those that no other node has are lost"
+            text = (
+                f"draining {ref} left {count} entries behind; they are lost unless another node "
+                "has a copy"
+            )
             click.echo(f"warning: {text}", err=True)
 
 

@@ -74,7 +74,11 @@ class Tables(NamedTuple):
 @click.argument("name", required=False)
 @wait_flags
 @click.option(
-    "--redundant", is_flag=True, help="Like --wait, and also until any one host or zone may fail."
+    "--redundant",
+    is_flag=True,
+    help=(
+        "Like --wait, but also wait until the cluster can survive the loss of any one host or zone."
+    ),
 )
 @reach_cache
 @json_flag
@@ -92,10 +96,11 @@ def status(
     are out of service are listed. Pass NAME, a node or a host, to list all tiers of that machine.
 
     With --wait, the command returns once it is safe to stop or drain the next node: all members are
-    serving and none is stopping, no replicas are missing, no costly or much-read value has too few
-    copies, and every tier is working, DRAINED, or a failed disk whose copies other nodes have
-    taken. Until then, it prints what it is waiting for. A machine may still be a single point of
-    failure, or a disk too small for its copies. That is printed, and --redundant waits for it, too.
+    serving and none is stopping, no replicas are missing, no expensive or frequently read value has
+    too few copies, and every tier is working, DRAINED, or a failed disk whose values other nodes
+    now store. Until then, it prints what it is waiting for. A machine may still be a single point
+    of failure, or a disk may be too small for its copies. The command reports these problems, but
+    waits for them to be fixed only with --redundant.
 
     With --local, it shows the number of entries in the local cache, its size and its limit.
 
@@ -176,7 +181,12 @@ def _single_points_of_failure(view: View) -> list[str]:
     """Return the reasons why losing one host or zone would end the quorum, or lose values."""
     reasons = _findings_with_advice(view, (*SINGLE_POINTS, FindingKind.TIER_LIMITED))
     if not reasons and view.map.copies == 1:
-        return ["values have no replicas, which takes three nodes and --replicas 2 or more"]
+        return [
+            (
+                "values have no replicas: replication needs at least three nodes and "
+                "--replicas 2 or more"
+            )
+        ]
     return reasons
 
 

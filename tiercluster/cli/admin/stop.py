@@ -65,8 +65,8 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
     entries each node saved, including replicas. It exits with 1 if a node could not save all its
     entries or did not report back.
 
-    If the stop may give up the values on a failed disk, the command says so first. Without a
-    terminal or --yes, it then stops nothing, and exits with 6.
+    If the stop may lose the values on a failed disk, the command says so first. Without a terminal
+    or --yes, it then stops nothing, and exits with 6.
 
     To bring the cluster back, start the nodes as before, in any order.
 
@@ -116,7 +116,7 @@ def _confirm_stop(view: View, *, yes: bool) -> None:
         nodes = f"all {len(view.map.up)} running nodes of cluster {view.map.cluster}"
         click.confirm(f"Stop {nodes}?", abort=True, err=True)
     elif is_unsafe:
-        raise Stop(Code.REFUSED, "nothing was stopped; to stop all the same, pass --yes")
+        raise Stop(Code.REFUSED, "nothing was stopped; to stop anyway, pass --yes")
 
 
 def _warn_of_failed_disks(view: View) -> bool:
@@ -131,7 +131,7 @@ def _describe_problems(results: list[Outcome]) -> Iterator[str]:
     """Yield error messages about the nodes that lost entries, or that did not report."""
     nodes_with_losses = ", ".join(outcome.id for outcome in results if outcome.lost)
     if nodes_with_losses:
-        text = "values that no other node saved are lost; see its log for the cause"
+        text = "values that no other node saved are lost; see the node's log for the cause"
         yield f"not all entries were saved by {nodes_with_losses}: {text}"
 
     silent_nodes = ", ".join(outcome.id for outcome in results if outcome.lost is None)
@@ -171,7 +171,10 @@ def _wait_for_exits(admin: Admin) -> None:
             tier_map = admin.hello()
             has_restarted_node = any(tier_map.is_back(member) for member in tier_map.members)
             if not tier_map.is_stopped or has_restarted_node:
-                print_note("nodes are running again: something restarted them")
+                print_note(
+                    "nodes are running again, so something has restarted them, such as a service "
+                    "manager"
+                )
                 return
             time.sleep(proposals.POLL_S / 5)
 

@@ -60,7 +60,7 @@ def list_(ctx: click.Context, as_json: bool) -> None:
     """List all tiers with their state, its reason, and the map version of the last change.
 
     A tier starts a new generation when it comes back from an outage, so that it never serves
-    entries from before it.
+    entries from before the outage.
 
     \b
     Example:
@@ -111,10 +111,10 @@ def drain(
     A DRAINING tier accepts no new entries but stays readable while its entries are moved; then it
     becomes DRAINED. If entries would be left behind, which is always the case for cold, the tier
     stays DRAINING until the other nodes have all the replicas they need (for at most 30 s if the
-    tier has failed). That includes the copies of a cold tier, which the next nodes take. The
-    cluster refuses (exit code 6) if too little would remain in service, or if the last copy of a
-    costly value would be lost. --force overrides the refusal, and gives up what the other nodes
-    have not taken after 60 s without progress. Draining a drained tier does nothing and exits
+    tier has failed). The values of a cold tier are copied to other nodes. The cluster refuses (exit
+    code 6) if too little would remain in service, or if the last copy of an expensive or frequently
+    read value would be lost. --force overrides the refusal, and after 60 s without progress,
+    discards what the other nodes have not copied. Draining a drained tier does nothing and exits
     with 0.
 
     --wait reports progress and any entries left behind, and returns once the tier is DRAINED. It is
@@ -162,7 +162,7 @@ def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: b
     """Return tiers to service.
 
     A tier becomes RECOVERING, then UP once its probes succeed. This ends a drain, and restarts
-    probing of a tier that is DOWN or was latched after failing repeatedly.
+    probing of a tier that is DOWN or that failed so often that it was no longer probed.
 
     A tier that is already UP is probed first. If that probe fails, the command exits with 1; with
     --wait, it exits with 5 unless the tier recovers in time.
@@ -276,7 +276,7 @@ def _summarize_state(explanation: dict[str, Any]) -> list[str]:
         f"{explanation['ref']}   {explanation['state']}   generation {explanation['generation']}"
     )
     if explanation["suspect"]:
-        headline += "   SUSPECT: its failover was refused by the guard"
+        headline += "   SUSPECT: it is failing, but a safety check refused to mark it DOWN"
     lines = [headline]
 
     reason = explanation["reason"]
@@ -344,7 +344,9 @@ class Preview:
         """Format the preview as lines of text for the operator."""
         ref = self.ref
         if self.status is None:
-            lines = [f"dry run: {ref.node} is not responding: {ref} cannot be counted"]
+            lines = [
+                f"dry run: {ref.node} is not responding, so the entries in {ref} cannot be counted"
+            ]
         else:
             report = self.status.tier(ref.tier)
             entries = f"{report.entries:,} entries ({short_size(report.bytes)})"
@@ -382,5 +384,7 @@ def _describe_destination(view: View, member: Member, drained: Tier) -> str:
         if member.tier(tier).is_usable:
             return f"{member.id}/{tier}"
     if drained is Tier.COLD and not refusal_of_unplacing(view.map, member.id):
-        return "other nodes, which take its copies"
-    return "other nodes, which have replicas" if view.map.copies > 1 else "nowhere: they are lost"
+        return "other nodes, which would store them instead"
+    return (
+        "other nodes, which have replicas" if view.map.copies > 1 else "nowhere: they would be lost"
+    )

@@ -30,10 +30,9 @@ Intents = Mapping[str, VoteIntent]
 POLL_S = 0.2
 ANSWER_S = 5.0
 WARNING = (
-    "{node} will become the only voter, and {lost} will be abandoned.\n"
-    "Make sure that they are dead and not just unreachable, or two clusters will serve (split "
-    "brain).\n"
-    "{cache}"
+    "{node} will become the only voter, and {lost} will be treated as permanently lost.\nMake "
+    "sure that they are dead and not just unreachable, or two clusters will serve (split "
+    "brain).\n{cache}"
 )
 KEPT = (
     "The cache of {kept} will be kept. If the others kept serving after they lost contact with\n"
@@ -97,7 +96,8 @@ def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
     If it is one of three voters, a healthy non-voter takes its vote, if there is one. Nothing
     changes unless a majority of the resulting voters confirm that they can vote.
 
-    The node gets no vote automatically until it rejoins. To get only that effect, name a non-voter.
+    The cluster will not make the node a voter automatically until the node rejoins. You can also
+    run this command on a non-voter, to keep it from becoming a voter.
 
     \b
     Example:
@@ -392,7 +392,10 @@ def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
     if has_just_recovered:
         yield "start more nodes with --join, then make each a voter: `tiercluster voter add NODE`"
     if len(tier_map.voters) == 2:
-        yield "with two voters, losing either one loses the quorum: `tiercluster voter add NODE`"
+        yield (
+            "with two voters, losing either one loses the quorum; add a third with `tiercluster "
+            "voter add NODE`"
+        )
 
     machines = {member.machine for member in tier_map.present}
     if len(machines) > 1:  # Only then could the voters be spread more widely.

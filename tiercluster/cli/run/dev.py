@@ -335,7 +335,10 @@ def _save_sizes(plan: NodePlan) -> None:
     try:
         replace_file(plan.data.parent / SIZES, *toml_lines)
     except OSError as error:
-        print_note(f"cannot write {SIZES} ({error.strerror}); the next run needs: {summary}")
+        print_note(
+            f"cannot save the tier sizes in {SIZES} ({error.strerror}); pass them again on the "
+            f"next run: {summary}"
+        )
     else:
         print_note(f"sizes, kept for the next run: {summary}")
 
@@ -544,7 +547,7 @@ def describe_saved_data(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     saved = _summarize_saves(cluster, nodes)
     directory = cluster[0].data.parent
     restart_notes = [
-        f"{node} was started again by hand; its own log says what it has saved"
+        f"{node} was started again by hand; see its own log for what it saved"
         for node in sorted(nodes.restarted)
     ]
 

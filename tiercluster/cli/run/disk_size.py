@@ -61,7 +61,7 @@ def log_choice(settings: NodeSettings, origin: str) -> None:
     log_fields = {
         "size": short_size(size_bytes),
         "by": origin,
-        "remedy": "--cold sets another size",
+        "remedy": "pass --cold to choose another size",
     }
     if origin == FREE_SPACE and size_bytes == MIN_DISK_BYTES * len(_disks(settings)):
         log.warning(

@@ -72,8 +72,8 @@ def _check_data_disk(node: NodeSettings, machine: NodeSettings) -> None:
         holds_data_directory = machine.data.absolute().is_relative_to(disk.absolute())
         if holds_data_directory and disk not in node.cold_dirs:
             raise ForeignDisk(
-                f"{node.cold_directory} holds values, but {machine.data} is new: check that {disk} "
-                f"is mounted, or empty {node.cold_directory} to start anew"
+                f"{node.cold_directory} holds values, but {machine.data} is new: check that "
+                f"{disk} is mounted, or empty {node.cold_directory} to start with an empty cache"
             )
 
 

@@ -126,7 +126,7 @@ class OutOfOrder(Exception):
 @click.option(
     "--no-pickles",
     is_flag=True,
-    help="Leave the secret for signed pickles out of the token, for jobs that run strangers' code.",
+    help="Leave the secret for signed pickles out of the token, for jobs that run untrusted code.",
 )
 @json_flag
 def keygen(
@@ -149,9 +149,9 @@ def keygen(
     directory that does not exist yet. DIR/clients/NAME is self-contained and lets one application
     read and write.
 
-    --token prints a token with all that one application needs, for TIERCLUSTER_CREDENTIALS or a
-    secret of your CI. It includes the secret for signed pickles: TIERCLUSTER_HMAC_KEY if that is
-    set, or else DIR/hmac_key, which is created if necessary.
+    --token prints a token that contains everything one application needs, for
+    TIERCLUSTER_CREDENTIALS or a secret of your CI. It includes the secret for signed pickles:
+    TIERCLUSTER_HMAC_KEY if that is set, or else DIR/hmac_key, which is created if necessary.
 
     --read and --write restrict an application to these namespaces, and replace its earlier rights.
     Without either, a new application may use all namespaces.
@@ -177,14 +177,16 @@ def keygen(
         # Writing over an earlier export would leave revoked credentials in it.
         raise Stop(Code.REFUSED, f"{export} already exists: remove it, or --export to another path")
     if export is not None and _are_nested(out, export):
-        raise click.UsageError("--export needs a directory of its own, apart from --out")
+        raise click.UsageError("--export needs a directory of its own, separate from --out")
 
     if (read or write) and (step or not clients):
-        raise click.UsageError("--read and --write need --client NAME, and no --rotate")
+        raise click.UsageError(
+            "--read and --write need --client NAME, and cannot be combined with --rotate"
+        )
     can_print_token = token and len(clients) == 1 and not step
     if (token or no_pickles) and not can_print_token:
         raise click.UsageError(
-            "to print a token, pass --token and one --client NAME, and no --rotate"
+            "to print a token, pass --token and one --client NAME, without --rotate"
         )
     try:
         rights = Rights(read, write) if read or write else None
@@ -240,7 +242,9 @@ def _create_missing_keys(
         if rights is not None:
             file = _public_key_file(out / CLIENTS / name / CLIENT)
             replace_file(file, with_rights(file.read_bytes(), rights))
-            print_note(f"set the rights in {file}: distribute it, and send SIGHUP to every node")
+            print_note(
+                f"set the rights in {file}: copy that file to every node, and send each node SIGHUP"
+            )
     return made, [stem for stem in wanted if stem not in made]
 
 
@@ -259,7 +263,7 @@ def _print_created_keys(
     if made and cluster_existed:
         print_note("running nodes accept new credentials after they get the .key file and SIGHUP")
     if token:
-        print_note(f"keep this token secret; a client takes it from {VARIABLE}:")
+        print_note(f"keep this token secret; a client reads it from {VARIABLE}:")
         click.echo(token)
         return
 
@@ -326,7 +330,9 @@ def _rotate(
         click.echo(f"{_STEP_DESCRIPTIONS[step]} {out / name}{PUBLIC}")
     print_note("now distribute the credentials (see --export) and send SIGHUP to every node")
     if step == START:
-        print_note("then replace every client's --token: those from before fail after the switch")
+        print_note(
+            "then replace every client's --token: older tokens stop working after `--rotate switch`"
+        )
     if step == FINISH:
         print_note("replace each node's directory: copying over it would keep the old keys valid")
 
@@ -341,7 +347,8 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
     if not is_full:
         if file.exists():
             print_note(
-                "the secret for pickles stays; if a token has leaked, rotate all credentials"
+                "the secret for pickles stays the same; if a token has leaked, rotate all "
+                "credentials"
             )
         return
 
@@ -350,8 +357,8 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
     if file.exists():
         file.unlink()
         print_note(
-            "new tokens get a new secret for pickles: pickled results are computed again, and web "
-            "adapters start cold; all other values stay"
+            "new tokens get a new secret for pickles: pickled results are computed again, and "
+            "the caches of web frameworks start empty; all other values are kept"
         )
 
 
@@ -410,7 +417,10 @@ def _create_pair_if_missing(stem: Path) -> bool:
     secret = public.with_suffix(SECRET)
     if public.exists():
         if not secret.exists():
-            print_note(f"{public} has no secret here; if that is lost, delete this file and rerun")
+            print_note(
+                f"{public} has no secret key here; if the secret key is lost, delete this file "
+                "and rerun"
+            )
         return False
     secret.unlink(missing_ok=True)
     stem.parent.mkdir(parents=True, exist_ok=True, mode=0o700)

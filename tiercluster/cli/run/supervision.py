@@ -633,7 +633,7 @@ def _remove(member: Member) -> list[Action]:
     """
     if not member.has_found_no_room:
         return [Remove(member.id)]
-    effect = "costly values that no other member had room for are lost"
+    effect = "expensive or frequently read values are lost if no other member had room for them"
     warning = log("warning", "shard_removed_with_last_copies", shard=member.id, effect=effect)
     return [warning, Remove(member.id, force=True)]
 

@@ -360,7 +360,8 @@ class Transfer:
 
         # Raised if the transfer times out.
         self._latest_error: TierclusterError = Unavailable(
-            "a large value has made no progress: its nodes are busy, or are starting"
+            "the transfer of a large value has made no progress: its nodes are busy, or are "
+            "starting"
         )
         self.note_progress()
 

@@ -102,14 +102,14 @@ def kept_by_stopped(members: Sequence[Member]) -> str:
 
     names = listed([member.id for member in stopped])
     return (
-        f"{names} stopped with the last copy of costly or much-read "
-        "values, which the others had no room for: add a node, or increase --cold, then start "
+        f"{names} stopped with the last copy of expensive or frequently read values, because the "
+        "other nodes had no room for them: add a node, or increase --cold, then start "
         f"{stopped[0].first_member} and drain it"
     )
 
 
 def costly_values(count: int) -> str:
-    return f"{count:,} costly or much-read value{'' if count == 1 else 's'}"
+    return f"{count:,} expensive or frequently read value{'' if count == 1 else 's'}"
 
 
 def _describe_last_copies(leaving: Sequence[Member], count: _ReadCounter) -> str:
@@ -129,7 +129,7 @@ def _describe_removal_loss(leaving: Sequence[Member], count: _ReadCounter) -> st
     warning = _describe_last_copies(leaving, count)
     if not warning:
         return ""
-    return f"{warning}, and --force does not wait for another"
+    return f"{warning}, and --force does not wait for another copy to be made"
 
 
 def _describe_replica_loss(before: TierMap, after: TierMap, count: _ReadCounter) -> str:
@@ -143,7 +143,10 @@ def _describe_replica_loss(before: TierMap, after: TierMap, count: _ReadCounter)
     at_risk = sum(count(member, "values_at_risk") for member in after.present)
     if not at_risk:
         return ""
-    return f"a two-node cluster keeps no replicas, and those may be all of {costly_values(at_risk)}"
+    return (
+        "a two-node cluster keeps no replicas, and the replicas may be the only copies of "
+        f"{costly_values(at_risk)}"
+    )
 
 
 def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _ReadCounter) -> str:
@@ -158,7 +161,7 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
 
     disks = [member.tier(Tier.COLD) for member in leaving]
     if any(disk.suspect or not disk.is_readable for disk in disks):
-        return f"{warning}, on a disk that cannot be read now: bring it back first"
+        return f"{warning}, on a disk that cannot be read now: bring the disk back first"
 
     # The values move only if other disks stand in for these, or if the nodes give up their keys.
     leaving_ids = {member.id for member in leaving}
@@ -176,14 +179,20 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
     spare_bytes = [count(member, "spare_bytes") for member in receivers]
     if not _has_room(size_bytes, receivers, spare_bytes, after.copies):
         advice = "add a node, or increase --cold, first"
-        return f"{warning}, and other disks would have to evict as costly ones for them: {advice}"
+        return (
+            f"{warning}, and other disks would have to evict equally valuable ones to make room: "
+            f"{advice}"
+        )
 
     # Without stand-ins, the values go to their other holders, which may be the fullest nodes.
     has_oversized_rows = any(count(member, "rows_too_large") for member in leaving)
     may_be_refused = size_bytes > min(spare_bytes) or has_oversized_rows
     if after.copies > 1 and not has_stand_ins and may_be_refused:
         advice = f"run `tiercluster tier drain {leaving[0].id}/cold --wait` first"
-        return f"{warning}, and their other holders have no room: {advice}, which uses other disks"
+        return (
+            f"{warning}, and the nodes that should hold their replicas have no room: {advice}, "
+            "which moves them to other disks"
+        )
     return ""
 
 

@@ -454,7 +454,10 @@ class Attempt:
         is_too_old = not self.operation.is_repeatable and now - self.began > PRIOR_S
         is_forgotten = now >= subcall.horizon or is_too_old
         if subcall.prior and is_forgotten:
-            self._fail_as_unknown("its node went down too long ago to check with a replica")
+            self._fail_as_unknown(
+                "its node went down, and it is too late to ask a replica whether the request was "
+                "applied"
+            )
             return False
 
         # A node that restarts forgets the ids of requests, but keeps their effects:
@@ -521,7 +524,7 @@ class Attempt:
         match status:
             case Status.STALE_MAP:
                 delay_s = 0.0 if subcall.tries < 2 else self._backoff_s(subcall)
-                self._replan(subcall, "the map was stale", now + delay_s)
+                self._replan(subcall, "the client's tier map was out of date", now + delay_s)
             case Status.RETRY | Status.FENCED | Status.MISDIRECTED:
                 self._replan(subcall, text or "not ready", now + self._backoff_s(subcall))
             case Status.SHED:
@@ -586,7 +589,7 @@ class Attempt:
 
     def _handle_shed(self, subcall: Subcall, now: float, text: str) -> None:
         """Retry a request that an overloaded node has refused, or fail after MAX_SHED refusals."""
-        reason = f"{subcall.node} is shedding load"
+        reason = f"{subcall.node} is overloaded and is shedding load"
         if text:
             reason += f": {text}"
 
@@ -641,7 +644,11 @@ class Attempt:
     def _retry(self, subcall: Subcall, now: float, reason: str, delay: float) -> None:
         """Plan a retry; fail if the budget is spent."""
         if self.error is None and not self._budget.spend(self._call_count, now):
-            self.fail(Overloaded(f"{reason}; no retry left (the budget is a tenth of all calls)"))
+            self.fail(
+                Overloaded(
+                    f"{reason}; no retry left (a client retries at most a tenth of its calls)"
+                )
+            )
         self._replan(subcall, reason, now + delay)
 
     def _backoff_s(self, subcall: Subcall) -> float:
@@ -660,7 +667,7 @@ class Attempt:
         allowed_s = max(self._timeout_s + self._slack_s, 0)
         waited = f"waited {allowed_s:.3g} s" if allowed_s else "earlier steps used up the timeout"
         if self.has_progressed:
-            waited += " since the link's last progress"
+            waited += " since the connection last made progress"
 
         if router is None:
             return DeadlineExceeded(f"no member responded in time ({waited})")

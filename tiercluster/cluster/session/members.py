@@ -940,7 +940,7 @@ class Members:
         if proxy:
             forwarders = [link.forwarder for link in self if link.forwarder]
             errors = [forwarder.error for forwarder in forwarders if forwarder.error]
-            problem = max(errors, default="") or "it hangs up"
+            problem = max(errors, default="") or "it closed the connection"
             return f" through the proxy at {proxy}: {problem}"
 
         advice = ""

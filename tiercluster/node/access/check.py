@@ -216,7 +216,7 @@ class AccessCheck:
         )
 
         target = "all namespaces" if namespace is None else f"the namespace '{label}'"
-        advice = f"name a namespace that it may {verb}, or ask the operator for this right"
+        advice = f"name a namespace that it may {verb}, or ask the operator for permission"
         message = f"the credential '{sender.name}' may not {verb} {target}: {advice}"
         return Status.DENIED, Refusal(message)
 

@@ -192,7 +192,7 @@ class ColdStore:
             if last_close is None:
                 return None
             if directory.read_identity() != (last_close.store, last_close.session):
-                raise Damaged("the marker belongs to another store")
+                raise Damaged("the marker file belongs to another cold tier")
             check_files(self._path, last_close.segments)
         except Damaged as damage:
             new_name = set_aside(self._path, MARKER_NAME)
@@ -211,7 +211,7 @@ class ColdStore:
             if error.errno == errno.EIO:
                 directory.read_identity()  # raises if the whole disk is unreadable
                 if self._was_marker_unreadable:
-                    raise Damaged(f"the marker cannot be read: {error}") from error
+                    raise Damaged(f"the marker file cannot be read: {error}") from error
                 self._was_marker_unreadable = True
             raise
 
@@ -273,7 +273,7 @@ class ColdStore:
             missing_bytes = max(1, len(index) - written_bytes)
             log.append((), capacity_bytes=max(0, log.size_bytes - missing_bytes))
             if log.size_bytes == 0:
-                raise OSError(errno.ENOSPC, "no room for the marker beside any block")
+                raise OSError(errno.ENOSPC, "no room for the marker file beside any block")
 
     def release(self) -> None:
         """Close all files without flushing the log. Only closing SQLite may wait for the disk."""
@@ -388,12 +388,12 @@ class ColdStore:
 
         block = _retry_once_if_damaged(partial(self._ledger.block, id, heads))
         if block is not None and not is_intact(self._faults.after_read(block), heads):
-            raise Damaged("an entry of the ledger is corrupt")
+            raise Damaged("an entry in the database of persistent entries is corrupt")
         return block
 
     def _require_ledger(self) -> LedgerFile:
         if self._ledger is None:
-            raise Damaged("the ledger is missing")
+            raise Damaged("the database of persistent entries is missing")
         return self._ledger
 
     def close_ledger(self) -> None:

@@ -623,7 +623,7 @@ class LedgerFile:
         self.last_commit = self._read_tables.last_commit
         acknowledged_commit = int.from_bytes(os.pread(self._counter_fd, _COUNTER.size, 0), "little")
         if self.last_commit < acknowledged_commit:
-            raise Damaged("the ledger lacks its last commits")
+            raise Damaged("the database of persistent entries lacks its last commits")
 
         # After a failed sync, the page cache may show commits that are not on the disk.
         self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
@@ -724,7 +724,7 @@ class LedgerFile:
         """Raise `Damaged` if a database file was deleted or replaced since it was opened."""
         if self._read_inodes() != self._inodes:
             os.stat(os.path.join(self._directory, NAME))  # raises if the whole disk is away
-            raise Damaged("a file of the ledger was removed or replaced")
+            raise Damaged("a file of the database of persistent entries was removed or replaced")
 
     def _limit_log(self, log_bytes: int) -> None:
         """Checkpoint and restart the write-ahead log if it has grown beyond its limit.

@@ -69,7 +69,9 @@ from .timing import BRIEF, SUSTAINED, DelayReporter, Effort, run_speed_test
 CHECK_S = 0.5  # between two checks of the directory
 FAULT_CHECK_S = 0.05  # how often an injected delay checks whether its fault has ended
 
-_LEDGER_HANGS = Failure(FailureKind.TIMEOUT, "the ledger's last commit has not ended")
+_LEDGER_HANGS = Failure(
+    FailureKind.TIMEOUT, "the last commit to the database of persistent entries has not finished"
+)
 
 
 class ColdWorker:

@@ -85,7 +85,7 @@ class SpaceGauge:
     def _read_free_bytes(self) -> int:
         file_system = os.statvfs(self._directory)
         if not file_system.f_blocks:
-            raise OSError("the file system does not tell its size")
+            raise OSError("the file system does not report its size")
         return file_system.f_bavail * file_system.f_frsize
 
     def _file_sizes(self) -> Iterator[int]:

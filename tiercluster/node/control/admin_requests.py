@@ -162,7 +162,10 @@ class AdminRequests:
         tier = denial.tier
         retry_at = now + denial.wait_s
 
-        detail = f"its breaker is open: the next probe is allowed in {denial.wait_s:.1f} s"
+        detail = (
+            "its circuit breaker is open after recent failures: the next probe is allowed in "
+            f"{denial.wait_s:.1f} s"
+        )
         report = _encode_report(tier, ok=False, failure="not_now", detail=detail, took_s=0.0)
         answers = self._expire_probe_requests(tier, cutoff=retry_at, report=report)
 

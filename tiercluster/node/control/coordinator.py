@@ -500,7 +500,9 @@ class Coordinator:
             return
 
         if self._rebalance.has_to_hand_over(self._state.map):
-            effect = "those for which no other node has room miss until this one is back"
+            effect = (
+                "values for which no other node has room are cache misses until this node is back"
+            )
             self._log("warning", "stops_with_last_copies", values=last_copies, effect=effect)
 
     def _record_copy_progress(

@@ -74,16 +74,16 @@ STRANGER = (
     "another --listen, or remove that member with `tiercluster node remove`"
 )
 OLDER_COPY = (
-    "{data} is an older copy: the cluster at {sender} has gone on without it. Empty {data} and "
-    "start this node with --join {sender}"
+    "{data} is an older copy: the cluster at {sender} has changed since it was made. Empty "
+    "{data} and start this node with --join {sender}"
 )
 WAITING = (
     "start a majority of the voters ({voters}). If most of them have lost their Raft files, run "
-    "`tiercluster voter recover`. To give up this cluster, empty --data on all of its nodes"
+    "`tiercluster voter recover`. To discard this cluster, empty --data on all of its nodes"
 )
 WAITING_AS_NEW = (
-    "start the other voters ({voters}). If they already run as a cluster that this node is to "
-    "enter, start it with --join and the address of any member"
+    "start the other voters ({voters}). If they already run as a cluster that this node should "
+    "join, start it with --join and the address of any member"
 )
 
 
@@ -415,7 +415,7 @@ class Identity:
         line = log(
             "critical",
             "rollback_found",
-            effect="the cache is emptied",
+            effect="the cache is emptied, because it may hold stale values",
             log_version=log_version,
             seen_version=committed.version,
         )

@@ -78,8 +78,9 @@ NO_DISK = (
     "{disk}`, or send a second signal to stop now and lose them"
 )
 REPLACED = (
-    "{node} was abandoned when the voters were recovered, and another {node} is now running at "
-    "{address}: empty {data} and start this node with --join and another --id"
+    "{node} was treated as permanently lost when the voters were recovered, and another "
+    "{node} is now running at {address}: empty {data} and start this node with --join and "
+    "another --id"
 )
 SUPERSEDED = (
     "{voters} have started another cluster with this name, without this node's history. If that "
@@ -420,7 +421,7 @@ class Lifecycle:
         self._has_logged_missing_disk = True
 
         after_s = round(now - self._started_at, 1)
-        reason = "the disk did not open in time, so what it holds may be discarded"
+        reason = "the disk did not open in time, so the values on it may be discarded"
         return [log("error", "joins_without_disk", after_s=after_s, because=reason)]
 
     def _back_off_if_flapping(
@@ -441,7 +442,7 @@ class Lifecycle:
         if delay_s == 0:
             return []
 
-        reason = "it failed several times recently"
+        reason = "this node failed several times recently"
         return [log("warning", "waits_to_join", seconds=round(delay_s, 1), because=reason)]
 
     def _is_ready_to_join(self, now: float) -> bool:
@@ -785,7 +786,10 @@ class Lifecycle:
             log("info", "saved", entries=closed.entries, lost=lost_count, with_cluster=with_cluster)
         ]
         if lost_count > 0:
-            effect = "those that no other node has may be lost; some may be mere statistics"
+            effect = (
+                "these entries may be lost unless another node has a copy; some may only be "
+                "statistics"
+            )
             lines.append(log("warning", "entries_not_saved", entries=lost_count, effect=effect))
         return lines
 

@@ -40,8 +40,8 @@ MAX_ASKED = 5
 ROUNDING = 1.02  # default and advised weights have three digits
 DISPROPORTION = 2.0  # a weight that is off by more than this factor gets a warning
 NO_ROOM = (
-    "a weight of {weight:.3g} would bring {node} costly or much-read values of up to {times:.1f} "
-    "times the room on its disk, and their last copies could be evicted"
+    "a weight of {weight:.3g} would assign {node} expensive or frequently read values that "
+    "need up to {times:.1f} times the room on its disk, and their last copies could be evicted"
 )
 
 
@@ -154,7 +154,13 @@ class RoomCheck:
             if member.id in statuses and _disk_size_of(statuses[member.id]) > 0
         }
         if not sample:
-            return [log("warning", "room_not_checked", because="no member has told its size")]
+            return [
+                log(
+                    "warning",
+                    "room_not_checked",
+                    because="no member has reported the size of its disk",
+                )
+            ]
 
         proportional_weight = self._size_bytes * _weight_per_byte(sample)
         advice = (

@@ -355,9 +355,9 @@ class Recovery(Job):
 
         if self._is_emergency:
             self.emergencies += 1
-            note = "reads miss, writes are not stored"
+            note = "no tier is usable: reads miss, and writes are not stored"
         else:
-            note = "it is over"
+            note = "a tier is usable again"
 
         report = RecoveryAttempted(
             self._last_failed_tier,

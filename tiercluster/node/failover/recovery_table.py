@@ -167,13 +167,16 @@ def attempt_recovery(
     if record is not None and record.health is not Health.UP:
         return AttemptResult(ok=True, reason="DOWN is committed and applied")
     if record is not None and record.generation != attempt.generation:
-        reason = f"overtaken: the tier is at generation {record.generation}"
+        reason = f"superseded by a newer change: the tier is at generation {record.generation}"
         return AttemptResult(ok=False, reason=reason)
 
     # The map's guard refuses to take out too many tiers, and marks such a tier as suspect.
     is_suspect = record is not None and record.suspect
     if outcome is OutcomeCode.REFUSED or is_suspect:
-        reason = "refused by the guard; the tier is suspect and not used here"
+        reason = (
+            "a safety check refused to mark the tier DOWN; it is suspect, and this node does not "
+            "use it"
+        )
         return AttemptResult(ok=False, reason=reason)
 
     if now >= attempt.deadline:

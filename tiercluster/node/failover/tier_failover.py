@@ -219,7 +219,9 @@ class TierFailover:
         if self._unexplained_open_counts[tier] >= OPEN_STATS:
             facts = evidence(breaker=breaker_state, note="its report was lost")
             report = TripReport(
-                "breaker open", facts, keeps_data=self._is_disk_from_before_restart(tier)
+                "its circuit breaker is open",
+                facts,
+                keeps_data=self._is_disk_from_before_restart(tier),
             )
             self._begin_failover(tier, report, now)
 

@@ -639,16 +639,19 @@ class ShardCore:
         if handoff_s is None:
             reason = "lease held"
         elif handoff_s < HANDOFF_STUCK_S:
-            reason = "lease held, in handoff"
+            reason = "lease held, taking over keys"
         else:
-            reason = "lease held, but its handoff is stuck"
+            reason = "lease held, but it is stuck taking over keys"
         return ServingState(is_serving=True, reason=reason)
 
     def _why_not_serving(self, now: float) -> str | None:
         """Return what keeps this node from serving, in words; None if it does serve."""
         if self.view.map.is_stopped:
             if self.engine.startup.is_late:
-                return f"waiting for its disk, as {self._settings.cold_directory} does not open"
+                return (
+                    f"waiting for its disk, because {self._settings.cold_directory} cannot be "
+                    "opened"
+                )
             return self.view.map.why_stopped
 
         if not self._gate.open:
@@ -662,7 +665,7 @@ class ShardCore:
             case LeaseState.WAITING:
                 return "waiting for heartbeats from its peers"
             case LeaseState.MINORITY:
-                return "it is in a minority"
+                return "it can reach only a minority of the nodes"
             case LeaseState.HELD:
                 return None
 

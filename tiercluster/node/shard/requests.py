@@ -84,7 +84,9 @@ _KINDS_THAT_ADD_DATA = Kind.STORE, Kind.INCR
 
 _KEYS_HAVE_MOVED = "the keys have another owner"
 _MISSED_WRITES = "this node has not seen all writes of the key since the first attempt"
-_OVER_QUOTA = "the namespace is above its quota, and is written faster than it can be evicted"
+_OVER_QUOTA = (
+    "the namespace is above its quota, and new values arrive faster than old ones can be evicted"
+)
 _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"))
 _WAITING = Refusal("")
 
@@ -197,7 +199,13 @@ class Requests:
         # 2. Its retry arrives while the lease has lapsed, and is not admitted.
         # 3. That refusal says that nothing was applied, so the client counts again under a new id.
         if write.retry and self.retries.may_have_forgotten(write, origin.kept_until):
-            self._refuse(origin, write, Status.UNKNOWN_OUTCOME, "too many writes to remember", now)
+            self._refuse(
+                origin,
+                write,
+                Status.UNKNOWN_OUTCOME,
+                "too many recent writes are being tracked in case they are retried",
+                now,
+            )
             return None
 
         return write
@@ -572,9 +580,12 @@ class Admission:
 PASS = Admission(Status.OK, "")
 _PAST_DEADLINE = Admission(Status.DEADLINE, "the request arrived after its deadline")
 _NOT_SERVING = Admission(
-    Status.RETRY, "this node is not serving (starting, stopping, or voted out)"
+    Status.RETRY, "this node is not serving (starting, stopping, or marked DOWN by the other nodes)"
 )
-_NO_LEASE = Admission(Status.RETRY, "this node has no lease from its peers at the moment")
+_NO_LEASE = Admission(
+    Status.RETRY,
+    "this node may not serve at the moment, because too few of its peers have renewed its lease",
+)
 _MAP_NOT_APPLIED = Admission(Status.RETRY, "this node has not applied that map yet")
 _HANDOFF = Admission(
     Status.RETRY, "this node is taking over these keys and is waiting for its peers"

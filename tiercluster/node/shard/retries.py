@@ -82,7 +82,8 @@ class SavedAnswer:
 
 
 _OWNED_TOO_BRIEFLY = SavedAnswer(
-    Status.UNKNOWN_OUTCOME, Refusal("this node took the key over too recently to know")
+    Status.UNKNOWN_OUTCOME,
+    Refusal("this node took the key over too recently to know whether the request was applied"),
 )
 
 # A write's deadline, answer, time of arrival, number of keys in the answer, and application.

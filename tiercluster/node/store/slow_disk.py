@@ -246,7 +246,9 @@ class SlowDisk(Job):
         if self._investigation is not None and self._investigation.has_stayed_slow(now):
             return self._report_speed_tests(self._investigation, me)
         if self._lagging_since is not None and now >= self._lagging_since + SUSTAIN_S:
-            return SlowDiskReport(stays_because=self._why_needed(me) or "no speed test confirms it")
+            return SlowDiskReport(
+                stays_because=self._why_needed(me) or "no speed test has confirmed that it is slow"
+            )
         return None
 
     def _report_speed_tests(self, investigation: _Investigation, me: Member) -> SlowDiskReport:

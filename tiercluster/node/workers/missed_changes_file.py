@@ -68,7 +68,10 @@ def save_missed_changes(settings: NodeSettings, closed: StoreClosed) -> StoreClo
         else:
             write_file()
     except OSError as error:
-        effect = "if the disk is out now or at the next start, its values may be given up"
+        effect = (
+            "if the disk is out of service now or at the next start, the values on it may be "
+            "discarded"
+        )
         log.error("arrears_not_saved", error=str(error), effect=effect)
         with suppress(OSError):  # Remove the partial file, because Raft needs the space.
             path.with_suffix(".new").unlink()

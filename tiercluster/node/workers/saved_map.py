@@ -117,7 +117,10 @@ class MapSaver:
             replace_file(self._path, seal(MAGIC, content), mode=0o600)
         except OSError as error:
             if not self._has_failed:
-                effect = "until it can be written, this node may need its flags for a restart"
+                effect = (
+                    "until the tier map can be saved, restart this node only with its original "
+                    "flags"
+                )
                 log.warning("map_not_saved", error=str(error), effect=effect)
             self._has_failed = True
         else:

@@ -39,8 +39,8 @@ from .verdicts import (
     with_records,
 )
 
-UNPLACED = "still out of service: other nodes take its copies"
-PLACED = "refilled: it counts as a replica again"
+UNPLACED = "still out of service: other nodes now store its values instead"
+PLACED = "refilled: it has its values back, and counts as a replica again"
 
 
 def disk_read_only(tier_map: TierMap, command: DiskReadOnly) -> Verdict:
@@ -51,7 +51,7 @@ def disk_read_only(tier_map: TierMap, command: DiskReadOnly) -> Verdict:
 
     disk = member.tier(Tier.COLD)
     if disk.is_read_only == command.is_read_only:
-        return noop(f"the map has that of {member.id}/cold already")
+        return noop(f"the map already records whether {member.id}/cold is read-only")
 
     updated_disk = replace(disk, is_read_only=command.is_read_only)
     return done(with_member(tier_map, with_records(member, updated_disk)))
@@ -66,11 +66,11 @@ def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
     if isinstance(member, Verdict):
         return member
     if not member.is_placed:
-        return noop(f"{member.id}/cold has left the placement already")
+        return noop(f"other nodes already store the values of {member.id}/cold")
 
     refusal = guard.refusal_of_unplacing(tier_map, member.id)
     if refusal is not None:
-        return refused(f"refused by the guard: {refusal}")
+        return refused(f"refused by a safety check: {refusal}")
 
     next_version = tier_map.version + 1
     after = with_member(tier_map, replace(member, unplaced_in=next_version))
@@ -86,7 +86,7 @@ def disk_placed(tier_map: TierMap, command: DiskPlaced) -> Verdict:
     if isinstance(member, Verdict):
         return member
     if member.is_placed:
-        return noop(f"{member.id}/cold is in the placement already")
+        return noop(f"{member.id}/cold already counts as a replica")
 
     # The member had all its entries under map version `known`, but may not under a later one:
     #   1. X has all its entries, and proposes DiskPlaced.
@@ -121,8 +121,10 @@ def with_drained_disks_unplaced(tier_map: TierMap, version: int) -> TierMap:
 def use_ledgers(tier_map: TierMap) -> Verdict:
     """Record that the cluster has persistent entries, so that every member must keep a ledger."""
     if tier_map.has_ledgers:
-        return noop("the members keep ledgers already")
-    return done(replace(tier_map, has_ledgers=True), "the members keep ledgers")
+        return noop("the members already keep a database of persistent entries")
+    return done(
+        replace(tier_map, has_ledgers=True), "the members now keep a database of persistent entries"
+    )
 
 
 def last_copies(tier_map: TierMap, command: LastCopies) -> Verdict:
@@ -137,7 +139,7 @@ def last_copies(tier_map: TierMap, command: LastCopies) -> Verdict:
 
     are_copies_away = command.whereabouts is Whereabouts.AWAY
     if are_copies_away == member.keeps_last_copies:
-        return noop(f"that is known of {member.id} already")
+        return noop(f"the map already records where the last copies of {member.id} are")
     if command.whereabouts is Whereabouts.BACK and member.changed_in > command.known:
         return stale(f"{member.id} has changed since version {command.known}")
 
@@ -162,7 +164,9 @@ def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
     if tier_map.is_stopped:
         return stale(tier_map.why_stopped)
     if command.known <= member.ledger_void_until:
-        return noop(f"the ledger of {member.id} is void already")
+        return noop(
+            f"the persistent entries on the disk of {member.id} are already marked as outdated"
+        )
 
     after = with_member(tier_map, replace(member, ledger_void_until=command.known))
-    return done(after, f"{member.id} goes on without its ledger")
+    return done(after, f"the persistent entries on the disk of {member.id} are marked as outdated")

@@ -37,11 +37,22 @@ from .voters import describe_voters
 
 _LOSSES = {
     Loss.DAMAGED: "their last copies were corrupt, or their files were gone",
-    Loss.GIVEN_UP: "their last copies were on a disk or in a ledger that was given up",
-    Loss.EVICTED: "their last copies were evicted by a full file system, a repair or a move",
-    Loss.HOLDERS_GONE: "no member has one of their parts any more",
-    Loss.UNVERIFIED: "a member returned with them, but nobody knew whether their keys had changed",
-    Loss.UNACCOUNTED: "slots lost their last complete copy, and no member brought one back",
+    Loss.GIVEN_UP: "their last copies were on a disk whose contents had to be discarded",
+    Loss.EVICTED: (
+        "their last copies were evicted because a file system was full, or to make room while "
+        "replicas were being repaired or moved"
+    ),
+    Loss.HOLDERS_GONE: (
+        "they were stored in parts, and at least one part is no longer on any member"
+    ),
+    Loss.UNVERIFIED: (
+        "a member came back with them, but they were discarded because they might have been "
+        "overwritten or deleted in the meantime"
+    ),
+    Loss.UNACCOUNTED: (
+        "some slots (groups of keys) lost their last complete copy, and no member came back with "
+        "one"
+    ),
 }
 
 
@@ -178,7 +189,7 @@ def _loss_event(
         ref=node,
         from_state="",
         to_state=LOST,
-        reason=f"costly or much-read values {verb} lost: {_LOSSES[cause]}",
+        reason=f"expensive or frequently read values {verb} lost: {_LOSSES[cause]}",
         evidence=(("cause", str(cause)), *amount),
     )
 
@@ -240,7 +251,7 @@ def _tier_event(
     """Build the event for a tier that has changed its state, or is newly or no longer suspect."""
     if isinstance(command, DiskReadOnly):
         # The record's reason and evidence still describe an earlier change.
-        reason = new.why if new.is_read_only else "its disk takes writes again"
+        reason = new.why if new.is_read_only else "its disk accepts writes again"
         code = None
         evidence: Evidence = ()
     else:

@@ -112,7 +112,7 @@ class Guard:
         weight_share = _total_weight(affected) / _total_weight(members)
         if len(affected) > 1 and weight_share > self.max_unavailable + _ROUNDING:
             return (
-                f"{weight_share:.0%} of the weight of all {tier} tiers would be out; "
+                f"{weight_share:.0%} of all {tier} tiers, by weight, would be out of service; "
                 f"max_unavailable allows {self.max_unavailable:.0%}"
             )
         return None
@@ -156,7 +156,7 @@ def refusal_of_unplacing(tier_map: TierMap, node: str) -> str | None:
         return None
 
     working_count = len(members) - len(without_disk)
-    return f"only {working_count} of {len(members)} disks could take its copies"
+    return f"only {working_count} of {len(members)} disks could store its values instead"
 
 
 def _is_healthy(record: TierRecord) -> bool:
@@ -204,7 +204,7 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
         if problem is not None:
             return (
                 f"{member.id}/{ref.tier} is {problem}; a slow tier stays in service unless all "
-                "others are"
+                "others are healthy"
             )
 
     if len(others) < MIN_OTHER_TIERS:
@@ -215,12 +215,12 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
 def _why_no_substitute(member: Member, tier: Tier) -> str | None:
     """Explain why this member's tier cannot take over from a slow tier; None if it can."""
     if not is_available(member, tier):
-        return "already out"
+        return "already out of service"
     if member.tier(tier).suspect:
         return "failing"
     if member.backfilling:
         # The slow tier may have the only copies of the entries that this member is still missing.
-        return "still backfilling"
+        return "still copying its replicas"
     return None
 
 
@@ -245,7 +245,7 @@ def _describe_too_many_out(
     """Word the refusal for a change that would exceed the ``allowed`` number of tiers out."""
     verb = "is" if len(were_out) == 1 else "are"
     named = listed(f"{node}/{tier}" for node in were_out)
-    already = f"{len(were_out)} of {members} {tier} tiers {verb} already out"
+    already = f"{len(were_out)} of {members} {tier} tiers {verb} already out of service"
     return f"{already} ({named}); max_unavailable allows {allowed}"
 
 

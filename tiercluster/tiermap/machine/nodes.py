@@ -96,13 +96,13 @@ def _answer_duplicate_join(member: Member) -> Verdict:
     """
     if member.state is NodeState.UP:
         return noop(f"{member.id} has joined as {member.incarnation} already")
-    return stale(f"{member.incarnation} of {member.id} is over; it needs a new incarnation")
+    return stale(f"the run {member.incarnation} of {member.id} has ended; the node must join again")
 
 
 def _add_new_member(tier_map: TierMap, command: NodeJoined) -> Verdict:
     """Add a node that joins for the first time, unless the cluster has reached MAX_MEMBERS."""
     if command.expected:
-        return stale(f"{command.node} is not a member, so it has no earlier incarnation")
+        return stale(f"{command.node} is not a member, so it has no earlier run to resume")
 
     map_with_room = _make_room(tier_map)
     if len(map_with_room.members) >= MAX_MEMBERS:

@@ -67,7 +67,7 @@ def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
     if isinstance(member, Verdict):
         return member
     if not member.backfilling and not member.catching_up:
-        return noop(f"{member.id} serves already")
+        return noop(f"{member.id} is already serving")
 
     # The member was complete when it proposed this, but may not be now:
     #   1. C has received all its entries, and proposes NodeBackfilled.
@@ -110,7 +110,7 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
             members.append(replace(member, backfilling=False))
 
     after = replace(tier_map, old_ring=(), members=tuple(members))
-    return done(after, "keys are placed among the present members")
+    return done(after, "keys are now assigned to the current members")
 
 
 def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
@@ -142,7 +142,7 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     obstacle = _find_handover_obstacle(tier_map, after, command, leaving_owners)
     if obstacle is not None:
         return stale(obstacle)
-    return done(after, f"others have the keys of {names}")
+    return done(after, f"other nodes have taken over the keys of {names}")
 
 
 def _describe_leaving_members(command: HandedOver) -> str:
@@ -251,12 +251,12 @@ def visit(tier_map: TierMap, command: Visit) -> Verdict:
     if isinstance(member, Verdict):
         return member
     if member.visits == command.slots:
-        return noop(f"{member.id} visits those slots already")
+        return noop(f"{member.id} is already passing on its values in those slots")
     if not member.may_visit:
         return stale(f"{member.id} does not serve, or is out of sync")
 
     after = with_member(tier_map, replace(member, visits=command.slots))
-    return done(after, f"{member.id} visits {len(command.slots)} slots")
+    return done(after, f"{member.id} is passing on its values in {len(command.slots)} slots")
 
 
 def _find_reported_replica(

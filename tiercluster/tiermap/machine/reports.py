@@ -69,7 +69,7 @@ def _check_reporter(tier_map: TierMap, command: ReportUnreachable) -> Verdict | 
     if command.by_incarnation and command.by_incarnation != reporter.incarnation:
         return stale(f"{reporter.id} has joined as {reporter.incarnation} meanwhile")
     if reporter.id not in tier_map.grantors:
-        return stale(f"{reporter.id} is not a grantor")
+        return stale(f"{reporter.id} is not one of the nodes that detect failures")
     return None
 
 
@@ -235,7 +235,10 @@ def _mark_unreachable(member: Member, grantors: tuple[str, ...]) -> Member:
     reporters = member.unreachable_by
     other_grantors = [grantor for grantor in grantors if grantor != member.id]
     names = ", ".join(reporters)
-    reason = f"unreachable from {len(reporters)} of its {len(other_grantors)} grantors ({names})"
+    reason = (
+        f"unreachable from {len(reporters)} of the {len(other_grantors)} nodes that monitor it "
+        f"({names})"
+    )
     return take_out_of_service(member, NodeState.DOWN, ReasonCode.UNREACHABLE, brief(reason))
 
 

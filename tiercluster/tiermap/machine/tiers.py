@@ -73,7 +73,7 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
     if refusal is None:
         return done(after)
 
-    reason = brief(f"refused by the guard: {refusal}")
+    reason = brief(f"refused by a safety check: {refusal}")
     # A tier is flagged only once, so that repeated failures do not create new versions of the map.
     if command.is_slow or record.suspect:
         return refused(reason)
@@ -148,17 +148,15 @@ def _mark_recovered(
     """Return the tier's record marked as UP."""
     if keeps_entries:
         generation = record.generation
-        reason = "probes succeeded, its data is kept"
     else:
         generation = record.generation + 1  # This invalidates all entries in the tier.
-        reason = "probes succeeded"
 
     return replace(
         record,
         health=Health.UP,
         suspect=False,
         generation=generation,
-        reason=reason,
+        reason="probes succeeded",
         reason_code=ReasonCode.RECOVERED,
         evidence=command.evidence,
     )
@@ -203,7 +201,7 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
     if not command.force:
         refusal = _refusal_of_drain(tier_map, after, changed_members)
         if refusal is not None:
-            return refused(brief(f"refused by the guard: {refusal}; --force overrides it"))
+            return refused(brief(f"refused by a safety check: {refusal}; --force overrides it"))
     return done(after)
 
 
@@ -254,7 +252,7 @@ def _stop_waiting_for_copies(member: Member, tiers: tuple[Tier, ...]) -> Member:
 
     If the member has no usable tier left, it also gives up its keys at once.
     """
-    reason = "drain forced; no other node takes what is left"
+    reason = "drain forced; no other node could take the remaining entries"
     given_up_records = [
         replace(
             record,
@@ -313,7 +311,7 @@ def _start_tier_drain(record: TierRecord, member: Member, command: Drain) -> Tie
         admin = AdminState.OUT
         mode = None
         code = ReasonCode.DRAINED
-        reason = "drain requested; nothing there could be read"
+        reason = "drain requested; its node was not UP, so no entries could be moved"
     elif command.force:
         admin = AdminState.DRAINING
         mode = DrainMode.FORCED

@@ -110,7 +110,7 @@ def abandon_step(tier_map: TierMap, command: AbandonStep) -> Verdict:
     two voters are more fragile than one.
     """
     if not command.since or command.since != growth.unfinished_since(tier_map):
-        return stale("the autopilot has moved on")
+        return stale("the automatic addition of voters is no longer at that step")
 
     second_voter = tier_map.autopilot.second
     if not second_voter:
@@ -171,8 +171,8 @@ def _refusal_of_pending_change(tier_map: TierMap) -> str | None:
     down = [voter.id for voter in next_voters if voter.state is not NodeState.UP]
     if 2 * len(down) >= len(next_voters):
         return (
-            f"of the {len(next_voters)} resulting voters, {', '.join(down)} would be out, "
-            "which leaves no majority: start them first, or remove them as voters"
+            f"of the {len(next_voters)} resulting voters, {', '.join(down)} would be down, which "
+            "leaves no majority: start them first, or remove them as voters"
         )
     return None
 
@@ -223,7 +223,7 @@ def _complete_change(tier_map: TierMap, member: Member) -> Verdict:
             # This member becomes the standby, and gets no vote yet.
             autopilot = AutopilotState(standby=member.incarnation)
             after = replace(tier_map, voter_change=NO_CHANGE, autopilot=autopilot)
-            return done(after, f"{member.id} stands by to be the third voter")
+            return done(after, f"{member.id} is ready to become the third voter")
         autopilot = replace(autopilot, second=member.id)
     elif change.is_automatic:
         autopilot = AUTOPILOT_IDLE
@@ -274,7 +274,7 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
         highest_version=tier_map.version,
         command_id=command.id,
         survivors=command.survivors,
-        reason=brief(f"abandoned when {command.by} recovered the voters"),
+        reason=brief(f"treated as permanently lost when {command.by} recovered the voters"),
     )
 
 

@@ -787,7 +787,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             return self._SyncObj__doApplyCommand(command)
         except Exception:  # Raising here would block the log on every member forever.
             self.failed_frames += 1
-            log.critical("entry %d failed, on every member alike", index, exc_info=True)
+            log.critical(
+                "entry %d could not be applied, on this member or on any other",
+                index,
+                exc_info=True,
+            )
             return None
 
     # --- snapshots --------------------------------------------------------------------------------

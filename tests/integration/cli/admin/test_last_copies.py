@@ -12,7 +12,7 @@ from tests.integration.cli.staged import StagedCluster, stopped
 from tiercluster.tiermap import HandedOver
 
 LAST = {"values_at_risk": 12, "last_copies": 12, "last_copy_bytes": 1000}
-FIGURE = "12 costly or much-read values"
+FIGURE = "12 expensive or frequently read values"
 
 
 def stage(cluster: StagedCluster, n2: int, n3: int, replicas: int = 2, **more: int) -> None:
@@ -35,16 +35,16 @@ def test_the_commands_that_judge_show_the_same_figure(run: Run, cluster: StagedC
 @pytest.mark.parametrize(
     ("line", "spare", "replicas", "refusal"),
     [
-        ("tier drain n1/cold", (400, 400), 2, "evict as costly ones"),
-        ("tier drain n1/cold --dry-run", (400, 400), 2, "evict as costly ones"),
+        ("tier drain n1/cold", (400, 400), 2, "evict equally valuable ones"),
+        ("tier drain n1/cold --dry-run", (400, 400), 2, "evict equally valuable ones"),
         ("tier drain n1/cold", (0, 1000), 2, ""),
         ("tier drain n1/hot", (0, 0), 2, ""),
         ("tier drain n2/cold", (0, 0), 2, ""),
-        ("node drain n1", (0, 0), 2, "evict as costly ones"),
+        ("node drain n1", (0, 0), 2, "evict equally valuable ones"),
         ("node drain n1", (0, 1000), 2, "tier drain n1/cold"),
         ("node drain n1", (1000, 1000), 2, ""),
         ("node drain n1", (500, 500), 1, ""),
-        ("node drain n1", (400, 9000), 1, "evict as costly ones"),
+        ("node drain n1", (400, 9000), 1, "evict equally valuable ones"),
     ],
 )
 def test_a_drain_is_refused_unless_other_disks_have_room_for_its_last_copies(

@@ -52,7 +52,7 @@ def test_nothing_is_awaited_if_all_serve_and_have_their_copies(run: Run) -> None
         ),
         (
             {"counters": NO_ROOM},
-            "is missing replicas of 3 slots, and has no room until its disk is back",
+            "is missing replicas of 3 slots, and has no room for them until its disk is back",
         ),
         (
             {"counters": {"slots_to_backfill": 3, "backfill_waits_for_restart": 1}},
@@ -199,7 +199,9 @@ def test_a_differing_map_version_is_named_only_as_the_last_reason(
 
 def test_a_drain_names_the_one_that_began_before_it(run: Run) -> None:
     run("tier", "drain", "n3/warm")
-    assert run("tier", "drain", "n2/cold", *NOW).err.endswith("; n3/warm is drained first\n")
+    assert run("tier", "drain", "n2/cold", *NOW).err.endswith(
+        "; n3/warm has to finish draining first\n"
+    )
     assert "first" not in run("tier", "drain", "n3/warm", *NOW).err
 
 

@@ -182,7 +182,7 @@ def test_a_dry_run_shows_what_would_move_and_the_share_of_hits(
         "refused": None,
         "entries": 10,
         "bytes": 2048,
-        "goes_to": "other nodes, which take its copies",
+        "goes_to": "other nodes, which would store them instead",
         "share_of_hits": 0.25,
     }
 
@@ -194,7 +194,7 @@ def test_why_and_status_tell_that_a_disk_has_left_the_placement(
     cluster.commit(DiskUnplaced(id="out", by="n2", node="n2", incarnation="n2-a"))
     said = run("tier", "why", "n2/cold").out
     assert f"since version {cluster.map.version}: other nodes store its values" in said
-    assert "still out of service: other nodes take its copies" in said
+    assert "still out of service: other nodes now store its values instead" in said
     assert run("tier", "why", "n2/cold", "--json").json["unplaced_in"] == cluster.map.version
     assert "n2/cold is out of service, so other" in run("status", "--wait", "--timeout", "1").out
 
@@ -210,7 +210,7 @@ def test_a_dry_run_says_that_it_would_be_refused(run: Run) -> None:
     run("tier", "drain", "n1/cold")
     ran = run("tier", "drain", "n2/cold", "--dry-run")
     assert ran.code == 6
-    assert "would refuse it: refused by the guard" in ran.out
+    assert "would refuse it: refused by a safety check" in ran.out
     assert run("tier", "drain", "n2/*", "--dry-run").code == 2
 
 

@@ -84,7 +84,7 @@ def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: StagedC
     cluster.commit(stopped("n3"))
     what_to_do = (
         "add a node and run `tiercluster node replace n3 NODE`, "
-        "or give up the vote with `voter remove n3`"
+        "or remove it as a voter with `voter remove n3`"
     )
     assert what_to_do in run("doctor").out
     ran = run("node", "remove", "n3")
@@ -240,7 +240,9 @@ def lost(cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch) -> StagedClust
 def test_a_recovery_warns_and_happens_only_by_force(run: Run, lost: StagedCluster) -> None:
     ran = run("voter", "recover", "n1")
     assert (ran.code, len(lost.map.voters)) == (6, 3)
-    assert "n1 will become the only voter, and n2, n3 will be abandoned" in ran.err
+    assert (
+        "n1 will become the only voter, and n2, n3 will be treated as permanently lost" in ran.err
+    )
     assert "add --forget" in ran.err
     assert run("voter", "recover", "n1", "--force", "--json").json["voters"] == ["n1"]
     assert [m.id for m in lost.map.serving] == ["n1"]

@@ -380,7 +380,7 @@ def test_a_node_that_was_started_again_by_hand_stops_with_the_others(
         assert (tmp_path / "saved").exists()
     finally:
         pasted[0].communicate()
-    assert "n1 was started again by hand; its own log says what it has saved" in told
+    assert "n1 was started again by hand; see its own log for what it saved" in told
 
 
 def test_a_node_that_ran_again_is_said_neither_to_have_kept_nor_to_have_lost_its_data(
@@ -393,7 +393,7 @@ def test_a_node_that_ran_again_is_said_neither_to_have_kept_nor_to_have_lost_its
         nodes.note_restarted()
     nodes.stop_all()
     assert dev.describe_saved_data([plan], nodes) == [
-        "n1 was started again by hand; its own log says what it has saved",
+        "n1 was started again by hand; see its own log for what it saved",
         f"what the nodes have saved is in {tmp_path}",
     ]
 

@@ -143,7 +143,7 @@ def test_the_keys_of_other_programs_are_neither_changed_nor_exported(
 def test_a_key_whose_secret_is_kept_elsewhere_is_not_replaced(run: Run, keys: Path) -> None:
     (keys / "cluster.key_secret").unlink()
     ran = run("keygen", "--out", str(keys), "--client", "api")
-    assert (ran.code, "cluster.key has no secret here" in ran.err) == (0, True)
+    assert (ran.code, "cluster.key has no secret key here" in ran.err) == (0, True)
     assert server_keys(keys / "clients" / "api") == server_keys(keys / "clients" / "web")
 
 

@@ -124,10 +124,10 @@ def test_a_failover_is_done_only_when_its_down_is_applied() -> None:
 @pytest.mark.parametrize(
     ("tier_map", "outcome", "now", "why"),
     [
-        (a_map(suspect=True), OutcomeCode.REFUSED, 11.0, "guard"),
-        (a_map(), OutcomeCode.REFUSED, 11.0, "guard"),
+        (a_map(suspect=True), OutcomeCode.REFUSED, 11.0, "safety check"),
+        (a_map(), OutcomeCode.REFUSED, 11.0, "safety check"),
         (a_map(), None, 12.0, "not committed"),
-        (a_map(generation=2), None, 11.0, "overtaken"),
+        (a_map(generation=2), None, 11.0, "superseded"),
         (TierMap(), None, 11.0, "no other tier"),
     ],
 )

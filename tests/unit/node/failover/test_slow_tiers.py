@@ -86,7 +86,7 @@ def test_a_slow_tier_stays_while_another_is_out_for_any_reason() -> None:
         assert code(apply(state, command), command) is OutcomeCode.REFUSED
 
 
-@pytest.mark.parametrize("lack", ["still backfilling", "failing"])
+@pytest.mark.parametrize("lack", ["still copying its replicas", "failing"])
 def test_a_slow_tier_stays_while_another_is_up_but_cannot_stand_in(lack: str) -> None:
     tier_map = cluster("n1", "n2", "n3", "n4").map
     *others, last = tier_map.members

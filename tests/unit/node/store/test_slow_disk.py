@@ -231,7 +231,7 @@ def test_one_fast_test_restarts_the_wait() -> None:
     [
         (LIMPING, Slowness(0.7, 0.7), "the disks of other nodes are not much faster"),
         (LIMPING, None, "fewer than 2 other nodes have reported their disks' speed"),
-        (Slowness(0.9, 0.9), FAST, "no speed test confirms it"),
+        (Slowness(0.9, 0.9), FAST, "no speed test has confirmed that it is slow"),
     ],
 )
 def test_a_slow_disk_is_only_reported_unless_it_is_proven_to_be_the_exception(

@@ -43,10 +43,10 @@ def test_a_third_of_a_class_may_be_out_and_at_least_one(members: int, allowed: i
 
 def test_the_refusal_says_what_is_out_and_what_is_allowed() -> None:
     assert Guard().refusal(nodes(3, 1), nodes(3, 2)) == (
-        "1 of 3 cold tiers is already out (n0/cold); max_unavailable allows 1"
+        "1 of 3 cold tiers is already out of service (n0/cold); max_unavailable allows 1"
     )
     assert Guard().refusal(nodes(15, 5), nodes(15, 6)) == (
-        "5 of 15 cold tiers are already out (n0/cold, n1/cold, n2/cold, and 2 more); "
+        "5 of 15 cold tiers are already out of service (n0/cold, n1/cold, n2/cold, and 2 more); "
         "max_unavailable allows 5"
     )
 
@@ -96,7 +96,7 @@ def test_a_heavy_node_may_be_the_only_one_out_but_not_one_of_several() -> None:
     assert Guard().refusal(whole, without) is None
     two_out = TierMap(members=(heavy_out, node("n2", "cold"), *light[1:]))
     assert Guard().refusal(without, two_out) == (
-        "58% of the weight of all cold tiers would be out; max_unavailable allows 33%"
+        "58% of all cold tiers, by weight, would be out of service; max_unavailable allows 33%"
     )
 
 

@@ -69,7 +69,7 @@ def test_a_report_moves_the_version_but_is_no_event() -> None:
 
 def test_the_last_report_says_who_saw_what() -> None:
     state = report(report(cluster(3), 2, 1), 3, 1)
-    assert state.events[-1].reason == "unreachable from 2 of its 2 grantors (n2, n3)"
+    assert state.events[-1].reason == "unreachable from 2 of the 2 nodes that monitor it (n2, n3)"
     member = state.map.member("n1")
     assert member is not None
     assert (member.state, member.unreachable_by) == (NodeState.DOWN, ())

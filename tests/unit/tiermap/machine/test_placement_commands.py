@@ -24,17 +24,25 @@ from tiercluster.tiermap import (
 from .command_log import DONE, REFUSED, STALE, Log
 
 
+def cold_generation(log: Log) -> int:
+    member = log.map.member("n2")
+    assert member is not None
+    return member.tier(Tier.COLD).generation
+
+
 def test_the_events_tell_that_a_disk_left_the_placement_and_returned() -> None:
     log = Log()
     log.lose("n2")
+    generation = cold_generation(log)
     log.recover("n2")
+    assert cold_generation(log) == generation, "its data is kept"
     assert log.map.unplaced == {"n2"}, "the stand-ins stay until it is complete"
     assert log.commit(DiskPlaced, node="n2", known=log.map.version) is DONE
     assert not log.map.unplaced
     assert [(e.ref, e.to_state, e.reason.partition(":")[0]) for e in log.state.events] == [
         ("n2/cold", "DOWN", "eio"),
         ("n2/cold", "DOWN", "still out of service"),
-        ("n2/cold", "UP", "probes succeeded, its data is kept"),
+        ("n2/cold", "UP", "probes succeeded"),
         ("n2/cold", "UP", "refilled"),
     ]
     assert log.map.displaced_in == log.map.version
@@ -100,7 +108,7 @@ def test_a_read_only_disk_is_down_but_readable_and_its_return_is_no_recovery() -
         assert (record.is_readable, record.since_version) == (True, 0)
     assert [(e.ref, e.to_state, e.reason) for e in log.state.events] == [
         ("n2/cold", "DOWN", "its disk is read-only"),
-        ("n2/cold", "UP", "its disk takes writes again"),
+        ("n2/cold", "UP", "its disk accepts writes again"),
     ]
 
 

@@ -197,7 +197,8 @@ def test_a_failure_refused_by_the_guard_marks_the_tier_suspect_once() -> None:
     assert record is not None
     assert (record.health, record.suspect, first.map.version) == (Health.UP, True, 41)
     assert record.reason == (
-        "refused by the guard: 1 of 3 cold tiers is already out (n1/cold); max_unavailable allows 1"
+        "refused by a safety check: 1 of 3 cold tiers is already out of service (n1/cold); "
+        "max_unavailable allows 1"
     )
     (event,) = first.events
     assert (event.ref, event.from_state, event.to_state) == ("n2/cold", "UP", "UP")
@@ -243,7 +244,7 @@ def test_a_drain_past_the_guard_is_refused_unless_forced() -> None:
     wish = Drain(id="c", by="op", node="n2", tiers=TIERS)
     after = apply(before, wish)
     assert (after.outcomes[-1].code, after.map) == (OutcomeCode.REFUSED, before.map)
-    assert after.outcomes[-1].reason.startswith("refused by the guard: 1 of 3 cold tiers")
+    assert after.outcomes[-1].reason.startswith("refused by a safety check: 1 of 3 cold tiers")
     forced = apply(before, replace(wish, force=True))
     assert all(t.admin is AdminState.DRAINING for t in forced.map.members[1].tiers)
 

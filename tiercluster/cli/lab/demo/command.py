@@ -38,8 +38,8 @@ def demo(ctx: click.Context, inject: bool, as_json: bool) -> None:
     """Watch a disk fail over and recover in a full cluster that replays a real key trace.
 
     Everything runs in a temporary directory on free local ports and is cleaned up afterwards. Exits
-    with 0 if no read failed or was stale, no costly result was lost, and the tier failed over and
-    recovered.
+    with 0 if no read failed or was stale, no expensive result was lost, and the tier failed over
+    and recovered.
 
     The demo never touches another cluster: it ignores --cluster, --credentials and all
     TIERCLUSTER_* variables.

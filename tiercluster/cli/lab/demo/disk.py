@@ -122,7 +122,7 @@ def real_disk(where: Path, images: Path) -> Disk | None:
 
 def _mount_ext4(where: Path, images: Path) -> Disk:
     if os.geteuid() != 0 or shutil.which("mkfs.ext4", path=_search_path()) is None:
-        raise PermissionError("no root, or no mkfs.ext4")
+        raise PermissionError("mounting ext4 needs root and mkfs.ext4")
     _isolate_mounts()
     return FileSystem(where, images)
 

@@ -111,7 +111,7 @@ class DemoReport:
             (totals.failed_reads > 0, f"{totals.failed_reads} reads failed"),
             (totals.wrong > 0, f"{totals.wrong} reads were stale"),
             (self.costly.cheap_evicted == 0, "the disks were never full"),
-            (self.costly.lost > 0, f"{self.costly.lost} costly results were lost"),
+            (self.costly.lost > 0, f"{self.expensive.lost} expensive results were lost"),
             (self.moments.committed is None, f"{self.ref} never failed over"),
             (figures["first_error_to_last_client"] is None, "a client kept using the tier"),
             (self.moments.enabled is None, f"{self.ref} never recovered"),
@@ -173,7 +173,7 @@ def print_report(report: DemoReport) -> None:
         click.echo(f"FAILED: {problem}")
     if report.is_good:
         click.echo("No read failed or was stale, and the tier failed over and recovered.")
-        click.echo(f"The full cluster kept all {report.costly.stored} costly results.")
+        click.echo(f"The full cluster kept all {report.expensive.stored} expensive results.")
 
 
 def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:
@@ -193,8 +193,11 @@ def _measurement_rows(report: DemoReport, document: dict[str, Any]) -> list[tupl
     """Return a label and a value for each count and each duration that the demo measured."""
     costly = report.costly
     counts: list[tuple[object, ...]] = [
-        ("costly results kept with the disk out", f"{costly.kept_during} of {costly.stored}"),
-        ("costly results kept at the end", f"{costly.kept_after} of {costly.stored}"),
+        (
+            "expensive results kept while the disk was down",
+            f"{costly.kept_during} of {costly.stored}",
+        ),
+        ("expensive results kept at the end", f"{costly.kept_after} of {costly.stored}"),
         ("cheap results evicted to make room", costly.cheap_evicted),
         ("failed reads", document["failed_reads"]),
         ("stale reads", document["stale_reads"]),

@@ -137,7 +137,7 @@ class Show:
 
     def _count_costly(self, client: Client) -> int:
         kept = results.count_costly(client)
-        self.narrator.say(f"{kept} of {results.COSTLY} costly results are still there")
+        self.narrator.say(f"{kept} of {results.COSTLY} expensive results are still there")
         return kept
 
     def _injected_disk(self, admin: Admin) -> Disk:

@@ -246,8 +246,10 @@ class Finding:
         kind: The kind of problem.
         target: The node or tier that has the problem, or None for the whole cluster. A merged
             finding has the machine's name in place of a node's id.
-        text: A sentence that describes the problem and names the target. Details follow a colon.
+        text: A sentence that describes the problem and names the target.
         advice: What the operator should do.
+        summary: The problem without the details that may differ between the members of a machine,
+            such as an address or a reason. None if ``text`` has no such details.
         merged_targets: The targets of the findings that were merged into this one.
         share: How many of the machine's members are affected, such as ``2 of 4 shards``. None if
             all are, or if the finding is not a merged one.
@@ -257,6 +259,7 @@ class Finding:
     target: Target | None
     text: str
     advice: str
+    summary: str | None = None
     merged_targets: tuple[Target, ...] = ()
     share: str | None = None
 
@@ -360,7 +363,7 @@ def new_voter_for(tier_map: TierMap, node: str) -> str:
         replacement = f"add a node and run `tiercluster node replace {node} NODE`"
     else:
         replacement = f"run `tiercluster node replace {node} {successor.id}`"
-    return f"{replacement}, or give up the vote with `voter remove {node}`"
+    return f"{replacement}, or remove it as a voter with `voter remove {node}`"
 
 
 # --- one finding for a machine --------------------------------------------------------------------
@@ -471,13 +474,13 @@ def _merged_text(similar: Sequence[Finding], label: str) -> str:
 
     If the findings differ in more than their subjects and details, the first serves as an example.
     """
-    statements = set()
+    summaries = set()
     for finding in similar:
-        statement, _, _details = finding.text.replace(finding.subject, "").partition(":")
-        statements.add(statement)
+        summary = finding.summary or finding.text
+        summaries.add(summary.replace(finding.subject, ""))
 
     first = similar[0]
-    if len(statements) == 1:
+    if len(summaries) == 1:
         return first.text.replace(first.subject, label, 1)
     return f"{label}, for example: {first.text}"
 
@@ -490,7 +493,7 @@ def _merged_advice(machine: Machine, similar: Sequence[Finding], *, affects_all:
 
     names_each_member = all(finding.subject in finding.advice for finding in similar)
     if len(similar) > 1 and names_each_member:
-        return f"{first.advice}; likewise for the others"
+        return f"{first.advice}; do the same for the others"
     return first.advice
 
 
@@ -532,13 +535,13 @@ def _describe_stopped_cluster(view: View) -> Finding:
 
     if disk_problems:
         advice = (
-            "mount or repair the disk, and start any node that is not running. After start_wait_s "
-            "the cluster starts without the disk"
+            "mount or repair the disk, and start any node that is not running. After the time in "
+            "the setting start_wait_s, the cluster starts without the disk"
         )
     else:
         advice = (
-            "start all nodes. Once half of those with data are back, the cluster starts without "
-            "the rest after start_wait_s"
+            "start all nodes. Once half of the nodes with data are back, the cluster waits for "
+            "the time in the setting start_wait_s, and then starts without the rest"
         )
     return Finding(FindingKind.STOPPED, None, "; ".join(clauses), advice)
 
@@ -585,7 +588,7 @@ def _check_votes(view: View) -> Iterator[Finding]:
         is_adding_voter = bool(change.raft)
         verb = "get" if is_adding_voter else "lose"
         undo_command = "remove" if is_adding_voter else "add"
-        text = f"{change.node} will {verb} its vote once the resulting voters are ready"
+        text = f"{change.node} will {verb} its vote once the new set of voters is ready"
         advice = (
             f"if this persists, cancel it with `tiercluster voter {undo_command} {change.node}`"
         )
@@ -610,11 +613,15 @@ def _check_vote_of_member(view: View, member: Member) -> Iterator[Finding]:
         return  # `_check_stuck_disks` reports this.
 
     if member.raft == ON_ETCD:
-        advice = "fix the cause; until then it learns of changes only from other members"
-        yield Finding(FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice)
+        advice = (
+            "fix the cause; until then, the node gets changes to the tier map only through other "
+            "members"
+        )
+        yield Finding(FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice, summary=node)
     elif member.votes:
         advice = "fix the cause; until then the cluster is one vote short"
-        yield Finding(FindingKind.NO_VOTE, node, f"{node} is not voting: {status.note}", advice)
+        summary = f"{node} is not voting"
+        yield Finding(FindingKind.NO_VOTE, node, f"{summary}: {status.note}", advice, summary)
 
 
 def _check_failure_domains(tier_map: TierMap) -> Iterator[Finding]:
@@ -622,11 +629,16 @@ def _check_failure_domains(tier_map: TierMap) -> Iterator[Finding]:
     concentrations = domains.slots_in_one_domain(tier_map)
     if concentrations:
         worst, *others = concentrations
-        text = f"all replicas of {worst.slots:,} slots are {worst.domain.location}"
+        text = f"all replicas of {worst.slots:,} slots (groups of keys) are {worst.domain.location}"
         if others:
             other_slots = sum(other.slots for other in others)
-            text += f", and {other_slots:,} more slots are each confined to another failure domain"
-        advice = "losing it loses their values: also run nodes elsewhere (--host, --zone)"
+            text += (
+                f", and {other_slots:,} more slots each have all their replicas in one other host "
+                "or zone"
+            )
+        advice = (
+            "losing that host or zone loses their values: also run nodes elsewhere (--host, --zone)"
+        )
         yield Finding(FindingKind.COPIES_TOGETHER, None, text, advice)
 
     yield from check_voter_spread(tier_map)
@@ -648,7 +660,7 @@ def check_voter_spread(tier_map: TierMap) -> Iterator[Finding]:
         return
 
     if tier_map.is_on_etcd:
-        share = f"{len(shared.voters)} of {len(tier_map.grantors)} lease grantors"
+        share = f"{len(shared.voters)} of {len(tier_map.grantors)} nodes that detect failures"
         advice = "run nodes in at least three zones, or on three hosts"
     else:
         all_voters = tier_map.raft_voters or tier_map.voters
@@ -719,12 +731,10 @@ def _check_raft_configuration(view: View) -> Iterator[Finding]:
     """Yield a finding for each node whose Raft voters or Raft address differ from the map's."""
     for node, status in view.statuses.items():
         if status.other_voters:
-            text = (
-                f"the voters in the Raft log of {node} differ from those in its map: "
-                f"{status.other_voters}"
-            )
+            summary = f"the voters in the Raft log of {node} differ from those in its map"
+            text = f"{summary}: {status.other_voters}"
             advice = f"stop {node}, remove its DATA/raft*, and start it again"
-            yield Finding(FindingKind.OTHER_VOTERS, node, text, advice)
+            yield Finding(FindingKind.OTHER_VOTERS, node, text, advice, summary)
 
     for member in view.map.voters:
         status = view.status_of(member.id)
@@ -747,7 +757,8 @@ def _check_foreign_nodes(view: View) -> Iterator[Finding]:
                 f"if that is {node}, empty its --data and start it with --join; otherwise run "
                 f"`tiercluster node remove {node}`, or start {node} at another address"
             )
-            yield Finding(FindingKind.STRANGER, node, text, advice)
+            summary = "a node of another cluster has answered"
+            yield Finding(FindingKind.STRANGER, node, text, advice, summary)
 
 
 def _check_map_digests(view: View) -> Iterator[Finding]:
@@ -760,7 +771,10 @@ def _check_map_digests(view: View) -> Iterator[Finding]:
     for version, nodes_by_digest in digests_by_version.items():
         if len(nodes_by_digest) > 1:
             sides = [listed(nodes, MAX_NODES_PER_DIGEST) for nodes in nodes_by_digest.values()]
-            text = f"the map digest differs at version {version}: {' against '.join(sides)}"
+            text = (
+                f"the nodes disagree on the contents of the tier map at version {version}: "
+                f"{' against '.join(sides)}"
+            )
             yield Finding(FindingKind.DISAGREE, None, text, _ADVICE_TO_REPORT_BUG)
 
 
@@ -777,7 +791,8 @@ def _check_member(view: View, member: Member) -> Iterator[Finding]:
     is_silent = node not in view.statuses and node not in view.unasked
     if is_silent:
         text = f"{node} is not responding at {member.address}, although it is UP in the map"
-        yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member))
+        summary = f"{node} is not responding"
+        yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member), summary)
 
     yield from _check_member_has_keys(view, member)
     if member.stopping and member.has_tier and not view.map.is_stopped:
@@ -801,11 +816,12 @@ def _check_down_member(view: View, member: Member) -> Iterator[Finding]:
     if is_running_again and node in view.map.awaited:
         return  # `_describe_stopped_cluster` says what the member is waiting for.
 
-    text = _with_reason(f"{node} is DOWN", member.reason)
+    summary = f"{node} is DOWN"
+    text = _with_reason(summary, member.reason)
     advice = "check its log, and start it again with the same --id"
     if member.votes:
         advice += f"; if it will not come back: {new_voter_for(view.map, node)}"
-    yield Finding(FindingKind.NODE_DOWN, node, text, advice)
+    yield Finding(FindingKind.NODE_DOWN, node, text, advice, summary)
 
 
 def _check_safe_to_stop(view: View, member: Member) -> Iterator[Finding]:
@@ -819,17 +835,22 @@ def _check_safe_to_stop(view: View, member: Member) -> Iterator[Finding]:
     if not (has_disk_failed and has_persistent_entries and view.map.relies_on_disk(node)):
         return
 
-    text = f"stopping {node} may give up the values on its failed disk, even if that is intact"
-    advice = "keep it running, and bring the disk back first: that needs no restart"
+    text = (
+        f"stopping {node} may lose the values on its failed disk, even if the data on that disk is "
+        "intact"
+    )
+    advice = "keep the node running, and bring the disk back first: that needs no restart"
     has_lost_vote = member.votes and not status.voting
     is_disk_full = _failure_kind(cold_tier) == "no_space"
 
     if not view.map.keeps_missed_changes:
-        reason = "the disks with their replicas may be out, too"
-        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice)
+        reason = "the disks with their replicas may be out of service, too"
+        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice, summary=text)
     elif has_lost_vote or is_disk_full:
-        reason = "its --data may not take the changes that the disk has missed"
-        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice)
+        reason = (
+            "the node may be unable to save in --data which keys have changed since the disk failed"
+        )
+        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice, summary=text)
     elif len(machines(view.map)) > 1:
         advice += "; or stop all nodes together, with `tiercluster stop`"
         yield Finding(FindingKind.UNSAFE_RESTART, node, text, advice)
@@ -867,7 +888,8 @@ def _check_member_has_keys(view: View, member: Member) -> Iterator[Finding]:
 
     reason = "it has handed them over" if member.handed_over else "none of its tiers is in service"
     advice = "wait a moment; if this persists, check the state of its tiers"
-    yield Finding(FindingKind.NO_TIER, node, f"{node} is not serving keys: {reason}", advice)
+    summary = f"{node} is not serving keys"
+    yield Finding(FindingKind.NO_TIER, node, f"{summary}: {reason}", advice, summary)
 
 
 def _advice_to_restore(node: str) -> str:
@@ -923,7 +945,7 @@ def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
     node = member.id
     backfill = view.backfill(node)
     if backfill.waits_for is WaitReason.ROOM and not _has_usable_disk(view, member):
-        advice = "wait until other nodes take over for its disk, or bring the disk back"
+        advice = "wait until other nodes store its values instead, or bring the disk back"
         yield Finding(FindingKind.NO_ROOM, node, f"{node} {backfill.text}", advice)
         return
 
@@ -938,7 +960,9 @@ def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
             f"{node} is checking or making the replicas of {parts_to_copy:,} parts of large values"
         )
     elif status.count("rows_to_copy"):
-        text = f"{node} is checking or making the replicas of its costly and much-read values"
+        text = (
+            f"{node} is checking or making the replicas of its expensive and frequently read values"
+        )
     elif status.count("scrub_hurries"):
         text = f"{node} is searching its disk for missing or damaged copies"
     else:
@@ -962,12 +986,13 @@ def _check_disk_size(view: View, member: Member) -> Iterator[Finding]:
     room_bytes = status.count("valuable_bytes") + status.count("spare_bytes")
     if needed_bytes > room_bytes:
         ref = TierRef(member.id, Tier.COLD)
+        summary = f"{ref} is UP, but too small for its copies"
         text = (
-            f"{ref} is UP, but too small for its copies: it has room for {short_size(room_bytes)} "
-            f"of about {short_size(needed_bytes)}, so some persistent values lack one"
+            f"{summary}: it has room for {short_size(room_bytes)} "
+            f"of about {short_size(needed_bytes)}, so some persistent values are missing a replica"
         )
         advice = "give it a larger disk or --cold, or a lower --weight"
-        yield Finding(FindingKind.TIER_LIMITED, ref, text, advice)
+        yield Finding(FindingKind.TIER_LIMITED, ref, text, advice, summary)
 
 
 def _estimate_needed_bytes(node: NodeStatus, reference: NodeStatus) -> int:
@@ -1003,26 +1028,26 @@ def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
 
     if usable_disks < view.map.copies:
         reason = (
-            f"only {usable_disks} of the disks can take copies "
-            "(repair or restore one, or add a node)"
+            f"only {usable_disks} of the disks can store copies (repair or restore a disk, or add "
+            "a node)"
         )
     elif awaiting_substitute:
         reason = (
-            f"the disk of {listed(awaiting_substitute)} is out "
-            "(bring it back, or wait for others to stand in)"
+            f"the disk of {listed(awaiting_substitute)} is out of service (bring it back, or wait "
+            "until other nodes store its values instead)"
         )
     elif _do_other_nodes_have_room(view, node):
-        reason = "the other nodes have room, so wait for the copies"
+        reason = "the other nodes have room, so wait for the copies to be made"
     else:
-        reason = "if that lasts, the other nodes have no room (add a node, or increase --cold)"
+        reason = "if this persists, the other nodes have no room (add a node, or increase --cold)"
 
-    text = f"{node} has {costly_values(count)} with too few copies: {reason}"
+    summary = f"{node} has {costly_values(count)} with too few copies"
     advice = f"keep {node} running: if it fails or is drained by force, these values may be lost"
-    return Finding(FindingKind.AT_RISK, node, text, advice)
+    return Finding(FindingKind.AT_RISK, node, f"{summary}: {reason}", advice, summary)
 
 
 def _do_other_nodes_have_room(view: View, node: str) -> bool:
-    """Return whether each other node could store this node's costly or frequently read values."""
+    """Return whether each other node could store this node's expensive or often read values."""
     status = view.statuses[node]
     has_been_refused = status.count("rows_too_large") or status.count("parts_without_room")
     if has_been_refused:
@@ -1117,7 +1142,10 @@ def _check_tier(ref: TierRef, record: TierRecord, report: TierReport) -> Iterato
         return  # `_check_drains` reports this.
 
     if _is_merely_read_only(record, report):
-        text = f"{ref} takes no copies: its disk is read-only; what it holds is still read"
+        text = (
+            f"{ref} accepts no new values: its disk is read-only; the values on it can still be "
+            "read"
+        )
         yield Finding(FindingKind.TIER_FAILING, ref, text, _CAUSES["read_only"].advice)
     elif record.state is TierState.DOWN:
         yield _describe_down_tier(ref, record, report)
@@ -1139,7 +1167,7 @@ def _describe_down_tier(ref: TierRef, record: TierRecord, report: TierReport) ->
     else:
         text = f"{ref} is DOWN: {cause.text}; it returns to service automatically once it works"
         advice = cause.advice
-    return Finding(FindingKind.TIER_DOWN, ref, text, advice)
+    return Finding(FindingKind.TIER_DOWN, ref, text, advice, summary=f"{ref} is DOWN")
 
 
 def _describe_failing_tier(ref: TierRef, record: TierRecord) -> Finding:
@@ -1151,12 +1179,14 @@ def _describe_failing_tier(ref: TierRef, record: TierRecord) -> Finding:
             "service to mark it DOWN"
         )
         advice = f"{cause.advice}; bring the other tiers back"
+        summary = f"{ref} is suspect"
     else:
         text = (
             f"{ref} is failing: its node has stopped using it, although the map says {record.state}"
         )
         advice = f"run `tiercluster tier probe {ref}` to see the error"
-    return Finding(FindingKind.TIER_FAILING, ref, text, advice)
+        summary = f"{ref} is failing"
+    return Finding(FindingKind.TIER_FAILING, ref, text, advice, summary)
 
 
 def _check_working_tier(ref: TierRef, report: TierReport) -> Iterator[Finding]:
@@ -1170,12 +1200,15 @@ def _check_working_tier(ref: TierRef, report: TierReport) -> Iterator[Finding]:
         yield Finding(FindingKind.TIER_ERRORS, ref, text, advice)
 
     if report.is_slow:
-        text = f"{ref} is UP, but its disk is slow: calls keep waiting although it gets little done"
+        text = (
+            f"{ref} is UP, but its disk is slow: calls keep waiting for it, although it is doing "
+            "little work"
+        )
         yield Finding(FindingKind.TIER_SLOW, ref, text, _ADVICE_ON_SLOW_DISK)
 
     if report.note is TierNote.SHRUNK:
         size = short_size(report.capacity_bytes)
-        text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"
+        text = f"{ref} is UP, but has shrunk to {size}: its file system has no space for more"
         yield Finding(FindingKind.TIER_LIMITED, ref, text, _CAUSES["no_space"].advice)
 
 
@@ -1277,9 +1310,10 @@ def _check_serving(member: Member | None, node: str, status: NodeStatus) -> Iter
         return  # `_check_member_has_keys` reports this.
 
     if not status.serving:
-        text = _with_reason(f"{node} is not serving keys", status.serving_reason)
+        summary = f"{node} is not serving keys"
+        text = _with_reason(summary, status.serving_reason)
         advice = "wait a moment; if this persists, check its log"
-        yield Finding(FindingKind.NOT_SERVING, node, text, advice)
+        yield Finding(FindingKind.NOT_SERVING, node, text, advice, summary)
     elif status.handoff_s is not None:
         yield _describe_handoff(node, status.handoff_s)
 
@@ -1329,7 +1363,7 @@ def _describe_isolation(tier_map: TierMap, node: str, status: NodeStatus) -> str
     if status.is_in_minority:
         clauses.append("it refuses all requests until quorum is restored")
     elif status.serving:
-        clauses.append("it keeps serving, because it still holds its serving lease")
+        clauses.append("it keeps serving, because enough other members still respond to it")
     return "; ".join(clauses)
 
 
@@ -1362,7 +1396,8 @@ def _check_round_trip_times(node: str, status: NodeStatus) -> Iterator[Finding]:
     longest_ms = max(round_trip_ms_by_peer.values())
     text = (
         f"a round trip from {node} to {listed(sorted(round_trip_ms_by_peer))} takes up to "
-        f"{longest_ms} ms, which is too long for its lease"
+        f"{longest_ms} ms, which is too long for its lease (its permission to serve, which other "
+        "nodes must keep renewing)"
     )
 
     lease_s = math.ceil(ROUND_TRIPS_PER_LEASE * longest_ms / 1000)
@@ -1396,7 +1431,7 @@ def _check_consistency(node: str, status: NodeStatus) -> Iterator[Finding]:
         yield Finding(FindingKind.DISAGREE, node, text, _ADVICE_TO_REPORT_BUG)
 
     if status.failed_frames:
-        text = f"{node} could not apply {status.failed_frames} decisions"
+        text = f"{node} could not apply {status.failed_frames} changes to the tier map"
         yield Finding(FindingKind.DISAGREE, node, text, _ADVICE_TO_REPORT_BUG)
 
     stale_copies = status.count("copies_stale")
@@ -1414,8 +1449,8 @@ def _check_resources(node: str, status: NodeStatus) -> Iterator[Finding]:
     excess_bytes = status.count("index_excess_bytes")
     if excess_bytes:
         text = (
-            f"the disk index of {node} needs {short_size(excess_bytes)} more memory than hot and "
-            "warm provide"
+            f"the disk index of {node} needs {short_size(excess_bytes)} more memory than the hot "
+            "and warm tiers provide"
         )
         yield Finding(FindingKind.INDEX_TOO_LARGE, node, text, "increase --warm, or reduce --cold")
 
@@ -1443,12 +1478,20 @@ def _check_dropped_entries(node: str, status: NodeStatus) -> Iterator[Finding]:
             f"{node} has dropped {dropped_for_size:,} entries since it started, because they were "
             "too large for its tiers"
         )
-        advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
+        advice = (
+            "these entries are lost unless another node has them; increase --cold, or reduce "
+            "--shards"
+        )
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
 
     if status.replicas == 1 and status.count("not_persisted"):
-        text = f"{node} has had no room to persist some values, which have no replica"
-        advice = "a crash or cheaper values may evict them; increase --cold, or reduce --shards"
+        text = (
+            f"{node} has had no room to persist some values on its disk, and they have no replica"
+        )
+        advice = (
+            "these values may be lost in a crash, or evicted for cheaper ones; increase --cold, "
+            "or reduce --shards"
+        )
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
 
 
@@ -1457,15 +1500,21 @@ def _check_losses(node: str, status: NodeStatus) -> Iterator[Finding]:
     unreachable_values = status.count("values_unreachable")
     if unreachable_values:
         values = costly_values(unreachable_values)
-        text = f"{node} has lost its copy of {values}, and finds no other"
-        advice = "bring back the nodes and disks that are out: only they may still have one"
+        text = f"{node} has lost its copy of {values}, and cannot find another copy"
+        advice = (
+            "bring back the nodes and disks that are out of service: only they may still have a "
+            "copy"
+        )
         yield Finding(FindingKind.UNREACHABLE, node, text, advice)
 
     lost_slots = status.count("slots_lost")
     if lost_slots:
-        text = f"{lost_slots:,} slots have lost their last complete replica since {node} started"
+        text = (
+            f"{lost_slots:,} slots (groups of keys) have lost their last complete replica since "
+            f"{node} started"
+        )
         advice = (
-            "nothing needs repair, but their keys miss until they are written again; "
+            "nothing needs repair, but their keys are cache misses until they are written again; "
             "`tiercluster events` shows the cause"
         )
         yield Finding(FindingKind.LOST, node, text, advice)
@@ -1473,5 +1522,8 @@ def _check_losses(node: str, status: NodeStatus) -> Iterator[Finding]:
     lost_values = status.count("costly_values_lost")
     if lost_values:
         text = f"{node} has found at least {costly_values(lost_values)} lost since it started"
-        advice = "their keys miss until they are written again; see `tiercluster events` for why"
+        advice = (
+            "these values are cache misses until they are written again; `tiercluster events` "
+            "shows the cause"
+        )
         yield Finding(FindingKind.LOST, node, text, advice)

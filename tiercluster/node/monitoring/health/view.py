@@ -31,7 +31,7 @@ class WaitReason(StrEnum):
 
 _BACKFILL_ACTIVITIES = {
     None: "is copying them",
-    WaitReason.ROOM: "has no room until its disk is back",
+    WaitReason.ROOM: "has no room for them until its disk is back",
     WaitReason.RESTART: "is waiting up to 90 s for a stopped node to return",
 }
 

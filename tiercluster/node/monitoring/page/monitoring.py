@@ -241,12 +241,27 @@ _READ_METRICS = (
     _NamespaceMetric(CounterMetricFamily, "misses", "misses", "Reads that found no entry"),
 )
 _DENIAL_METRIC = _NamespaceMetric(
-    CounterMetricFamily, "denied", "denied", "Requests that lacked the right"
+    CounterMetricFamily, "denied", "denied", "Requests denied for lack of permission"
 )
 _QUOTA_METRICS = (
-    _NamespaceMetric(GaugeMetricFamily, "limit_bytes", "limit_bytes", "The quota in the cluster"),
-    _NamespaceMetric(GaugeMetricFamily, "charged_bytes", "charged_bytes", "Use of the quota here"),
-    _NamespaceMetric(CounterMetricFamily, "quota_evictions", "evicted", "Evictions by the quota"),
+    _NamespaceMetric(
+        GaugeMetricFamily,
+        "limit_bytes",
+        "limit_bytes",
+        "Quota of the namespace in the whole cluster",
+    ),
+    _NamespaceMetric(
+        GaugeMetricFamily,
+        "charged_bytes",
+        "charged_bytes",
+        "Bytes on this node that count toward the quota",
+    ),
+    _NamespaceMetric(
+        CounterMetricFamily,
+        "quota_evictions",
+        "evicted",
+        "Entries evicted to stay within the quota",
+    ),
     _NamespaceMetric(
         CounterMetricFamily, "quota_refusals", "refused", "Writes refused by the quota"
     ),
@@ -283,25 +298,38 @@ _DISK_GAUGES = {
     "disk_bytes_per_second": "Recent rate of the disk's reads and writes, while this node uses it",
     "disk_stuck": "1 while work waits for a disk that does not answer",
     "parts_held": "Parts of large values stored on this node",
-    "values_unreachable": "Costly values lost here that only an absent node or disk may have",
+    "values_unreachable": (
+        "Expensive or frequently read values lost here that only an unavailable node or disk may "
+        "have"
+    ),
     "scrub_hurries": "1 while this node searches its disk for missing or damaged copies",
     "parts_to_copy": "Parts whose other copies this node has yet to find or make",
     "part_bytes_to_copy": "Estimated size of the copies of parts that this node has yet to send",
     "copied_bytes_per_second": "Recent rate of the copies that this node sends or fetches",
     "parts_without_room": "Parts that lack a copy because its node is full",
-    "rows_to_copy": "Costly or much-read persistent entries whose new holders are being asked",
-    "values_at_risk": "Costly or much-read values on this node that have too few copies",
-    "last_copies": "Costly or much-read values that no other node is known to have",
-    "last_copy_bytes": "Room that those take",
-    "disk_limit_bytes": "Size of the cold tier, or what its file system leaves it if that is less",
-    "persistent_bytes": "Room on the disk that persistent entries and large values take",
-    "valuable_bytes": "Room on the disk that costly or much-read values take",
-    "spare_bytes": "Room on the disk that is free, or taken by cheap values",
-    "rows_too_large": "Costly or much-read persistent entries too large for another holder",
-    "persistent_entries": "Entries in this node's ledger",
-    "persistent_entries_waiting": "Persistent entries that have not reached the ledger yet",
-    "ledger_bytes": "Size of the ledger",
-    "ledger_void": "1 while a crash of all nodes would lose the persistent entries of this one",
+    "rows_to_copy": (
+        "Expensive or frequently read persistent entries whose replicas are being checked or made"
+    ),
+    "values_at_risk": "Expensive or frequently read values on this node that have too few copies",
+    "last_copies": "Expensive or frequently read values that no other node is known to have",
+    "last_copy_bytes": (
+        "Size of the expensive or frequently read values that no other node is known to have"
+    ),
+    "disk_limit_bytes": (
+        "Size of the cold tier, or the space available to it on its file system if that is less"
+    ),
+    "persistent_bytes": "Disk space used by persistent entries and large values",
+    "valuable_bytes": "Disk space used by expensive or frequently read values",
+    "spare_bytes": (
+        "Disk space that is free, or used by values that are cheap to compute and rarely read"
+    ),
+    "rows_too_large": (
+        "Expensive or frequently read persistent entries too large for the disk of a replica"
+    ),
+    "persistent_entries": "Entries in this node's database of persistent entries",
+    "persistent_entries_waiting": "Persistent entries that have not been written to the disk yet",
+    "ledger_bytes": "Size of the database of persistent entries",
+    "ledger_void": "1 while a crash of all nodes would lose this node's persistent entries",
 }
 _GAUGE_NAMES = {"slots_to_backfill", "prefix_marks", *_DISK_GAUGES}
 _GAUGE_NAMES |= {"complete_slot_bytes", "incomplete_slot_bytes"}  # only for `View.repair`

@@ -55,7 +55,7 @@ SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
 TRANSFER_S = 3600.0  # for a command that may take long whatever the disk does, and delays no answer
 BEHIND_S = 0.03  # a disk is behind while any other command is older than this
 
-SHED = Failure(FailureKind.SHED, "too much cold work is waiting")
+SHED = Failure(FailureKind.SHED, "too many operations are waiting for the disk")
 GIVEN_UP = Failure(FailureKind.TIMEOUT, "the disk has not answered in time")
 _OUT = Failure(FailureKind.SHED, "the cold tier is out of service")
 

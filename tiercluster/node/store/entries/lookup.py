@@ -45,7 +45,11 @@ AT_ONCE_BYTES = 2**20  # unpacked in one round; `block_reads` takes turns for mo
 NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
 
 _NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
-_MAY_BE_APPLIED = Status.UNKNOWN_OUTCOME, Refusal("a replica had a write of the last owner"), b""
+_MAY_BE_APPLIED = (
+    Status.UNKNOWN_OUTCOME,
+    Refusal("a replica had a write from the key's previous owner"),
+    b"",
+)
 
 # FAILED: no copy can be read, because of a fault. LATER: ask again. OUT: see `Query`.
 Outcome = Found | Unknown | None

@@ -105,7 +105,11 @@ _NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
 DISK_BEHIND = Status.RETRY, Refusal("a disk cannot keep up with the writes"), b""
 _NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
 _MISPLACED = Status.BAD_REQUEST, Refusal("an attachment is not in the slot of its key"), b""
-_MANY_TOMBSTONES = Status.RETRY, Refusal("too many deletes wait for a disk or an absent node"), b""
+_MANY_TOMBSTONES = (
+    Status.RETRY,
+    Refusal("too many deletes are waiting for a disk or an unavailable node"),
+    b"",
+)
 
 Change = Callable[[list[Found | None], float], Answer | None]
 BuildAnswer = Callable[[Sequence[int]], Answer]  # makes the answer to a write from its versions

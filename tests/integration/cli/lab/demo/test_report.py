@@ -105,8 +105,14 @@ def test_a_flawless_demo_is_reported_as_good_with_its_intervals() -> None:
         ),
         (replace(GOOD, phases=dict.fromkeys(PHASES, Tally())), "nothing was read"),
         (replace(GOOD, moments=DemoTimes(100.0)), "n2/cold never failed over"),
-        (replace(GOOD, costly=replace(GOOD.costly, kept_during=43)), "2 costly results were lost"),
-        (replace(GOOD, costly=replace(GOOD.costly, kept_after=42)), "3 costly results were lost"),
+        (
+            replace(GOOD, costly=replace(GOOD.costly, kept_during=43)),
+            "2 expensive results were lost",
+        ),
+        (
+            replace(GOOD, costly=replace(GOOD.costly, kept_after=42)),
+            "3 expensive results were lost",
+        ),
         (replace(GOOD, costly=replace(GOOD.costly, cheap_evicted=0)), "the disks were never full"),
         (replace(GOOD, clients=3), "a client kept using the tier"),
         (replace(GOOD, moments=replace(GOOD.moments, enabled=None)), "n2/cold never recovered"),

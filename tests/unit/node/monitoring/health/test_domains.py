@@ -53,7 +53,7 @@ def test_on_etcd_the_grantors_are_judged_like_voters() -> None:
     def of(places: str) -> str:
         return said(changed(map_of(places, 2), "n0", "n1", "n2", raft=ON_ETCD, grants_leases=True))
 
-    assert "2 of 3 lease grantors are on host h1: without it there is no quorum" in of(
+    assert "2 of 3 nodes that detect failures are on host h1: without it there is no quorum" in of(
         "/h1 /h1 /h2"
     )
     assert of("/h1 /h2 /h3") == ""

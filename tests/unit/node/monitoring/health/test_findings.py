@@ -252,7 +252,7 @@ def test_a_non_voter_is_believed_in_place_of_voters_that_were_not_heard() -> Non
 @pytest.mark.parametrize(
     ("record", "cause"),
     [
-        ({"reason": "refused by the guard", "evidence": (("kind", "gone"),)}, "is missing"),
+        ({"reason": "refused by a safety check", "evidence": (("kind", "gone"),)}, "is missing"),
         ({"evidence": (("probe", "no_space: the deadline is no matter"),)}, "its disk is full"),
         ({"reason": "reworded", "reason_code": ReasonCode.SLOW}, "much slower than its peers"),
         ({"reason": "a deadline was missed"}, "a deadline was missed"),
@@ -290,8 +290,11 @@ def test_a_repair_of_next_to_nothing_has_no_time_and_no_speed() -> None:
 
 
 def test_a_start_that_waits_for_a_disk_names_it() -> None:
-    says = {"serving_reason": "waiting for its disk, as /cold does not open", "awaits_disk": True}
+    says = {
+        "serving_reason": "waiting for its disk, because /cold cannot be opened",
+        "awaits_disk": True,
+    }
     awaited_member = {"disk_of": "i", "state": NodeState.DOWN}
     [stopped] = findings(view(awaited_member, says, stop=ClusterStop(8)))
-    assert "n2 is waiting for its disk, as /cold" in stopped.text
+    assert "n2 is waiting for its disk, because /cold" in stopped.text
     assert stopped.advice.startswith("mount")
