@@ -107,6 +107,7 @@ nav:
       - Deploy a cluster: operate/deployment.md
       - Share a cluster among teams: operate/teams.md
       - Maintain a cluster: operate/maintenance.md
+      - Replace a disk: operate/replace-a-disk.md
       - Monitor a cluster: operate/observability.md
       - Dashboard: operate/dashboard.md
       - Troubleshooting: operate/troubleshooting.md
@@ -170,7 +171,9 @@ nav:
               - internals/stories/15-a-lost-answer.md
               - internals/stories/16-a-disk-that-seems-well.md
               - internals/stories/17-a-proposal-without-a-majority.md
+          - internals/data-loss.md
           - Simulation: internals/simulation.md
+          - internals/evidence.md
       - Design:
           - Overview: design/README.md
           - design/structure.md
