@@ -63,7 +63,7 @@ def trouble(cluster: StagedCluster, what: str) -> None:
         ("differ", "", 2, "CRITICAL - n3 found 1 mismatches with another"),
         ("all disks", "", 2, "CRITICAL - n1/cold is failing"),
         ("a vote", "", 1, "WARNING - n3 is not voting"),
-        ("a frame", "", 2, "CRITICAL - n3 could not apply 2 decisions"),
+        ("a frame", "", 2, "CRITICAL - n3 could not apply 2 changes to the tier map"),
         ("unreachable", "", 2, "CRITICAL - no member answers"),
         ("keys", "", 3, "UNKNOWN - n1 does not accept"),
         ("", "--warning many", 3, "UNKNOWN - Invalid value for '--warning'"),

@@ -129,7 +129,7 @@ def test_events_from_the_future_mean_that_clocks_differ() -> None:
     latest = max(event.time for event in cluster.state.events)
     assert found(cluster, now=latest - 60)["clock"] == (
         "warn",
-        "n3 is 60 s ahead of this machine",
+        "the clock of n3 is 60 s ahead of this machine",
     )
     assert found(cluster, now=latest)["clock"][0] == "ok"
 

@@ -62,7 +62,7 @@ ON_ETCD = MapState(TierMap("c", 7, 7, (Member("n1", "n1:1", "etcd", incarnation=
         (THREE, "n5", "n5:2", OutcomeCode.REFUSED, "n5 is DOWN: start it first"),
         (THREE, "n9", "n9:2", OutcomeCode.UNKNOWN, "no node n9"),
         (ONE_DOWN, "n1", "", OutcomeCode.REFUSED, "n3 would be down, which leaves no majority"),
-        (TWO_DOWN, "n4", "n4:2", OutcomeCode.REFUSED, "n2, n3 would be out"),
+        (TWO_DOWN, "n4", "n4:2", OutcomeCode.REFUSED, "n2, n3 would be down"),
         (ON_ETCD, "n1", "n1:2", OutcomeCode.REFUSED, "the map is on etcd, so there are no voters"),
         (state(n1=(UP, True)), "n1", "", OutcomeCode.REFUSED, "n1 is the only voter"),
     ],

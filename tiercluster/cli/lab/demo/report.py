@@ -111,7 +111,7 @@ class DemoReport:
             (totals.failed_reads > 0, f"{totals.failed_reads} reads failed"),
             (totals.wrong > 0, f"{totals.wrong} reads were stale"),
             (self.costly.cheap_evicted == 0, "the disks were never full"),
-            (self.costly.lost > 0, f"{self.expensive.lost} expensive results were lost"),
+            (self.costly.lost > 0, f"{self.costly.lost} expensive results were lost"),
             (self.moments.committed is None, f"{self.ref} never failed over"),
             (figures["first_error_to_last_client"] is None, "a client kept using the tier"),
             (self.moments.enabled is None, f"{self.ref} never recovered"),
@@ -173,7 +173,7 @@ def print_report(report: DemoReport) -> None:
         click.echo(f"FAILED: {problem}")
     if report.is_good:
         click.echo("No read failed or was stale, and the tier failed over and recovered.")
-        click.echo(f"The full cluster kept all {report.expensive.stored} expensive results.")
+        click.echo(f"The full cluster kept all {report.costly.stored} expensive results.")
 
 
 def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:

@@ -41,7 +41,7 @@ def test_a_cluster_on_one_machine_is_told_so_and_fails_no_command() -> None:
     view = view_of(cluster("/h1 /h1 /h1"))
     lines = [one for one in diagnose_cluster(view, (), 0.0) if one.level != "ok"]
     assert [(one.level, one.text) for one in lines] == [
-        ("warn", "all replicas of 1,024 slots are on host h1"),
+        ("warn", "all replicas of 1,024 slots (groups of keys) are on host h1"),
         ("warn", "3 of 3 voters are on host h1: without it there is no quorum"),
     ]
     assert assess_cluster(view, Limits(0, 2)).level is PluginLevel.OK
@@ -60,12 +60,14 @@ def test_on_etcd_the_grantors_are_judged_like_voters() -> None:
 
 
 def test_hosts_of_one_zone_share_that() -> None:
-    assert "all replicas of 1,024 slots are in zone a" in said(cluster("a/h1 a/h2 a/h3"))
+    assert "all replicas of 1,024 slots (groups of keys) are in zone a" in said(
+        cluster("a/h1 a/h2 a/h3")
+    )
 
 
 def test_copies_share_a_host_while_the_other_one_is_down() -> None:
     tier_map = without(cluster("/h1 /h1 /h2 /h2", "n0"), "n2", "n3")
-    assert "all replicas of 1,024 slots are on host h1" in said(tier_map)
+    assert "all replicas of 1,024 slots (groups of keys) are on host h1" in said(tier_map)
 
 
 def test_without_replicas_no_copies_share_anything() -> None:
