@@ -270,7 +270,7 @@ class ShardWorker:
         if self._cold.descriptor in self._ready:
             yield from self._cold.drain()
 
-        self._clients.listener.rebind_if_needed()  # Bind the port again if new keys have left it unbound.
+        self._clients.listener.rebind_if_needed()  # New keys may have left the port unbound.
 
     def _use_keys(self, keys: NodeKeys) -> None:
         """Apply reloaded security keys to both ports, the links to members, and the store."""
