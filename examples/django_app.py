@@ -3,7 +3,7 @@
     pip install '.[django]'
     tiercluster dev     # in another terminal
 
-It serves http://127.0.0.1:8000/; another address goes behind the command.
+The site runs at http://127.0.0.1:8000/. To use another address, pass it as an argument.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from django.views.decorators.cache import cache_page
 
 from tiercluster.errors import TierclusterError
 
-# Pages work without the cluster, only slower: hence on_error=miss.
+# With on_error=miss, pages still work while the cluster is down. They are just slower.
 CACHE_URL = os.environ.get("CACHE_URL", "tier://127.0.0.1:7701/?timeout=0.5&on_error=miss")
 DIRECTORY = tempfile.TemporaryDirectory()  # for the database
 

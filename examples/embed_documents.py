@@ -1,10 +1,11 @@
-"""Embed documents on Dask workers, through a broken disk and a crash of the whole cluster.
+"""Cache embeddings from Dask workers, and keep them when a disk fails and the cluster crashes.
 
 pip install . 'dask[distributed]' sentence-transformers
 python examples/embed_documents.py     # starts three nodes and two workers, and stops them
 
-The documents are paragraphs of Python's manual. The first run embeds 400 while a disk breaks. Then
-all nodes are killed. The second run asks for 440, and computes only the 40 new ones.
+The documents are paragraphs from Python's manual. The first run embeds 400 documents, and a disk
+fails during that run. Then all nodes are killed and restarted. The second run asks for 440
+documents, and computes only the 40 new ones.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from tiercluster.testing import Cluster
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 OLD = 400  # documents in the first run
-NEW = 40  # further documents in the second run
+NEW = 40  # additional documents in the second run
 PER_TASK = 40
-DURABLE_S = 2.0  # a persistent value survives a crash once it is this old
+DURABLE_S = 2.0  # after this many seconds, a persistent value survives a crash
 
 
 class Model(distributed.WorkerPlugin):
@@ -74,7 +75,8 @@ def main() -> None:
         cluster.client(timeout=30) as cache,
     ):
         dask.register_plugin(Model())
-        # The key cannot see a model that lives in the workers, so the version names it.
+        # tiercluster cannot see the model, which is loaded in the workers. Passing its name as
+        # the version makes the function recompute if you choose another model.
         cached_embed = cache.batched(batch_size=20, version=MODEL, persist=True)(embed)
 
         def break_a_disk() -> None:

@@ -12,7 +12,7 @@ import time
 from flask import Flask
 from flask_caching import Cache
 
-# Pages work without the cluster, only slower: hence on_error=miss.
+# With on_error=miss, pages still work while the cluster is down. They are just slower.
 CACHE_URL = os.environ.get("CACHE_URL", "tier://127.0.0.1:7701/?timeout=0.5&on_error=miss")
 
 app = Flask(__name__)

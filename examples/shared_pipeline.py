@@ -1,9 +1,10 @@
 """Four workers share a cached pipeline of DataFrames while a node dies.
 
 pip install '.[pandas]'
-python examples/shared_pipeline.py     # starts three nodes at PORT (7701), and stops them
+python examples/shared_pipeline.py     # starts three nodes, and stops them at the end
 
-Every worker asks for every month. Each step is computed by one of them, and the others wait for it.
+Every worker asks for every month's revenue. Only one worker computes each step, and the others wait
+for its result. The nodes use ports from 7701 upwards, unless you set the environment variable PORT.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def announce(step: str) -> None:
 
 @contextmanager
 def cluster() -> Iterator[list[int]]:
-    """Run ``tiercluster dev``; yields the process ids of its nodes."""
+    """Run ``tiercluster dev``, and yield the process IDs of its nodes."""
     tiercluster = [sys.executable, "-m", "tiercluster"]
     command = [*tiercluster, "dev", "--port", str(PORT)]
     said = ""

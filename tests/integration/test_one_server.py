@@ -85,16 +85,31 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_path: Path) -> None:
-    begin, machines.exports, job, export, join, wait, leave = left_to(
-        "test_the_guide_leads_to_a_hit_and_to_three_voters"
-    )
+    blocks = left_to("test_the_guide_leads_to_a_hit_and_to_three_voters")
+    begin, machines.exports, ping, job, first_output, second_output = blocks[:6]
+    model, explain, export, join, wait, leave = blocks[6:]
     keygen, start = begin.splitlines()
     line = machines.sh("n1", f"{keygen} 2>log").strip()
     first = machines.start("n1", start)
     doctor = "tiercluster doctor --cluster 10.0.0.1:7701"
 
-    assert machines.python("mine", job, line) == f"computing\n{REPORT}"
-    assert machines.python("colleague", job, line) == REPORT
+    exports = machines.exports.replace("TOKEN", line)
+    machines.sh("mine", f"{exports}\n{ping}")
+
+    assert machines.python("mine", job, line) == first_output == f"computing\n{REPORT}"
+    assert machines.python("colleague", job, line) == second_output == REPORT
+    assert "hit" in machines.python("colleague", job + explain, line)
+
+    # Each person keeps the project in a different folder of a different home directory.
+    outputs = []
+    for machine, folder in (("mine", "work/prices"), ("colleague", "copy")):
+        project = tmp_path / machine / folder
+        project.mkdir(parents=True)
+        (project / "pyproject.toml").write_text('[project]\nname = "prices"\n')
+        (project / "model.py").write_text(model)
+        outputs.append(machines.sh(machine, f"{exports}\npython {folder}/model.py"))
+    assert outputs == ["fitting\n240\n", "240\n"]
+
     assert machines.python("fork", job, "") == f"computing\n{REPORT}"
     assert "requires credentials" in (tmp_path / "fork/log").read_text()
     assert machines.python("mine", WITH_A_WORKER, line) == "computing\na model\n"
