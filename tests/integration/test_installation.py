@@ -58,6 +58,7 @@ def test_uninstalling_leaves_nothing_behind(tmp_path: Path) -> None:
     assert output_of(["bash", "-ec", commands], env, INSTALL_TIMEOUT_S, tmp_path).endswith(version)
 
     env |= {"HOME": str(home), "XDG_CACHE_HOME": "", "XDG_STATE_HOME": "", "DB_PASSWORD": "hunter2"}
+    env["PATH"] = "/usr/bin:/bin"  # pip runs rustc if it finds it, and rustup then writes to HOME
 
     def in_home(commands: str) -> list[str]:
         return ["bash", "-ec", f". {clone}/venv/bin/activate; cd ~\n{commands}"]

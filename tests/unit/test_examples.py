@@ -122,6 +122,8 @@ def parse(arguments: list[str]) -> None:
     context = None
     while isinstance(command, click.Group):
         context = click.Context(command, parent=context)
-        _, arguments, _ = command.make_parser(context).parse_args(arguments)
+        options, arguments, _ = command.make_parser(context).parse_args(arguments)
+        if options.get("version") is True:  # the program prints its version, and needs no command
+            return
         _, command, arguments = command.resolve_command(context, arguments)
     command.make_context(command.name, arguments, parent=context)
