@@ -44,7 +44,9 @@ def files_in(directory: Path) -> set[str]:
 def test_uninstalling_leaves_nothing_behind(tmp_path: Path) -> None:
     blocks = left_to("test_uninstalling_leaves_nothing_behind")
     install, extras, check_version, version, upgrade, *removals = blocks
-    clone, project, home = tmp_path / "clone", tmp_path / "project", tmp_path / "home"
+    clone = tmp_path / "clone"
+    project = tmp_path / "project"
+    home = tmp_path / "home"
     project.mkdir()
     home.mkdir()
     (project / "program.py").write_text(PROGRAM)
