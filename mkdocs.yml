@@ -107,6 +107,7 @@ nav:
       - Deploy a cluster: operate/deployment.md
       - Share a cluster among teams: operate/teams.md
       - Maintain a cluster: operate/maintenance.md
+      - Replace a disk: operate/replace-a-disk.md
       - Monitor a cluster: operate/observability.md
       - Dashboard: operate/dashboard.md
       - Troubleshooting: operate/troubleshooting.md
@@ -126,9 +127,9 @@ nav:
           - Overview: reference/api/overview.md
           - Connecting: reference/api/connect.md
           - Client: reference/api/client.md
+          - Cached functions: reference/api/functions.md
           - AsyncClient: reference/api/async-client.md
           - Local cache: reference/api/local.md
-          - Cached functions: reference/api/functions.md
           - Archives: reference/api/archives.md
           - Files and mappings: reference/api/objects.md
           - Result types: reference/api/results.md
@@ -170,7 +171,9 @@ nav:
               - internals/stories/15-a-lost-answer.md
               - internals/stories/16-a-disk-that-seems-well.md
               - internals/stories/17-a-proposal-without-a-majority.md
+          - internals/data-loss.md
           - Simulation: internals/simulation.md
+          - internals/evidence.md
       - Design:
           - Overview: design/README.md
           - design/structure.md

@@ -142,6 +142,7 @@ def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) 
     encoded_key = api.space.encode_key(key)
     tags = checked_tags(tags)
     hit = yield from api.cached(encoded_key)
+    api.lookups.count(is_hit=hit is not None)
     if hit is not None:
         return hit.value
 

@@ -435,7 +435,7 @@ def _find_stored_class(name: str) -> type:
         cls = _find_library_class(name)
 
     if cls is None:
-        raise ValueError(f"{name} is not loaded here; import its module first")
+        raise ValueError(f"{name} is not loaded in this process; import its module first")
     return cls
 
 
@@ -502,7 +502,7 @@ def _defaultdict_components(mapping: defaultdict[Any, Any]) -> list[Any]:
     for name, factory in _DEFAULTDICT_FACTORIES.items():
         if mapping.default_factory is factory:
             return [name, *_dict_components(mapping)]
-    raise TypeError("the factory of this defaultdict cannot be stored; store dict() of it")
+    raise TypeError("the factory of this defaultdict cannot be stored; convert it with dict()")
 
 
 def _make_defaultdict(cls: type, factory_name: Any, *components: Any) -> Any:
@@ -731,10 +731,11 @@ def register_type(
     decode: Callable[..., T],
     version: int = 1,
 ) -> None:
-    """Let the default serializer store instances of a class, and cached functions take them.
+    """Register a class, so that its instances can be stored without pickle, and used as arguments.
 
-    Call it in every process that writes or reads them. It replaces an earlier registration of a
-    class with the same module and name. A script's class takes its registration along to workers.
+    Call this in every process that writes or reads the instances. It replaces an earlier
+    registration of a class with the same module and name. If the class is defined in a script,
+    workers that receive your cached function get the registration automatically.
 
     Args:
         cls: The class. Each subclass needs a registration of its own.
@@ -745,7 +746,8 @@ def register_type(
         decode: Takes the parts as arguments, and returns the instance. Anyone who can write to the
             cache chooses their values, so treat them as untrusted input. If it raises an
             exception, the read raises `SerializationError`.
-        version: Raise it when the meaning of the parts changes. Other versions are not read.
+        version: Increase it when the meaning of the parts changes. Values that were stored with
+            another version are not read.
 
     Raises:
         TypeError: An argument has the wrong type.
@@ -1030,7 +1032,7 @@ def _unsupported_class_error(cls: type) -> TypeError:
 
 
 def _class_changed_error(cls: type) -> ValueError:
-    return ValueError(f"{cls.__qualname__} has changed since this was written")
+    return ValueError(f"{cls.__qualname__} has changed since the value was stored")
 
 
 def _pydantic_zone_arguments(zone: Any) -> list[float]:

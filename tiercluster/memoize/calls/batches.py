@@ -116,11 +116,13 @@ class _BatchRun(NamedTuple):
     busy_s: float | None
 
 
-def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
+def batch_caching(
+    function: Any, batch_size: int, progress: bool, options: dict[str, Any]
+) -> Caching:
     """Check the arguments of `Client.batched`, and return them as a `Caching`.
 
     Args:
-        first: The decorator's positional argument: the function, or None.
+        function: The decorator's positional argument: the function, or None.
         batch_size: The most items in one run of the function.
         progress: Whether to show a progress bar.
         options: The other keyword arguments.
@@ -129,9 +131,9 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
         TypeError: An option is unknown, positional or of the wrong type.
         ValueError: An option has an invalid value.
     """
-    is_function = callable(first) or isinstance(first, classmethod)
-    if first is not None and not is_function:
-        raise TypeError(f"batched() takes its options by name, such as batch_size={first!r}")
+    is_function = callable(function) or isinstance(function, classmethod)
+    if function is not None and not is_function:
+        raise TypeError(f"batched() takes its options by name, such as batch_size={function!r}")
 
     unknown = sorted(name for name in options if name not in _OPTION_NAMES)
     if unknown:
@@ -165,7 +167,9 @@ def calls_of(
     if not is_generator(function):
         return calls
 
-    calls.caveats.add(Caveat("is a generator, and cannot be cached", remedy="Return a list"))
+    calls.caveats.add(
+        Caveat("is a generator, and cannot be cached", remedy="Return a list instead")
+    )
     calls.caveats.log()
     uncached = UncachedCalls(function, "it is a generator")
     uncached.tracking = calls.tracking  # cached callers still inherit its ``depends_on``
@@ -212,7 +216,7 @@ class BatchedCalls(CachedCalls):
         if misused_names:
             raise ValueError(
                 f"ignore= and depends_on= cannot use {min(misused_names)!r}, which holds the "
-                "items; say what identifies an item with hash_by="
+                "items; use hash_by= to choose what identifies an item"
             )
 
     # --- the operations of `CachedCalls` ----------------------------------------------------------
@@ -298,7 +302,7 @@ class BatchedCalls(CachedCalls):
 
     def _why_not_split(self, batch: Batch) -> str | None:
         if not batch.items:
-            return "it has no items"
+            return "the list of items is empty"
         ambiguous_names = self._parameters.find_ambiguous(batch)
         if ambiguous_names:
             return f"{ambiguous_names[0]} is in neither split= nor shared="
@@ -425,7 +429,10 @@ class BatchedCalls(CachedCalls):
             try:
                 return (yield from self._call_item_by_item(batch, mode))
             except Unsplittable as error:
-                remedy = "An item's result must not depend on the other items"
+                remedy = (
+                    "Return one row for each item, in the order of the items, that does not "
+                    "depend on the other items"
+                )
                 self.caveats.add(Caveat(f"{error}, {_NOT_SPLIT}", remedy=remedy))
 
                 # If the run that showed the problem covered all items, it need not be repeated.
@@ -496,6 +503,10 @@ class BatchedCalls(CachedCalls):
         index_by_key = {key: index for index, key in enumerate(keys)}
         all_rows = dict(lookup.cached_rows)
         missing_indexes = [index for key, index in index_by_key.items() if key not in all_rows]
+
+        # A repeated item is a hit, as it would be in a loop. `_load_batch` counts the missing ones.
+        if mode == switches.ON:
+            self._api.lookups.hits += len(keys) - len(missing_indexes)
 
         with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
             for indexes in self._in_batches(missing_indexes):
@@ -574,9 +585,10 @@ class BatchedCalls(CachedCalls):
             if self.tracking.is_untracked(source):  # the user has silenced this warning
                 continue
             caveat = Caveat(
-                "gives equal items one result, although it uses {}",
+                "gives equal items the same result, although it uses random numbers from {}",
                 subject=source,
-                remedy="For several samples, pair each item with a number",
+                remedy="To get different samples for an item, pair each copy of the item with a "
+                "different number",
                 name=source,
             )
             self.caveats.add(caveat)
@@ -646,7 +658,7 @@ class BatchedCalls(CachedCalls):
     def _read_chunk(self, calls: list[Call], into: dict[Key, Any]) -> Procedure[int]:
         """Read the cached values of these calls into a dict, and return how many were found."""
         size_before = len(into)
-        read = self._api.get_many([call.key for call in calls], into)
+        read = self._api.read_many([call.key for call in calls], into)
         yield from self._api.or_recompute(read, self._variants.on_unreadable_result)
 
         has_misses = len(into) - size_before < len(calls)
@@ -698,6 +710,9 @@ class BatchedCalls(CachedCalls):
             return (yield from self._run_batch_uncached(batch))
 
         keys = lookup.keys
+        if mode == switches.ON:
+            self._api.lookups.count_many(hits=len(lookup.cached_rows), total=len(keys))
+
         new_rows = yield from self._compute_uncached_items(batch, lookup, mode, total_missing)
         rows_by_key = lookup.cached_rows | new_rows
         return [rows_by_key[key] for key in keys]
@@ -904,7 +919,8 @@ def _ambiguous_argument_warning(name: str) -> Caveat:
     return Caveat(
         f"got {{}}, which may have one row for each item, {_NOT_SPLIT}",
         subject=f"the argument {name}",
-        remedy=f"If so, pass split=[{name!r}] to batched(), and otherwise shared=[{name!r}]",
+        remedy=f"If it does, pass split=[{name!r}] to batched(). If it applies to all items, pass "
+        f"shared=[{name!r}]",
     )
 
 
@@ -941,7 +957,8 @@ def _build_item_traces(
     has_written_input_files = call_after_run.files != whole_call.files
     if has_written_input_files:
         raise SerializationError(
-            "it has written files that are in its key; pass outputs as strings"
+            "it wrote to files that are also its inputs; pass output paths as strings, not as "
+            "Path objects"
         )
     return (yield from run.build_traces(whole_call, result, items))
 

@@ -90,6 +90,7 @@ from .single_flight import (
     load_missing,
     mark_failure,
     single_flight_lock,
+    with_lookup_counted,
 )
 from .variants import Choice, Variants
 
@@ -98,7 +99,7 @@ T = TypeVar("T")
 _miss_log = logging.getLogger("tiercluster.misses")
 
 
-def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
+def function_and_ttl(function_or_ttl: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
     """Interpret the first argument of `cached`, as in ``@cached`` or ``@cached(60)``.
 
     Returns:
@@ -107,13 +108,13 @@ def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default
     Raises:
         TypeError: The TTL was given twice.
     """
-    if callable(first) or isinstance(first, classmethod):
-        return first, ttl
-    if first is DEFAULT:
+    if callable(function_or_ttl) or isinstance(function_or_ttl, classmethod):
+        return function_or_ttl, ttl
+    if function_or_ttl is DEFAULT:
         return None, ttl
     if ttl is not DEFAULT:
         raise TypeError("cached() got multiple values for argument 'ttl'")
-    return None, first
+    return None, function_or_ttl
 
 
 class CommonOptions(TypedDict, total=False):
@@ -443,13 +444,14 @@ class CachedCalls:
 
         # Count the hit. This repeats `_count_hit`, to save a method call on the hot path.
         self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, call.key)
+        api.lookups.count(is_hit=True)
         return cached.value
 
     def _renew_and_count(
         self, call: Call, stale: ResultWithTtl, started_at: float
     ) -> Procedure[Any]:
         loader = self._new_loader(call)
-        outcome = yield from self._renew(stale, loader)
+        outcome = yield from with_lookup_counted(self._api, self._renew(stale, loader))
         self._count_outcome(loader.call, outcome, started_at)
         return outcome.value
 
@@ -489,7 +491,7 @@ class CachedCalls:
         try:
             return (yield from derivation)
         except UncheckableInput as error:
-            consequence = "the call cannot be cached; try passing the content"
+            consequence = "the call ran without the cache"
             self._api.swallowed.note(error, consequence, self._keys.name)
         except SerializationError as error:
             yield from self._report_missing_key(error)
@@ -506,7 +508,7 @@ class CachedCalls:
             return
 
         self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
-        brief = error.brief if isinstance(error, NoKey) else "its files have no key"
+        brief = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
         yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(brief))
 
     # --- a miss -----------------------------------------------------------------------------------
@@ -539,6 +541,7 @@ class CachedCalls:
                     # Read it again with its TTL, since it may be due for renewal.
                     return (yield from self._get_or_compute(choice.call, started_at))
                 self._count_hit(choice.call, started_at)
+                self._api.lookups.count(is_hit=True)
                 return choice.cached.value
             call = choice.call
 
@@ -546,6 +549,7 @@ class CachedCalls:
         cached = yield from self._read_under_former_names(call, started_at)
         if cached is not None:
             yield from claims.withdraw([claim])
+            self._api.lookups.count(is_hit=True)
             return cached.value
 
         return (yield from self._compute_missing(call, claim, started_at, deadline))
@@ -592,7 +596,7 @@ class CachedCalls:
         lock = self._lock if switches.allows_runs() else None
         owned_claim = claim if claim.is_owned else None
         loader = self._new_loader(call, owned_claim)
-        outcome = yield from load_missing(loader, lock, deadline)
+        outcome = yield from with_lookup_counted(self._api, load_missing(loader, lock, deadline))
 
         self._count_outcome(loader.call, outcome, started_at)
         return outcome.value
@@ -1195,13 +1199,13 @@ def reason_not_to_store(decorated: Decorated, value: Any, are_inputs_unchanged: 
         are_inputs_unchanged: Whether the key still described the inputs when the function began.
     """
     if inspect.iscoroutine(value):
-        remedy = "Put the decorator directly on the async def"
+        remedy = "Put the decorator directly on the async def function that creates the coroutine"
         caveat = Caveat("returns a coroutine, which is not cached", remedy=remedy)
         decorated.context.keys.caveats.add(caveat)
         return "it returns a coroutine"
 
     if not are_inputs_unchanged:
-        return "its inputs changed after its key was derived"
+        return "its inputs changed between the cache lookup and the start of the function"
     if not decorated.caching.allows(value):
-        return "unless= or cache_none= has left its result out"
+        return "its result was excluded by unless= or cache_none="
     return None

@@ -74,12 +74,13 @@ ABSENT_VERSION = 0  # the version that the store reports for a key without an en
 STORE_RETRY_INTERVAL_S = 0.5  # between a holder's tries to store its value
 
 _LOCK_LOST_WARNING = (
-    "a single-flight lock was lost. Either a node or tier failed, or the function blocks other "
-    f"threads for {SINGLE_FLIGHT_LOCK_S:g} s and needs a fixed duration: lock=SECONDS"
+    "a single-flight lock was lost, so the result may be computed twice. Either a node or tier "
+    f"failed, or the function blocked other threads for {SINGLE_FLIGHT_LOCK_S:g} s. If it blocks "
+    "them, give the lock a fixed duration with lock=SECONDS"
 )
 _OVERDUE_WARNING = (
-    "waiting for a result whose process has stopped renewing its lock, and may have been killed. "
-    "The lock expires in %.0f s"
+    "waiting for a result from another process, which has stopped renewing its lock and may have "
+    "been killed. The lock expires in %.0f s"
 )
 
 _log = logging.getLogger("tiercluster")
@@ -287,11 +288,27 @@ def _get_or_load(loader: ValueLoader, lock: SingleFlightLock | None) -> Procedur
     deadline = first_read_deadline(loader.api)
     cached = yield from loader.read()
     if cached is not None:
+        loader.api.lookups.count(is_hit=True)
         return cached.value
 
     loader.check_run_allowed()
-    outcome = yield from load_missing(loader, lock, deadline)
+    outcome = yield from with_lookup_counted(loader.api, load_missing(loader, lock, deadline))
     return outcome.value
+
+
+def with_lookup_counted(api: Api, load: Procedure[Outcome]) -> Procedure[Outcome]:
+    """Run ``load``, and count one hit or miss for `Client.stats`.
+
+    It is a hit if another caller has supplied the value. Otherwise it is a miss, even if the user's
+    function raises an exception.
+    """
+    is_hit = False
+    try:
+        outcome = yield from load
+        is_hit = outcome.status is Status.ALREADY_CACHED
+        return outcome
+    finally:
+        api.lookups.count(is_hit=is_hit)
 
 
 def first_read_deadline(api: Api) -> float:

@@ -105,12 +105,15 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         else:
             # A pipe inside a directory is ignored, but one that was asked for is an error.
             if current == path and _is_stream(status):
-                raise UncheckableInput(f"the stream {path} cannot be checked without consuming it")
+                raise UncheckableInput(
+                    f"the stream {path} cannot be checked without consuming it; read it first, "
+                    "and pass the content as an argument"
+                )
 
         if len(other_states) + len(regular_files) + len(pending) > MAX_FILES:
             raise SerializationError(
-                f"{path} holds more than {MAX_FILES} files; give depends_on= "
-                "a file that changes with them"
+                f"{path} holds more than {MAX_FILES} files, which is too many to check; in "
+                "depends_on=, list a single file that changes whenever they do"
             )
 
     return other_states | hash_files(regular_files)
