@@ -158,6 +158,16 @@ def test_rows_are_found_after_their_whole_sample_was_invalidated(
     assert store.functions() == []
 
 
+def test_rows_are_found_after_someone_else_has_cleared_the_function(store: Client) -> None:
+    cached = store.batched()(scale)
+    cached(ITEMS)
+    store.batched()(scale).clear()  # as another process would, without `cached` knowing
+    cached(ITEMS)
+    cached.invalidate(ITEMS[:-1])
+
+    assert [function.results for function in store.functions()] == [1]
+
+
 @pytest.mark.parametrize(("max_keys", "is_partial"), [(100, False), (len(ITEMS) - 1, True)])
 def test_a_limited_listing_says_if_it_has_not_counted_all_rows(
     memory: Memory, max_keys: int, is_partial: bool

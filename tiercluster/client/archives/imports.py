@@ -743,17 +743,18 @@ def _make_catalog_record(api: Api, item: _ImportItem) -> Attachment | None:
 
 def _store_version_records(api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
     """Keep imported rows in the listings, even if the few of them that have records are removed."""
-    function_catalogs: dict[str, catalog.Catalog] = {}  # each skips a write that it has just made
+    samples_by_version: dict[tuple[str, str], tuple[Record, int]] = {}
     for item in items:
         if item.outcome is not Outcome.IMPORTED or item.record is None:
             continue
         record = parse_entry(Record, item.record.value)
         if record is None or not record.is_sample or not parse_default_key(record.key):
             continue
+        samples_by_version[record.function, record.version] = (record, item.flags)
 
-        if record.function not in function_catalogs:
-            function_catalogs[record.function] = catalog.Catalog(api, f"{record.function}:")
-        yield from function_catalogs[record.function].add_version_record(record, item.flags)
+    for sample, flags in samples_by_version.values():
+        function_catalog = catalog.Catalog(api, f"{sample.function}:")
+        yield from function_catalog.add_version_record(sample, flags)
 
 
 def _add_if_absent(api: Api, item: _ImportItem, data: bytes | Large) -> Procedure[int]:

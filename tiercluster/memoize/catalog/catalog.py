@@ -205,7 +205,6 @@ class Catalog:
         self._result_prefix = prefix
         self.keys = catalog_keys_for(api.space.name, prefix)
         self._version_throttle = _WriteThrottle()
-        self._version_record_throttle = _WriteThrottle()
         self._uncached_throttle = _WriteThrottle()
 
     @property
@@ -250,27 +249,26 @@ class Catalog:
     def add_version_record(self, sample: Record, flags: int) -> Procedure[None]:
         """Store the record by which listings find a version's rows, even if its sample is gone.
 
+        Each batch stores it again, because another process may have cleared the function.
+
         Args:
             sample: The record of a row that this version has just computed.
             flags: The flags of the row's entry. The record is persistent if the row is.
         """
+        record = build_version_record(sample)
         persistence = flags & PERSISTENT
-        if not self._version_record_throttle.allows(f"{sample.version} {persistence}"):
-            return
 
         # Rows that keep hitting are never evicted, so the record gets the highest priority.
-        record = build_version_record(sample)
         yield from _try_set(
             self.keys.record(record.key),
             serialize_entry(record),
             flags=bytes([RAW | COST | persistence]),
-            ttl_s=_extend_ttl(record.ttl_s, by_s=record.retention_s + REWRITE_INTERVAL_S),
+            ttl_s=_extend_ttl(record.ttl_s, by_s=record.retention_s),
         )
 
     def forget_version(self) -> None:
-        """Make the next result store the entries about its version again, as they may be gone."""
+        """Make the next result store the hashes of its code version again, as they may be gone."""
         self._version_throttle = _WriteThrottle()
-        self._version_record_throttle = _WriteThrottle()
 
     def add_imports(
         self, call_id: str, modules: Sequence[str], ttl_s: float | None
