@@ -97,7 +97,7 @@ def test_a_ledger_that_has_lost_a_commit_is_removed(
         (directory / LEDGER).write_bytes(b"garbage" * 1000)
     found = opened(directory)
     assert (found.ledger, [*directory.glob("ledger*")]) == (None, [])
-    assert "database of persistent entries" in found.note
+    assert (LEDGER if damage == "garbage" else "database of persistent entries") in found.note
 
 
 def test_a_damaged_value_is_never_read(store: ColdStore, tmp_path: Path) -> None:
