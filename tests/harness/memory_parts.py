@@ -171,7 +171,7 @@ def make() -> Iterator[Make]:
     made: list[Nodes] = []
     timed = api, transfer, upload, download
     clocks = [(module, "monotonic", lambda: made[-1].now) for module in timed]
-    shorter = (upload, "LEASE_S", 2.0), (upload, "RENEW_S", 1.0), (collector, "READER_S", 2.0)
+    shorter = (upload, "LEASE_S", 2.0), (upload, "RENEW_S", 1.0), (collector, "READER_GRACE_S", 2.0)
     ids = upload, "os", SimpleNamespace(urandom=Random(0).randbytes)
     with small_parts(PIECE, *clocks, *shorter, ids):
         yield lambda *args, **more: made.append(Nodes(*args, **more)) or made[-1]

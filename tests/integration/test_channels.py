@@ -26,7 +26,7 @@ from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, con
 from tiercluster.cluster.large.tickets import MAGIC, ChannelTicket, read_ticket
 from tiercluster.cluster.protocol import round_trip
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
-from tiercluster.node.store.parts.service import TICKET_S
+from tiercluster.node.store.parts.service import TICKET_LIFETIME_S
 
 MIB = 2**20
 SIZES = {"cold": "1GiB"}
@@ -207,7 +207,7 @@ def test_a_ticket_opens_one_channel_for_its_holder_and_not_for_long(
     address, second = unused_ticket(cache)
     assert not opens(address, second._replace(secret=ticket.secret))
     late = unused_ticket(cache)
-    time.sleep(TICKET_S)
+    time.sleep(TICKET_LIFETIME_S)
     assert not opens(*late)
 
 

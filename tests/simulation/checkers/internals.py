@@ -105,7 +105,10 @@ def ledger_work(node: SimNode) -> list[str]:
     table = engine.store.ledger_index
     if not table.is_used:
         return []
-    names = "pending displaced dirty cleared expiries gaps deferred unloaded former pending_bytes"
+    names = (
+        "pending displaced dirty cleared expiries gaps deferred unloaded discarded_rows"
+        " pending_bytes"
+    )
     work = {name: getattr(table, name) for name in names.split()}
     rows = (
         row
@@ -250,7 +253,7 @@ def watch_ledger(
 
     def watched_holds(origin: Origin, *rest: Any) -> bool:
         # The method is looked up at each call, so that a bug can be planted in a running node.
-        is_held: bool = type(writer).holds(writer, origin, *rest)
+        is_held: bool = type(writer).delay_until_committed(writer, origin, *rest)
         if (
             is_held
             and origin.keys
@@ -262,10 +265,10 @@ def watch_ledger(
     def watched_change(key: bytes, *rest: Any) -> None:
         change_unseen(key, *rest)
         unseen.add(key)
-        if store.ledger_index.defers_too_many:
+        if store.ledger_index.has_too_many_deferred_changes:
             overflows()
 
-    writer.holds = watched_holds
+    writer.delay_until_committed = watched_holds
     store.ledger_index._note_unindexed_change = watched_change
 
 

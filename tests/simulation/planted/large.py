@@ -140,7 +140,7 @@ LARGE_BUGS = {
     ),
     "a part always finds room": _bug(
         all_of(
-            set_to(Room, "make", lambda *asked: PartState.READY),
+            set_to(Room, "make_room", lambda *asked: PartState.READY),
             set_to(Room, "tick", lambda self, now: None),
         ),
         16,

@@ -95,7 +95,7 @@ def _bug(plant: Plant, seed: int, invariant: str, nodes: int, *crashes: str, **m
     return Bug(plant, seed, only(invariant), has_crashes=True, changes=changes)
 
 
-_NO_WAIT = set_to(LedgerWriter, "holds", lambda self, origin, answer, now: False)
+_NO_WAIT = set_to(LedgerWriter, "delay_until_committed", lambda self, origin, answer, now: False)
 
 LEDGER_BUGS = {
     "answers that do not wait for the ledger": _bug(_NO_WAIT, 0, CURRENT, 1),
@@ -109,10 +109,10 @@ LEDGER_BUGS = {
         wrapped(Startup, "_find_baselines", _only_owned), 0, COMPLETE, 3, "wiped", user_every_s=1.0
     ),
     "reads that do not wait for the ledger": _bug(
-        wrapped(LedgerWriter, "holds", _only_writes), 0, CURRENT, 1, **BUSY
+        wrapped(LedgerWriter, "delay_until_committed", _only_writes), 0, CURRENT, 1, **BUSY
     ),
     "a touch does not reach the ledger": _bug(
-        wrapped(LedgerTable, "retime", _in_memory_only), 4, EXPIRED, 1, "nothing", "nothing"
+        wrapped(LedgerTable, "set_expiry", _in_memory_only), 4, EXPIRED, 1, "nothing", "nothing"
     ),
     "a prefix delete does not wait for the ledger": _bug(
         wrapped(LedgerTable, "clear", _in_memory_only), 1, CURRENT, 1, user_every_s=0.02
@@ -135,10 +135,14 @@ LEDGER_BUGS = {
         wrapped(LedgerWriter, "_is_void", _void_at_once), 0, CURRENT, 1, "cold_dies"
     ),
     "new entries wait for another commit": _bug(
-        set_to(writer, "BATCH_S", inf), 0, LOST, 1, call_every_s=2.0, user_every_s=2.0
+        set_to(writer, "COMMIT_INTERVAL_S", inf), 0, LOST, 1, call_every_s=2.0, user_every_s=2.0
     )._replace(mute=(COMPLETE,)),
     "the ledger records no parts": _bug(
-        set_to(PartTable, "records", lambda self, commit: {}), 7, KEPT, 1, has_large_values=True
+        set_to(PartTable, "records_for_commit", lambda self, commit: {}),
+        7,
+        KEPT,
+        1,
+        has_large_values=True,
     ),
     "a crashed node does not offer its ledger": _bug(
         set_to(Lifecycle, "_crashed_incarnation", ""), 0, AWAITED, 3

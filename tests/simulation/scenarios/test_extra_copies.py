@@ -67,8 +67,8 @@ def test_costlier_writes_beside_a_dead_disk_evict_nothing(make: Make, size_bytes
 def test_a_long_absence_from_full_disks_loses_no_costly_value(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(extra_copies, "TURN_COPIES", 16)
-    monkeypatch.setattr(extra_copies, "MAX_YIELDING", 4)
+    monkeypatch.setattr(extra_copies, "COPIES_PER_TURN", 16)
+    monkeypatch.setattr(extra_copies, "MAX_ROWS_PER_COMMIT", 4)
     cluster = stocked(make, ROW)
     store(cluster, "cheap before", 0.5, ROW, CHEAP_S)
     leave(cluster, "3", "crash")

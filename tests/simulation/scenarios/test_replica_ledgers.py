@@ -203,6 +203,6 @@ def test_nobody_waits_for_a_void_ledger(make: Make) -> None:
     core = cluster.nodes[1].core
     assert core is not None
     table = core.engine.store.ledger_index
-    table.awaited = table.commit  # as for a prefix delete that covers only evicted rows
+    table.awaited_commit = table.commit  # as for a prefix delete that covers only evicted rows
     cluster.wait(VOIDED_S)
-    assert table.awaited <= table.durable
+    assert table.awaited_commit <= table.durable_commit

@@ -43,7 +43,7 @@ CAPS = {
     "store.ledger.ledger_table.MAX_DISPLACED": 32,
     "store.ledger.ledger_table.MAX_LAG_BYTES": 6 * KIB,
     "store.ledger.ledger_table.MAX_PENDING_BYTES": 16 * KIB,
-    "store.ledger.ledger_table.MAX_READ": 4,
+    "store.ledger.ledger_table.MAX_READ_ROWS": 4,
     "store.ledger.writer.MAX_HELD": 8,
     "store.ledger.writer.MAX_HELD_BYTES": 16 * KIB,
     "access.backpressure.MAX_OUTPUT_BYTES": 4 * KIB,

@@ -76,12 +76,12 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
         (upload, "RENEW_S", 0.3),
         (cluster_store, "MAX_PAUSE_S", 0.5),
         (part_files, "ABANDONED_S", 2.0),
-        (part_files, "LISTING_AGAIN_S", 0.3),
-        (part_table, "WRITER_S", 1.0),
+        (part_files, "LISTING_INTERVAL_S", 0.3),
+        (part_table, "UPLOAD_GRACE_S", 1.0),
         (peering, "LINGER_S", 5.0),  # until then, a lost manifest may still return
         (collector, "BUSY_PAUSE_S", 0.2),
-        (collector, "READER_S", 0.1),
-        (collector, "ROUND_VALUES", 8),
+        (collector, "READER_GRACE_S", 0.1),
+        (collector, "VALUES_PER_ROUND", 8),
     ]
     return small_parts(PIECE_BYTES, *patches)
 

@@ -18,7 +18,7 @@ from tests.simulation.checkers.promises import Violation
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.timing_model import Limp
-from tiercluster.node.store.slow_disk import SUSTAIN_S
+from tiercluster.node.store.slow_disk import MIN_SLOW_PERIOD_S
 from tiercluster.tiermap import Tier, TierRecord, TierRef
 
 if TYPE_CHECKING:
@@ -33,8 +33,8 @@ LOOK_S = 0.1
 FILL_S = 2.0
 WINDOW_S = 3  # a disk does harm once it has kept work waiting for HARMFUL_SHARE of this time
 HARMFUL_SHARE = 0.5
-AVOIDED_S = SUSTAIN_S + 7.0  # from then until it is out of service
-WATCHED_S = SUSTAIN_S + 8.0  # for which a disk is watched that need not leave, or must not
+AVOIDED_S = MIN_SLOW_PERIOD_S + 7.0  # from then until it is out of service
+WATCHED_S = MIN_SLOW_PERIOD_S + 8.0  # for which a disk is watched that need not leave, or must not
 OUT_S = (2.0, 10.0)  # for how long a disk goes on limping after it was taken out
 BACK_S = 8.0  # the pause between two speed tests, the longest hold-down, and the stable time
 QUEUE_S = (0.3, 1.5)  # of another program's work at a busy disk

@@ -41,7 +41,7 @@ from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import entry_store
 from tiercluster.node.store.entries.entry_store import GRACE_S
-from tiercluster.node.store.ledger.writer import SWEEP_S
+from tiercluster.node.store.ledger.writer import SWEEP_DELAY_S
 from tiercluster.node.store.parts import collector, service
 from tiercluster.node.store.parts.part_table import SavedParts
 from tiercluster.operations import buffers
@@ -89,7 +89,7 @@ def test_all_copies_of_the_parts_leave_however_their_value_ends(three: Nodes, en
     three.wait(3.5)
     assert three.files() == three.count("parts_held") == 2 * PARTS
     if end == "a shorter life":  # the expired manifest is in the ledger until that is swept
-        three.wait(GRACE_S + SWEEP_S)
+        three.wait(GRACE_S + SWEEP_DELAY_S)
     assert three.held() == 2 * PARTS
     assert three.get("other") == value(2)
 
@@ -204,7 +204,7 @@ def test_parts_stay_while_the_tier_with_their_manifest_is_out(make: Make) -> Non
 def test_more_values_than_one_round_takes_leave_in_several(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module, name in ((collector, "ROUND_VALUES"), (tasks, "MAX_CALLS")):
+    for module, name in ((collector, "VALUES_PER_ROUND"), (tasks, "MAX_CALLS")):
         monkeypatch.setattr(module, name, 1)
     three.set("stays", value(1))
     three.set("k", value(2))

@@ -83,7 +83,7 @@ class MissedChanges(NamedTuple):
             expiries=expiries,
             gaps=list(ledger_index.gaps),
             deferred=deferred,
-            unrecorded=[part.pack() for part in store.parts.unsettled()],
+            unrecorded=[part.pack() for part in store.parts.parts_with_unsettled_records()],
             unsaved=unsaved_count,
         )
 
@@ -118,11 +118,11 @@ class MissedChanges(NamedTuple):
 
     def apply(self, store: EntryStore) -> None:
         """Load the index of a ledger that was just adopted, and queue the missed changes."""
-        store.parts.record_again(read_part(packed) for packed in self.unrecorded)
+        store.parts.queue_for_ledger(read_part(packed) for packed in self.unrecorded)
 
         ledger_index = store.ledger_index
         ledger_index.resume(self.ledger.commit, self.next_commit, self.slots)
-        ledger_index.redo(self.gaps, self.expiries, self.deferred)
+        ledger_index.requeue_missed_changes(self.gaps, self.expiries, self.deferred)
         if self.unsaved:
             ledger_index.missing.lost[Loss.GIVEN_UP] += self.unsaved
 
@@ -160,7 +160,7 @@ def _summarize_ledger(store: EntryStore, header: bytes, process: str) -> FoundLe
     """Describe the ledger as if its disk had received one more commit, with this header."""
     ranking = store.budget.ranking
     return FoundLedger(
-        commit=store.ledger_index.durable,
+        commit=store.ledger_index.durable_commit,
         last_row=store.ledger_index.last_row,
         size_bytes=store.budget.ledger_bytes,
         header=header,

@@ -1130,7 +1130,7 @@ class Startup(Job):
             current_until = stopped_map.version
         else:
             current_until = holding.map.version
-        baseline = Baseline(current_until, self.store.ledger_index.durable)
+        baseline = Baseline(current_until, self.store.ledger_index.durable_commit)
 
         if self.has_crashed:
             # After a crash ``holding`` lists only the owned slots, so look the others up.
@@ -1185,7 +1185,7 @@ class Startup(Job):
         # 2. A client reads x = 2, which we fetch from the replica.
         # 3. All crash before our next commit. The ledger is still valid, and has x = 1.
         if owned_slots - valid_slots:
-            store.ledger_index.hold_all_keys()
+            store.ledger_index.delay_all_answers()
 
         store.resume_checks(holding.incomplete)
         unreplicated = read_unreplicated(disk.opened.index, self.wall, now)

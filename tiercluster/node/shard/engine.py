@@ -300,7 +300,7 @@ class ShardEngine:
             is_starting=lambda: self.startup.is_undecided,
             on_evicted=self.reconciler.note_evicted,
             on_settled=self.receiver.report_commit,
-            before_commit=lambda: self.parts.extras.give_way(),
+            before_commit=lambda: self.parts.extras.evict_to_make_room(),
         )
 
         self.startup: Startup = Startup(
@@ -340,7 +340,7 @@ class ShardEngine:
             cold_queue=self.cold_queue,
             recovery=self.recovery,
             is_starting=lambda: self.startup.is_undecided,
-            on_damage=lambda ids: self.parts.room.tell_lacking(ids),
+            on_damage=lambda ids: self.parts.room.request_new_copies(ids),
         )
         self.parts: PartService = PartService(
             view=view,

@@ -358,7 +358,9 @@ class Requests:
         disk keeps it true even if all nodes die.
         """
         # If the ledger's writer holds the answer back, it returns it after its next commit.
-        if self._ledger_index.is_used and self._engine.ledger_writer.holds(origin, answer, now):
+        if self._ledger_index.is_used and self._engine.ledger_writer.delay_until_committed(
+            origin, answer, now
+        ):
             self._replies.defer(origin, now)
             return
 
@@ -534,7 +536,7 @@ class Requests:
         """Send the final answer. That of a write is also saved, and sent to a waiting retry."""
         # The inliner replaces the manifests of large values by the values, and then answers.
         if origin.manifests and type(fields) is Values:
-            self._engine.parts.inliner.complete(origin, fields, body, now)
+            self._engine.parts.inliner.inline_and_send(origin, fields, body, now)
             return
 
         if status is _RETRY and self._engine.is_worth_waiting_for(now):

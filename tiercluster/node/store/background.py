@@ -38,13 +38,13 @@ MAX_DELAY_S = 0.02  # the most that a late answer counts; a longer wait is proba
 BURST_S = 0.01  # requests that come together count as if spread over so much time before
 BUSY_LOAD = 0.3  # leaves only MIN_SHARE; one client that always waits for one of three nodes
 LOAD_S = 1.0  # over which the load, the share of the time that clients wait, is averaged
-LASTING_LOAD_S = 8.0  # the same when it falls: a client that is held up has not gone away
+LONG_LOAD_WINDOW_S = 8.0  # the same when it falls: a client that is held up has not gone away
 QUIET_S = 2.0  # after the last request; then the node is idle
 SMALL_STEP_ENTRIES = 24
 SMALL_STEP_BYTES = 256 * 2**10
-CREDIT_S = 0.02  # how far a throttle may catch up, because a pause ends only at a tick
+MAX_CATCH_UP_S = 0.02  # how far a throttle may catch up, because a pause ends only at a tick
 MAX_REST_S = 10.0
-COPIED_S = 5.0  # over which the rate of copying is averaged
+COPY_RATE_WINDOW_S = 5.0  # over which the rate of copying is averaged
 
 
 def work_of(size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: int = 0) -> float:
@@ -86,10 +86,10 @@ class BackgroundBudget:
 
     def __init__(self) -> None:
         self.waits_until = -inf
-        self.copied = RecentRate(COPIED_S)
+        self.copied = RecentRate(COPY_RATE_WINDOW_S)
         self.progress = Progress()
         self._load = RecentRate(LOAD_S)
-        self._lasting_load = RecentRate(LASTING_LOAD_S)
+        self._lasting_load = RecentRate(LONG_LOAD_WINDOW_S)
         self._throttles: list[Throttle] = []
         self._is_stop_waiting = False
 
@@ -154,23 +154,23 @@ class Throttle:
     """Paces one kind of background work, within its share of the node's budget.
 
     Attributes:
-        due: The monotonic time at which the next batch of work may begin.
+        next_batch_at: The monotonic time at which the next batch of work may begin.
     """
 
     def __init__(self, budget: BackgroundBudget) -> None:
         self._budget = budget
         self._resting = RecentRate(LOAD_S)
-        self.due = -inf
+        self.next_batch_at = -inf
 
     def use(self, now: float) -> float:
         """Return how much of its time allowance this kind of work has used lately, from 0 to 1."""
-        if now > self.due + LOAD_S:
+        if now > self.next_batch_at + LOAD_S:
             return 0.0
-        return 1.0 if now < self.due else min(self._resting.at(now), 1.0)
+        return 1.0 if now < self.next_batch_at else min(self._resting.at(now), 1.0)
 
     def allows(self, now: float) -> bool:
         """Return whether the pause is over, so that the next batch of background work may begin."""
-        return now >= self.due
+        return now >= self.next_batch_at
 
     def step(self, now: float) -> Step:
         """Return the limits for the next batch of work; they are lower if clients are active."""
@@ -187,8 +187,10 @@ class Throttle:
         """
         rest_s = self.rest_s(work_s, now)
         self._resting.add(rest_s, now)
-        self.due = min(max(self.due, now - CREDIT_S) + rest_s, now + MAX_REST_S)
-        return self.due
+        self.next_batch_at = min(
+            max(self.next_batch_at, now - MAX_CATCH_UP_S) + rest_s, now + MAX_REST_S
+        )
+        return self.next_batch_at
 
     def spend_for_peer(self, work_s: float, now: float) -> int:
         """Charge work done for a peer, and return the milliseconds that the peer should pause.

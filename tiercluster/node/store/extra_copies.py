@@ -1,7 +1,7 @@
 """Evicts the copies held for absent nodes before a full disk evicts anything valuable. Pure.
 
 A copy is *extra* if this node has it only in place of a member or a disk that is away, while one of
-the slot's usual holders has it, too (`SecondCopies.extra`). Such copies only borrow their room:
+the slot's usual holders has it, too (`SecondCopies.extra_slots`). Such copies only borrow room:
 
     taken --while two margins of `DiskBudget.extra_room` are left
     given up --once less than one margin is left--> the other holders count it as lacking
@@ -20,12 +20,12 @@ from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import MANIFEST_BIT
 from tiercluster.node.store.ledger.worths import band_in, bytes_in
-from tiercluster.node.store.parts.part_table import room_for
+from tiercluster.node.store.parts.part_table import disk_bytes_of
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.operations.parts import Part
 
-TURN_COPIES = 2048  # rows, and parts, that one turn passes over; and the rest of the last slot
-MAX_YIELDING = 4096  # rows that one commit gives up
+COPIES_PER_TURN = 2048  # rows, and parts, that one turn passes over; and the rest of the last slot
+MAX_ROWS_PER_COMMIT = 4096  # rows that one commit gives up
 
 _LOWEST_BAND = 0
 
@@ -47,19 +47,21 @@ class ExtraCopies:
 
     def use_map(self) -> None:
         """Cancel planned evictions after a cluster change, as an entry may now be the last copy."""
-        self._slots = deque(sorted(self._rule.extra))
-        self._store.ledger_index.yielding.clear()
+        self._slots = deque(sorted(self._rule.extra_slots))
+        self._store.ledger_index.rows_to_evict_first.clear()
 
     @property
-    def is_freeing(self) -> bool:
+    def has_pending_evictions(self) -> bool:
         """Whether the next ledger commit will free disk space by evicting extra copies."""
-        return bool(self._store.ledger_index.yielding) and self._store.ledger_index.is_open
+        return (
+            bool(self._store.ledger_index.rows_to_evict_first) and self._store.ledger_index.is_open
+        )
 
     def includes(self, part: Part) -> bool:
         """Whether this node would hold the part only in place of an absent member or disk."""
-        return slot_of_part(part) in self._rule.extra
+        return slot_of_part(part) in self._rule.extra_slots
 
-    def give_way(self, needed_bytes: int = 0) -> None:
+    def evict_to_make_room(self, needed_bytes: int = 0) -> None:
         """Evict copies held for absent nodes, until the disk has room for ``needed_bytes`` more.
 
         Parts of large values are removed at once, and small entries by the next ledger commit.
@@ -80,7 +82,7 @@ class ExtraCopies:
         ledger = self._store.ledger_index
 
         # The rows that were already chosen will free their space with the next commit.
-        chosen_worths = [ledger.worths.get(row_id) for row_id in ledger.yielding]
+        chosen_worths = [ledger.worths.get(row_id) for row_id in ledger.rows_to_evict_first]
         chosen_bytes = sum(bytes_in(worth) for worth in chosen_worths if worth)
         wanted_bytes = needed_bytes + (budget.margin_bytes - budget.room_of_rows(chosen_bytes))
 
@@ -97,7 +99,7 @@ class ExtraCopies:
         victims = []
         freed_bytes = 0
 
-        for _ in range(min(len(table.extra), TURN_COPIES)):
+        for _ in range(min(len(table.extra), COPIES_PER_TURN)):
             if freed_bytes >= shortfall(_LOWEST_BAND):
                 break
 
@@ -105,11 +107,11 @@ class ExtraCopies:
             held = next(iter(table.extra))
             table.extra.move_to_end(held)
 
-            is_replicated = held.is_stored and not held.is_short
+            is_replicated = held.is_stored and not held.lacks_copies
             is_space_needed = freed_bytes < shortfall(table.values[held.part.id].band)
             if is_replicated and is_space_needed and self.includes(held.part):
                 victims.append(held)
-                freed_bytes += room_for(held.part)
+                freed_bytes += disk_bytes_of(held.part)
 
         for held in victims:
             table.remove(held)
@@ -126,7 +128,7 @@ class ExtraCopies:
         skipped_rows = 0
 
         for _ in range(len(self._slots)):
-            if freed_bytes >= shortfall(_LOWEST_BAND) or skipped_rows >= TURN_COPIES:
+            if freed_bytes >= shortfall(_LOWEST_BAND) or skipped_rows >= COPIES_PER_TURN:
                 break
 
             # Rotate the queue, so that the next call continues with other slots.
@@ -135,14 +137,16 @@ class ExtraCopies:
 
             for row_id, worth in ledger.worths.rows_in(slot):
                 is_exempt = (
-                    row_id & MANIFEST_BIT or row_id in ledger.pending or row_id in ledger.yielding
+                    row_id & MANIFEST_BIT
+                    or row_id in ledger.pending
+                    or row_id in ledger.rows_to_evict_first
                 )
-                is_commit_full = len(ledger.yielding) >= MAX_YIELDING
+                is_commit_full = len(ledger.rows_to_evict_first) >= MAX_ROWS_PER_COMMIT
                 if is_exempt or is_commit_full or freed_bytes >= shortfall(band_in(worth)):
                     skipped_rows += 1
                     continue
 
-                ledger.yielding[row_id] = ledger.commit
+                ledger.rows_to_evict_first[row_id] = ledger.commit
                 freed_bytes += self._store.budget.room_of_rows(bytes_in(worth))
                 # A read can find the row gone before the commit is reported.
                 self._store.completeness.note_partly_stored((slot,))

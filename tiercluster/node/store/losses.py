@@ -44,7 +44,7 @@ T = TypeVar("T")
 PAUSE_S = 2.0  # between two passes
 PAUSE_FACTOR = 10  # times the length of a pass, if that is longer
 PAGE = 128  # parts or keys that are asked about at once
-TURN_ROWS = 2048  # looked at in one turn, and the rest of their slot
+ROWS_PER_TURN = 2048  # looked at in one turn, and the rest of their slot
 
 _STATES_WITHOUT_PART = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
 
@@ -231,7 +231,7 @@ class Losses(Job):
                 missing.lose_rows(slot, counts_by_cause)
 
             rows_since_rest += examined_rows
-            if rows_since_rest >= TURN_ROWS:
+            if rows_since_rest >= ROWS_PER_TURN:
                 yield from self._rest(work_of(checks=rows_since_rest))
                 rows_since_rest = 0
         return unreachable_count
@@ -284,7 +284,9 @@ class Losses(Job):
             part for (_, part), state in states.items() if state == PartState.STORED
         }
         not_found = [part for part in parts if part not in stored_elsewhere]
-        found_nowhere = yield from collector.nowhere(not_found, _STATES_WITHOUT_PART)
+        found_nowhere = yield from collector.find_parts_on_no_member(
+            not_found, _STATES_WITHOUT_PART
+        )
 
         # A missing part is a loss only if its key still refers to its value.
         entries = yield from collector.inspect(part.key for part in not_found)

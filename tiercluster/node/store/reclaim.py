@@ -25,7 +25,7 @@ from .ledger.writer import LedgerWriter
 from .parts.service import PartService
 
 ABANDONED_S = 10.0  # without a request
-DEAD_SHARE = 4  # the log is rewritten only if at least 1 / DEAD_SHARE of it is dead
+MIN_DEAD_DIVISOR = 4  # the log is rewritten only if at least 1 / MIN_DEAD_DIVISOR of it is dead
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -113,7 +113,7 @@ class Reclaimer(Job):
         log = self.store.log
         budget = self.store.budget
         dead_bytes = budget.log_bytes - budget.live_log_bytes
-        if DEAD_SHARE * dead_bytes <= budget.log_bytes:
+        if MIN_DEAD_DIVISOR * dead_bytes <= budget.log_bytes:
             return
 
         yield from self._drop_dead_files()  # so that the entries that are moved begin a new file

@@ -39,7 +39,7 @@ from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.store.background import Throttle, step_of, work_of
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.parts.files import DIRECTORY_S, PartFiles
+from tiercluster.node.store.parts.files import DIRECTORY_TIMEOUT_S, PartFiles
 from tiercluster.node.store.parts.part_table import HeldPart
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.operations.parts import RELAYED_PIECES, bytes_of
@@ -93,7 +93,7 @@ class _Scrub(Job):
         """
 
         def submit(done: Done, now: float) -> bool:
-            self._queue.submit(command, done, now, DIRECTORY_S)
+            self._queue.submit(command, done, now, DIRECTORY_TIMEOUT_S)
             return True
 
         outcome: ColdResult
@@ -145,7 +145,7 @@ class LightScrub(_Scrub):
         outcome = yield from self._run_command(partial(ColdCheckParts, parts=encoded_parts))
         if isinstance(outcome, ColdPartDone) and self._may_read:
             # The answer has one byte for each part, which is nonzero if its file is damaged.
-            self._files.give_up(compress(stored_parts, outcome.data))
+            self._files.discard_damaged(compress(stored_parts, outcome.data))
 
 
 class DeepScrub(_Scrub):
@@ -269,7 +269,7 @@ class DeepScrub(_Scrub):
             is_damaged = isinstance(outcome, Failure) and outcome.kind is FailureKind.CORRUPT
             if is_damaged and self._may_read:
                 self._tier.doubt()
-                self._files.give_up([held])
+                self._files.discard_damaged([held])
 
     # --- rows -------------------------------------------------------------------------------------
 

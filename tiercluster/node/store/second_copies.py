@@ -33,7 +33,9 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.tiermap import AdminState, Member, NodeState, Tier, TierMap, has_working_disk
 
 SHORT_OUTAGE_S = 30.0
-FULLER = 1.2  # times the slots per weight of a larger member; the ring itself varies by less
+MIN_OVERLOAD_RATIO = (
+    1.2  # times the slots per weight of a larger member; the ring itself varies by less
+)
 
 
 class SecondCopies:
@@ -43,8 +45,10 @@ class SecondCopies:
         self._view = view
         self._away_since: dict[str, float] = {}
         self._moving_slots: set[int] = set()  # the slots whose holders are all about to change
-        self.parked: set[int] = set()  # the slots of members that are stopping with their disks
-        self.extra: set[int] = set()  # the slots in which copies on this node are extra
+        self.parked_slots: set[int] = (
+            set()
+        )  # the slots of members that are stopping with their disks
+        self.extra_slots: set[int] = set()  # the slots in which copies on this node are extra
         self._slots_to_hand_back: set[tuple[str, int]] = set()
         self._ring = Ring(())
         self._filling_first: dict[str, set[int]] = {}
@@ -68,8 +72,8 @@ class SecondCopies:
 
         self._ring = ring_of(tier_map)
         self._filling_first = _find_slots_filling_first(tier_map)
-        self.extra = self._extra_slots()  # uses the two results above
-        self.parked = _find_parked_slots(tier_map)
+        self.extra_slots = self._find_extra_slots()  # uses the two results above
+        self.parked_slots = _find_parked_slots(tier_map)
         self._slots_to_hand_back = _find_slots_to_hand_back(tier_map)
         self._moving_slots = self._find_moving_slots()
 
@@ -89,7 +93,7 @@ class SecondCopies:
             if set(holders_now).isdisjoint(future_holders[slot])
         }
 
-    def _extra_slots(self) -> set[int]:
+    def _find_extra_slots(self) -> set[int]:
         """Return the slots that this node would store only in place of an unavailable node.
 
         Such a slot has one usual holder that is unavailable and one that is healthy, and this node
@@ -129,7 +133,7 @@ class SecondCopies:
             if any(will_keep(node, slot) for node in group)
         }
 
-    def expected(self, now: float) -> set[str]:
+    def members_expected_back(self, now: float) -> set[str]:
         """Return the members that have been away so briefly that they are expected back."""
         return {node for node, since in self._away_since.items() if now < since + SHORT_OUTAGE_S}
 
@@ -162,7 +166,7 @@ class SecondCopies:
         usual_limit = self._usually_evicts(node, slot, now)
 
         # A value that a returning member will bring back must not evict a valuable one.
-        will_come_back = slot in self.parked or (node, slot) in self._slots_to_hand_back
+        will_come_back = slot in self.parked_slots or (node, slot) in self._slots_to_hand_back
         if will_come_back and not is_volatile:
             return min(usual_limit, Evicts.CHEAP)
         return usual_limit
@@ -181,7 +185,7 @@ class SecondCopies:
             return Evicts.LESSER
 
         # A node that only stands in for a member that will soon be back evicts nothing.
-        expected_members = self.expected(now)
+        expected_members = self.members_expected_back(now)
         if expected_members:
             for preferred_node in self._ring.preference(slot):
                 if preferred_node == node:
@@ -253,7 +257,7 @@ def _find_slots_filling_first(tier_map: TierMap) -> dict[str, set[int]]:
     for slot, nodes in enumerate(holders_by_slot):
         for node, other in permutations(nodes, 2):
             is_smaller = weights[node] < weights[other]
-            if is_smaller and slots_per_weight[node] > FULLER * slots_per_weight[other]:
+            if is_smaller and slots_per_weight[node] > MIN_OVERLOAD_RATIO * slots_per_weight[other]:
                 slots_by_node.setdefault(node, set()).add(slot)
     return slots_by_node
 

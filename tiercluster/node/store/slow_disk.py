@@ -2,7 +2,7 @@
 
     real work lags --> investigation --> NORMAL, and the work no longer lags: it ends
                              |
-                             '--> FAR_SLOWER, and slow for SUSTAIN_S: the disk is taken out
+                             '--> FAR_SLOWER, and slow for MIN_SLOW_PERIOD_S: the disk is taken out
     taken out --> the investigation goes on --> NORMAL: probes bring the disk back, with its data
 
 Real work raises the suspicion (`failover/disk_speed.py`), but cannot settle it. Clients soon avoid
@@ -41,7 +41,7 @@ from tiercluster.node.settings import SlownessSettings
 from tiercluster.node.store.entries.cold_queue import TRANSFER_S, ColdQueue, ColdResult
 from tiercluster.tiermap import AdminState, Member, Tier, TierRef, has_working_disk, refusal_of_slow
 
-SUSTAIN_S = 8.0  # for how long a disk must be slow, without a break
+MIN_SLOW_PERIOD_S = 8.0  # for how long a disk must be slow, without a break
 MIN_SLOW_TESTS = 2  # because a single stall can make one test take as long as it likes
 OVERDUE_S = 2.0  # a test that has not ended after this long counts as a slow one
 SLOWER_THAN_PEERS = 5.0  # times their median
@@ -108,11 +108,11 @@ class _Investigation:
         return _Verdict.NORMAL
 
     def has_stayed_slow(self, now: float) -> bool:
-        """Return whether all tests have been slow for SUSTAIN_S, whatever the peers say."""
+        """Return whether all tests have been slow for MIN_SLOW_PERIOD_S, whatever the peers say."""
         # A test may wait behind a long backlog. It need not end to show that the disk is slow.
         is_overdue = now >= self.next_test_at + OVERDUE_S
         slow_tests = self.slow_tests + 1 if is_overdue else self.slow_tests
-        return slow_tests >= MIN_SLOW_TESTS and now >= self.slow_since + SUSTAIN_S
+        return slow_tests >= MIN_SLOW_TESTS and now >= self.slow_since + MIN_SLOW_PERIOD_S
 
     def record_result(self, slowness: Slowness, now: float) -> None:
         """Record the result of a speed test, and schedule the next."""
@@ -238,14 +238,14 @@ class SlowDisk(Job):
         return investigation is not None and investigation.verdict is not _Verdict.NORMAL
 
     def report(self, now: float) -> SlowDiskReport | None:
-        """Return a report if the disk is in service, and has been slow for SUSTAIN_S."""
+        """Return a report if the disk is in service, and has been slow for MIN_SLOW_PERIOD_S."""
         me = self._view.me
         if me is None or not me.tier(Tier.COLD).is_readable:
             return None
 
         if self._investigation is not None and self._investigation.has_stayed_slow(now):
             return self._report_speed_tests(self._investigation, me)
-        if self._lagging_since is not None and now >= self._lagging_since + SUSTAIN_S:
+        if self._lagging_since is not None and now >= self._lagging_since + MIN_SLOW_PERIOD_S:
             return SlowDiskReport(stays_because=self._why_needed(me) or "no speed test confirms it")
         return None
 

@@ -347,7 +347,7 @@ class Quotas(Job):
 
     def _evict_excess(self, account: Account, areas: _Areas) -> Steps:
         """Bring a namespace below its quota, by evicting first large values and then entries."""
-        large_value_bytes = self._parts.room.trim(account, self._now)
+        large_value_bytes = self._parts.room.trim_to_quota(account, self._now)
         room_bytes = account.max_entry_bytes(large_value_bytes)
         if account.entry_bytes <= room_bytes:
             return

@@ -45,7 +45,7 @@ from tiercluster.node.shard.events import Requested
 from tiercluster.node.shard.retries import RequestDedup
 from tiercluster.node.shard.subscribers import Subscribers
 from tiercluster.node.store.entries import clears
-from tiercluster.node.store.parts.part_table import room_for
+from tiercluster.node.store.parts.part_table import disk_bytes_of
 from tiercluster.node.store.parts.service import ChannelOffer
 from tiercluster.operations.parts import Part
 
@@ -168,7 +168,7 @@ def test_a_rotation_cuts_no_channel_of_the_new_key(disk: Disk) -> None:
 @pytest.mark.parametrize("shape", ["many values", "one value"])
 def test_the_uploads_of_the_largest_writer_give_way(disk: Disk, shape: str) -> None:
     disk.fill(GUEST, map(part_of if shape == "many values" else partial(part_of, 1), count(1)))
-    room = disk.shard.store.budget.capacity // room_for(part_of(0))
+    room = disk.shard.store.budget.capacity // disk_bytes_of(part_of(0))
     assert len(disk.fill(TEAM, (part_of(0, number) for number in range(room // 3)))) == room // 3
 
 

@@ -29,7 +29,7 @@ __all__ = ["early", "make", "three"]
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(losses, "PAGE", 4)
-    monkeypatch.setattr(losses, "TURN_ROWS", 4)
+    monkeypatch.setattr(losses, "ROWS_PER_TURN", 4)
 
 
 def store(nodes: Nodes) -> EntryStore:
@@ -95,7 +95,7 @@ def test_suspended_rows_are_a_loss_if_the_log_could_not_vouch_for_them(
     fill(alone := make(1, 1), small=3, prefix="{slot}")
     (slot,) = store(alone).ledger_index.index.leaves
     store(alone).suspend({slot: Baseline(1)}, {})
-    store(alone).ledger_index.suspended[slot].is_refused = is_refused
+    store(alone).ledger_index.suspended[slot].is_unverifiable = is_refused
     alone.wait(3)
     assert store(alone).missing.lost[Loss.UNVERIFIED] == lost
 

@@ -70,7 +70,7 @@ def test_files_are_checked_in_pages_until_one_is_missing(
 
 
 def test_stray_files_are_removed_in_pages(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "LISTED_NAMES", 2)
+    monkeypatch.setattr(files, "NAMES_PER_TURN", 2)
     fill(alone := make(1, 1), large=1)
     alone.cluster["n1"].cold.files |= {f"{number:x}-0.part": bytearray() for number in range(20)}
     alone.table().needs_listing = True

@@ -58,7 +58,7 @@ def test_the_validation_state_follows_a_suspension(store: EntryStore) -> None:
     store.ledger_index.set_open(is_open=True)
     store.suspend({SLOT: Baseline(1)}, {})
     assert status_of_slot(store, SLOT).validation == "suspended"
-    store.ledger_index.judge_suspended(SLOT, ChangedKeys(), are_needed=True)
+    store.ledger_index.decide_on_suspended_rows(SLOT, ChangedKeys(), are_needed=True)
     assert status_of_slot(store, SLOT).validation == "restoring"
     store.end_checks([SLOT])
     assert status_of_slot(store, SLOT).validation == "restoring_after_backfill"

@@ -19,7 +19,7 @@ from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S, DiskSpeed, slowness_of
 from tiercluster.node.settings import SlownessSettings
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, ColdQueue, ColdResult, Finish
-from tiercluster.node.store.slow_disk import MAX_PAUSE_S, RETEST_S, SUSTAIN_S, SlowDisk
+from tiercluster.node.store.slow_disk import MAX_PAUSE_S, MIN_SLOW_PERIOD_S, RETEST_S, SlowDisk
 from tiercluster.tiermap import AdminState, Health, MapState, Member, ReasonCode, Tier, TierMap
 
 STEP_S = 0.25
@@ -153,7 +153,7 @@ def test_a_disk_that_seldom_keeps_work_waiting_does_not_lag() -> None:
 @pytest.mark.parametrize("work", [LARGE_READS_AT_4_PERCENT, ONE_SLOW_SYNC])
 def test_a_disk_that_stays_far_slower_than_its_peers_should_be_taken_out(work: DiskTiming) -> None:
     node = Node()
-    node.run(SUSTAIN_S - STEP_S, work)
+    node.run(MIN_SLOW_PERIOD_S - STEP_S, work)
     assert node.report is None
     node.run(1.0, work)
     assert node.report == SlowDiskReport(None, slowness=LIMPING, peers_slowness=FAST)
@@ -170,14 +170,14 @@ def test_it_is_enough_to_be_far_slower_in_one_direction(
     node = Node()
     node.slowness = slowness
     node.peers_slowness = peers_slowness
-    node.run(SUSTAIN_S + 1, ONE_SLOW_SYNC)
+    node.run(MIN_SLOW_PERIOD_S + 1, ONE_SLOW_SYNC)
     assert node.wants_out
 
 
 def test_a_slow_disk_is_found_although_clients_avoid_it_after_the_first_second() -> None:
     node = Node()
     node.run(1.0, LARGE_READS_AT_4_PERCENT)
-    node.run(SUSTAIN_S)
+    node.run(MIN_SLOW_PERIOD_S)
     assert node.wants_out
 
 
@@ -210,17 +210,17 @@ def test_a_test_that_waits_behind_a_backlog_confirms_a_slow_result(
     assert node.tests == 1
 
     node.ends_tests = False
-    node.run(SUSTAIN_S + 1, ONE_SLOW_SYNC)
+    node.run(MIN_SLOW_PERIOD_S + 1, ONE_SLOW_SYNC)
     assert node.wants_out is wants_out
 
 
 def test_one_fast_test_restarts_the_wait() -> None:
     node = Node()
-    node.run(SUSTAIN_S - 2, ONE_SLOW_SYNC)
+    node.run(MIN_SLOW_PERIOD_S - 2, ONE_SLOW_SYNC)
     node.slowness = FAST
     node.run(1.5, ONE_SLOW_SYNC)
     node.slowness = LIMPING
-    node.run(SUSTAIN_S - 2, ONE_SLOW_SYNC)
+    node.run(MIN_SLOW_PERIOD_S - 2, ONE_SLOW_SYNC)
     assert not node.wants_out
     node.run(3.0, ONE_SLOW_SYNC)
     assert node.wants_out

@@ -287,7 +287,7 @@ def test_entries_get_a_larger_share_only_when_another_disk_has_left_the_placemen
 def test_many_large_values_are_evicted_in_batches(make: Make) -> None:
     nodes = make(nodes=1, replicas=1)
     limit_large(nodes, 16)
-    with patch("tiercluster.node.store.parts.room.BATCH_SHARE", 4):
+    with patch("tiercluster.node.store.parts.room.EVICTION_BATCH_DIVISOR", 4):
         for number in range(20):
             assert nodes.set(f"k{number}", value(number, LARGE))
             if evicted := nodes.count("large_values_evicted"):

@@ -131,7 +131,7 @@ class Intake:
 
         is_persistent = record.flags & PERSISTENT
         is_wanted_later = record.flags & COST or (
-            is_persistent and slot in self._second_copies.parked
+            is_persistent and slot in self._second_copies.parked_slots
         )
         is_rebalancing = self._view.map.old_ring
         if is_wanted_later or store.owned[slot] or is_rebalancing:
@@ -163,7 +163,7 @@ class Intake:
             return
 
         view = self._view
-        situation = (view.version, self._second_copies.expected(now))
+        situation = (view.version, self._second_copies.members_expected_back(now))
         if situation == self._last_examined:
             return  # Neither the map nor the set of briefly absent members has changed.
         self._last_examined = situation
@@ -197,7 +197,7 @@ class Intake:
         size_bytes = bytes_in(worth)
         band = band_in(worth)
 
-        is_extra_copy = slot in self._second_copies.extra and evicts <= Evicts.LESSER
+        is_extra_copy = slot in self._second_copies.extra_slots and evicts <= Evicts.LESSER
         if is_extra_copy and not self._budget.admits_extra(size_bytes, band):
             return False
         return self._budget.admits(size_bytes, band, evicts)

@@ -36,7 +36,7 @@ class OwnLag:
 
         The result is also None if this node's ledger is void, because nobody will trust its rows.
         """
-        is_committed = self.due <= ledger.durable
+        is_committed = self.due <= ledger.durable_commit
         if is_committed or not (ledger.dirty or ledger.cleared):
             self.due = 0
             return None

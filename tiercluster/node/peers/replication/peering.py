@@ -434,7 +434,7 @@ class Peering(Job):
             suspension = ledger.suspended.get(slot)
             if suspension and (log.lacks or may_have_last_copies):
                 missed_changes = log.missed_by(self._view.node, suspension.baseline)
-                ledger.judge_suspended(slot, missed_changes, are_needed=log.lacks)
+                ledger.decide_on_suspended_rows(slot, missed_changes, are_needed=log.lacks)
 
 
 def _holders_in(tier_map: TierMap) -> Choices:

@@ -197,7 +197,7 @@ class ReplicationReceiver(Job):
         state = self.replica_state
         have_holders_changed = state.since_version == self.view.version
         if have_holders_changed:
-            self._commit_awaited_at_holder_change = self.store.ledger_index.awaited
+            self._commit_awaited_at_holder_change = self.store.ledger_index.awaited_commit
 
         divergent_slots = self.uncommitted.mark_divergent(self._owner_incarnation_lookup())
         if divergent_slots:
@@ -311,7 +311,7 @@ class ReplicationReceiver(Job):
                 source.waiting = origin
 
         is_query = message.seq == QUERY_SEQ
-        durable = self.store.ledger_index.durable
+        durable = self.store.ledger_index.durable_commit
         # Hot path: keywords would slow down every replicated write.
         confirmed = Confirmed(
             own_incarnation,
@@ -344,7 +344,7 @@ class ReplicationReceiver(Job):
                 why="",
                 pressure=self.tiering.pressure,
                 lag=source.lag.report(ledger),
-                durable=ledger.durable,
+                durable=ledger.durable_commit,
             )
             self.outbox.answer(source.waiting, (OK, confirmed, b""))
 
@@ -369,8 +369,8 @@ class ReplicationReceiver(Job):
         # 2. The next owner was out of sync. It fetches x = 2 from us, and a client reads that.
         # 3. We crash, and restore x = 1.
         ledger = self.store.ledger_index
-        required_commit = min(self._commit_awaited_at_holder_change, ledger.awaited)
-        if ledger.durable < required_commit:
+        required_commit = min(self._commit_awaited_at_holder_change, ledger.awaited_commit)
+        if ledger.durable_commit < required_commit:
             return False
 
         state = self.replica_state
@@ -505,13 +505,13 @@ class ReplicationReceiver(Job):
 
         # For each change, the number of the commit that it waits for, or 0 if it need not wait.
         commits = [
-            ledger.due_for((key,)) if is_change(kind, flags) else 0
+            ledger.commit_needed_for((key,)) if is_change(kind, flags) else 0
             for key, kind, flags in zip(message.keys, message.kinds, message.flags, strict=True)
         ]
 
         if message.cleared:
             # A prefix delete also covers evicted rows, which have left the index but not the disk.
-            required_commit = ledger.last_due
+            required_commit = ledger.last_needed_commit
         else:
             required_commit = max(commits, default=0)
 

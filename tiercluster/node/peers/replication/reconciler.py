@@ -366,7 +366,7 @@ class Reconciler(Job):
         others_must_keep: Keys = []  # The other holders keep these keys, and offer them again.
 
         for key, slot in keys:
-            if is_joining or slot in self.second_copies.extra:
+            if is_joining or slot in self.second_copies.extra_slots:
                 self.store.completeness.note_partly_stored((slot,))
                 others_must_keep.append((key, slot))
             elif slot in self.second_copies.filled_first(self.view.node):
@@ -662,7 +662,7 @@ class _Offers:
             self._pass.tick(now)
         elif self.lacking:
             # Start early if an absent member is no longer expected, as peers then accept more.
-            expected_back = self.second_copies.expected(now)
+            expected_back = self.second_copies.members_expected_back(now)
             if now >= self._next_pass_at or expected_back != self._members_expected_back:
                 self._members_expected_back = expected_back
                 self._pass.start(self._offer_all(), now)
@@ -711,7 +711,7 @@ class _Offers:
         for slot in range(SLOTS):
             if slot in self._slots_to_recheck:
                 self._slots_to_recheck.remove(slot)
-                worths.doubt_copies(slot)
+                worths.mark_slot_lacking(slot)
 
             rows_to_offer, examined_count = worths.lacking_in(slot)
             for row_id, band in rows_to_offer:
@@ -935,7 +935,7 @@ class _Offers:
 
             # Give the peers time to fetch. This also keeps the next batch from starting too early.
             ask_again_at = self._now + self._poll_interval_s(rows)
-            while rows and self._now < max(ask_again_at, self._throttle.due):
+            while rows and self._now < max(ask_again_at, self._throttle.next_batch_at):
                 yield [self._pass.next_tick]
 
         return failures

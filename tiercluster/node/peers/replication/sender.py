@@ -432,7 +432,7 @@ class ReplicationSender(Job):
     @property
     def durable(self) -> int:
         """The number of the last completed commit of this node's ledger."""
-        return self._ledger_index.durable
+        return self._ledger_index.durable_commit
 
     def unsettled(self) -> tuple[list[bytes], list[Clear]]:
         """Return the changed keys and prefix deletes that may not be safe on every holder yet."""
@@ -502,7 +502,9 @@ class ReplicationSender(Job):
     def _report_own_lag(self, stream: Stream, message: Message) -> LedgerLag | None:
         """Return which messages, including this one, are not on this node's disk yet, if any."""
         selector = message.clear.selector if message.clear else b""
-        required_commit = self._ledger_index.due_for((*map(key_of, message.ops), selector))
+        required_commit = self._ledger_index.commit_needed_for(
+            (*map(key_of, message.ops), selector)
+        )
         stream.own_lag.note(message.seq, required_commit)
         return stream.own_lag.report(self._ledger_index)
 
@@ -808,7 +810,7 @@ class ReplicationSender(Job):
             position=self._position,
             replicated=self._replicated_position,
             lag=lag,
-            durable=ledger.durable,
+            durable=ledger.durable_commit,
         )
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
@@ -878,7 +880,7 @@ class ReplicationSender(Job):
             return POLL_S
 
         # Until the replica hears of our commit, it would log the keys as changed if we left.
-        has_commit_to_report = 0 < stream.own_lag.due <= self._ledger_index.durable
+        has_commit_to_report = 0 < stream.own_lag.due <= self._ledger_index.durable_commit
         if has_commit_to_report:
             return POLL_S
 

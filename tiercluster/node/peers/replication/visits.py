@@ -139,7 +139,7 @@ class Visits(Job):
         unrestorable_slots = {
             slot
             for slot, suspension in store.ledger_index.suspended.items()
-            if suspension.is_refused
+            if suspension.is_unverifiable
         }
         slots_with_uncounted_losses = store.missing.slots.keys() - store.completeness.incomplete
 

@@ -316,7 +316,7 @@ class EntryStore(Job):
         Changes to such slots are buffered. If the buffer overflowed, the node would have to discard
         the slots' persistent entries.
         """
-        is_buffer_filling = self.ledger_index.defers_many and self.is_loading
+        is_buffer_filling = self.ledger_index.has_many_deferred_changes and self.is_loading
         return is_buffer_filling and not self.ledger_index.unloaded.isdisjoint(slots)
 
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
@@ -348,7 +348,7 @@ class EntryStore(Job):
 
         # The tiers do not have the key, so try the ledger, whose index may still be loading.
         if slot in self.ledger_index.unloaded:
-            self.ledger_index.want((slot,))
+            self.ledger_index.request_loading((slot,))
             return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
 
         row = self.ledger_index.find(key, slot)
@@ -628,7 +628,7 @@ class EntryStore(Job):
             self.unchecked.add(slot)
 
         unsuspended_slots = set(slots) - self.ledger_index.suspended.keys()
-        self.unchecked |= self.ledger_index.doubt(unsuspended_slots)
+        self.unchecked |= self.ledger_index.hide_as_unchecked(unsuspended_slots)
         self.clears.forget_slots(slots)
         self.missing.forget_slots(slots)  # their keys may have changed unseen
 
@@ -668,7 +668,7 @@ class EntryStore(Job):
     def end_checks(self, slots: Collection[int]) -> None:
         """Discard the hidden entries of these slots that no owner has confirmed as current."""
         self.unchecked.difference_update(slots)
-        self.ledger_index.give_up(slots)
+        self.ledger_index.delete_suspended_rows(slots)
 
     def seal(self) -> None:
         """Freeze the entries, so that they can be saved for the next process.
@@ -744,7 +744,7 @@ class EntryStore(Job):
                 ledger.forget(key, slot)
             if flags[index] >= PERSISTENT:
                 record = Record(key, versions[index], flags[index], values[index])
-                ledger.keep(record, slot, expiries[index], is_in_hot=True)
+                ledger.persist(record, slot, expiries[index], is_in_hot=True)
             elif flags[index] & COST and not is_promotion:
                 hot.policy.hit(position)  # count a costly value as read, so a full disk admits it
 
@@ -762,7 +762,7 @@ class EntryStore(Job):
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         """Change the expiry of the key's entry in any tier, even one that is out of service."""
-        self.ledger_index.retime(key, slot, expires)
+        self.ledger_index.set_expiry(key, slot, expires)
 
         position = self.directory.positions[slot].get(key)
         if position:
@@ -790,7 +790,7 @@ class EntryStore(Job):
     def forget_packed(self, slots: Collection[int]) -> None:
         """Discard these slots' compressed entries, and stop waiting to validate hidden ones."""
         self.packed.forget_slots(slots)
-        self.ledger_index.doubt(self.ledger_index.suspended.keys() & slots)
+        self.ledger_index.hide_as_unchecked(self.ledger_index.suspended.keys() & slots)
         self.unchecked.difference_update(slots)
 
     def clean(self, key: bytes, slot: int, now: float) -> bool:
@@ -902,7 +902,7 @@ class EntryStore(Job):
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
         self.completeness.note_unknown(slots)
-        self.ledger_index.doubt(slots)
+        self.ledger_index.hide_as_unchecked(slots)
         self.lose(set(slots).intersection(self.kept), "unreadable", len(slots))
 
     def tick(self, now: float) -> None:
@@ -1037,5 +1037,5 @@ class Directory:
         position = self.positions[slot].pop(key, 0)
         if position:
             if self._hot.flags[position] >= PERSISTENT:
-                self._ledger_index.copy_left(key, slot)
+                self._ledger_index.note_hot_copy_removed(key, slot)
             self._hot.drop(position)

@@ -418,7 +418,7 @@ class Tiering(Job):
         for tier_index in tier_indexes:
             # A persistent entry that does not go to the hot tier is offered to the ledger, once.
             if should_try_ledger and tier_index != HOT:
-                if self.store.ledger_index.keep(record, slot, expires, is_in_hot=False):
+                if self.store.ledger_index.persist(record, slot, expires, is_in_hot=False):
                     return COLD
                 should_try_ledger = False
 

@@ -307,7 +307,9 @@ class Walk:
 
         may_skip_unloaded = may_skip_failed_tiers and store.is_out(COLD)
         if listing.unloaded and not may_skip_unloaded:
-            store.ledger_index.want(store.ledger_index.unloaded.intersection(listing.unloaded))
+            store.ledger_index.request_loading(
+                store.ledger_index.unloaded.intersection(listing.unloaded)
+            )
             return None
         listing.hidden.update(listing.unloaded)
 

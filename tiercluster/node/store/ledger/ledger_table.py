@@ -48,9 +48,11 @@ MAX_LAG_BYTES = MAX_PENDING_BYTES // 4  # above this, writers of new keys and ba
 MAX_DISPLACED = 2**20  # keys; further entries are not persistent until they leave hot
 MAX_DEFERRED = 2**18  # keys; then the slots that are not read back yet are given up
 MAX_TOO_LARGE = 8192  # keys between two ticks; the other holders do not hear of further ones
-MAX_READ = 8192  # rows whose reads wait for the next commit; further ones keep their priorities
-PUT_BYTES = 400  # of memory for a pending entry, beside its key and value
-STAMPED_BYTES = 120  # of the disk for a row, beside its key and value
+MAX_READ_ROWS = (
+    8192  # rows whose reads wait for the next commit; further ones keep their priorities
+)
+PENDING_OVERHEAD_BYTES = 400  # of memory for a pending entry, beside its key and value
+ROW_OVERHEAD_BYTES = 120  # of the disk for a row, beside its key and value
 ROW_LOG_BYTES = 6 * 4096  # of SQLite's log for a new row: its pages, and those of a row that goes
 MIN_ROWS = 16  # see `max_rows`
 KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
@@ -96,7 +98,7 @@ class Rows:
 
     index: PackedIndex
     unloaded: set[int] = field(default_factory=set)
-    left_bytes: int = 0  # the disk space that a discarded ledger's files may still take
+    leftover_bytes: int = 0  # the disk space that a discarded ledger's files may still take
 
     def may_have(self, key: bytes, slot: int) -> bool:
         return slot in self.unloaded or self.index.find(key, slot) is not None
@@ -126,14 +128,14 @@ class LedgerTable:
         cleared: The selectors of the deletes under which the disk may still have values.
         expiries: By id, the new expiry of a row, or None to delete it.
         gaps: The slots whose rows are to be marked on disk as possibly outdated.
-        yielding: The ids of the rows held for absent nodes that are to be evicted first.
-        durable: The number of the last commit that the disk is known to have.
-        awaited: The last commit for which another node is delaying its answers.
+        rows_to_evict_first: The ids of the rows held for absent nodes that are to be evicted first.
+        durable_commit: The number of the last commit that the disk is known to have.
+        awaited_commit: The last commit for which another node is delaying its answers.
         suspended: By slot, the rows that are hidden, but may be restored.
         restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
-        hidden_in: The last commit that invalidates rows which were discarded without knowing their
-            keys.
-        resumed_in: The first commit that records the most recent end of a slot's suspension.
+        last_hiding_commit: The last commit that invalidates rows which were discarded without
+            knowing their keys.
+        last_unsuspend_commit: The first commit that records the latest end of a suspension.
         pending: By id, the rows that the disk may lack.
         read: By id, the new usage statistics and eviction priority of the rows that were read.
         deferred: The changes to slots whose index is not loaded yet: by slot and key, a new expiry,
@@ -141,8 +143,8 @@ class LedgerTable:
         wanted: The unloaded slots for which requests wait.
         too_large: The keys, with their slots, that were too large to persist, until the other
             holders are told.
-        former: The rows that a discarded ledger may still have on disk, until the cluster has
-            recorded that it must not be trusted.
+        discarded_rows: The rows that a discarded ledger may still have on disk, until the cluster
+            has recorded that it must not be trusted.
         missing: The valuable rows and parts that may have been lost.
         lifetime: Counts how often the ledger was discarded.
         unloaded: The slots whose index has not been read back from the disk yet.
@@ -167,16 +169,16 @@ class LedgerTable:
 
         # Commit numbers start at 1, so 0 comes before every commit.
         self.commit = 1
-        self.durable = 0
-        self.awaited = 0
-        self.hidden_in = 0
-        self.resumed_in = 0
+        self.durable_commit = 0
+        self.awaited_commit = 0
+        self.last_hiding_commit = 0
+        self.last_unsuspend_commit = 0
 
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
         self.displaced: dict[bytes, int] = {}
         self.too_large: dict[bytes, int] = {}
-        self.former: Rows | None = None
+        self.discarded_rows: Rows | None = None
         self.missing = Missing(budget, hashes)
         self.counts = Counter[str]()
         self._reset()
@@ -194,7 +196,7 @@ class LedgerTable:
         self.pending: dict[int, Put] = {}
         self.expiries: dict[int, tuple[int, float | None]] = {}
         self.gaps: dict[int, int] = {}
-        self.yielding: dict[int, int] = {}
+        self.rows_to_evict_first: dict[int, int] = {}
         self.read: dict[int, tuple[int, float]] = {}
 
         # The progress of loading the index after a restart.
@@ -240,10 +242,10 @@ class LedgerTable:
         self.last_row = found.last_row
         self.last_sent = found.last_row
         self.commit = found.commit + 1
-        self.durable = found.commit
-        self.hidden_in = 0
-        self.awaited = 0
-        self.resumed_in = 0
+        self.durable_commit = found.commit
+        self.last_hiding_commit = 0
+        self.awaited_commit = 0
+        self.last_unsuspend_commit = 0
 
         self._budget.note_ledger(found.size_bytes)
         self._budget.restored()
@@ -252,12 +254,12 @@ class LedgerTable:
 
     def resume(self, durable: int, next_commit: int, slots: Iterable[SlotRows]) -> None:
         """Continue an adopted ledger where an earlier process has left it, with its index."""
-        self.durable = durable
+        self.durable_commit = durable
         self.commit = next_commit
         for rows in slots:
-            self.loaded(rows)
+            self.add_loaded_slot(rows)
 
-    def redo(
+    def requeue_missed_changes(
         self,
         gaps: Iterable[int],
         expiries: Mapping[int, float | None],
@@ -277,7 +279,7 @@ class LedgerTable:
             if expires is None:
                 self.forget(key, slot_of(key))
             else:
-                self.retime(key, slot_of(key), expires + self.index.shift_s)
+                self.set_expiry(key, slot_of(key), expires + self.index.shift_s)
 
         # The saved file has already made these changes durable, so no answer has to wait for them.
         self.dirty = {}
@@ -297,13 +299,13 @@ class LedgerTable:
         self.missing.note_given_up(self.index, self.worths)
 
         # The disk may still have the old rows, so remember them until the cluster distrusts them.
-        self._rows.left_bytes = self._budget.ledger_bytes
-        if self.former is None:
-            self.former = self._rows
+        self._rows.leftover_bytes = self._budget.ledger_bytes
+        if self.discarded_rows is None:
+            self.discarded_rows = self._rows
 
         self.is_open = False
         self.lifetime += 1
-        self.hidden_in = self.commit
+        self.last_hiding_commit = self.commit
         self._reset()
 
     def renumber_rows(self) -> None:
@@ -312,10 +314,10 @@ class LedgerTable:
 
     def note_void(self) -> None:
         """Stop waiting for the disk to remove old values, as no restart would trust them now."""
-        self.former = None
+        self.discarded_rows = None
         self.dirty = {}
         self.cleared = {}
-        self.awaited = 0
+        self.awaited_commit = 0
 
     @property
     def pending_bytes(self) -> int:
@@ -371,7 +373,9 @@ class LedgerTable:
             if with_copied or not self.is_copied(row_id):
                 yield key_hash, address_of(row_id), expires
 
-    def manifests_and(self, namespace: range, slot: int, key_hashes: range) -> Iterator[Picked]:
+    def find_manifests_and_namespace(
+        self, namespace: range, slot: int, key_hashes: range
+    ) -> Iterator[Picked]:
         """Search a range of a slot's key hashes for manifests, and for the rows of a namespace.
 
         Each result covers one leaf of the index, and has the key hash, address and expiry of each
@@ -442,7 +446,7 @@ class LedgerTable:
             self.pending[row_id] = put._replace(worth=new_worth, priority=priority)
 
         may_be_on_disk = row_id & ROW_MASK <= self.last_sent
-        if may_be_on_disk and (row_id in self.read or len(self.read) < MAX_READ):
+        if may_be_on_disk and (row_id in self.read or len(self.read) < MAX_READ_ROWS):
             self.read[row_id] = new_worth, priority
 
     def _compute_priority(self, key: bytes, key_hash: int, worth: int) -> float:
@@ -453,7 +457,7 @@ class LedgerTable:
 
     # --- new entries ------------------------------------------------------------------------------
 
-    def keep(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
+    def persist(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
         """Queue a persistent entry for writing to the ledger, unless it is already there.
 
         Returns:
@@ -506,7 +510,7 @@ class LedgerTable:
         # Rank the row for eviction.
         budget = self._budget
         key_hash, check = self._hashes.hash_and_check(key)
-        stamp = budget.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, budget.limit)
+        stamp = budget.ranking.stamp(size_bytes + ROW_OVERHEAD_BYTES, size_bytes, budget.limit)
         priority = self._compute_priority(key, key_hash, worth)
         if priority < TOKEN_PRIORITY:
             budget.ranking.note_newest(priority)
@@ -527,7 +531,7 @@ class LedgerTable:
             flags,
             value,
         )
-        budget.add_pending(size_bytes + PUT_BYTES)
+        budget.add_pending(size_bytes + PENDING_OVERHEAD_BYTES)
         if len(value) >= CHECKED_BYTES:
             self.versions[row_id] = version
         return row_id
@@ -544,7 +548,7 @@ class LedgerTable:
         elif key not in self.displaced:
             self.counts["not_persisted"] += 1
 
-    def copy_left(self, key: bytes, slot: int) -> None:
+    def note_hot_copy_removed(self, key: bytes, slot: int) -> None:
         """Record that a persistent entry has left the hot tier, and is now only in the ledger."""
         row = self.find(key, slot)
         if row is not None:
@@ -565,7 +569,7 @@ class LedgerTable:
 
     # --- changes ----------------------------------------------------------------------------------
 
-    def due_for(self, keys: Sequence[bytes]) -> int:
+    def commit_needed_for(self, keys: Sequence[bytes]) -> int:
         """Return the commit that makes the changes of these keys or selectors durable, or 0."""
         if not (self.dirty or self.cleared):
             return 0
@@ -577,16 +581,16 @@ class LedgerTable:
         return max(commits, default=0)
 
     @property
-    def last_due(self) -> int:
+    def last_needed_commit(self) -> int:
         """The commit that takes the last changed or hidden row off the disk; 0 if none is left."""
-        last = max((*self.dirty.values(), *self.cleared.values(), self.hidden_in))
-        return last if last > self.durable else 0
+        last = max((*self.dirty.values(), *self.cleared.values(), self.last_hiding_commit))
+        return last if last > self.durable_commit else 0
 
     def forget(self, key: bytes, slot: int) -> None:
         """Delete the key's row, because the key was overwritten or deleted."""
         if self.missing.slots:
             self.missing.note_changed(key, slot)
-        if self.unloaded or self.former:
+        if self.unloaded or self.discarded_rows:
             self._note_unindexed_change(key, slot, None)
 
         number = self.index.remove(key, slot)
@@ -617,11 +621,11 @@ class LedgerTable:
         """Take a row out of the queue for the next commit, if it is there, and free its memory."""
         put = self.pending.pop(row_id, None)
         if put:
-            self._budget.add_pending(-(len(put.key) + len(put.value) + PUT_BYTES))
+            self._budget.add_pending(-(len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES))
 
-    def retime(self, key: bytes, slot: int, expires: float) -> None:
+    def set_expiry(self, key: bytes, slot: int, expires: float) -> None:
         """Give the key's row a new expiry. A row hidden as possibly outdated stays hidden."""
-        if self.unloaded or self.former:
+        if self.unloaded or self.discarded_rows:
             self._note_unindexed_change(key, slot, expires)
 
         row = self.find(key, slot)
@@ -669,16 +673,16 @@ class LedgerTable:
             elif changes[key] is not None:  # a new expiry must not undo an earlier write or delete
                 changes[key] = expires
             self._make_dirty(key)
-        elif self.former and self.former.may_have(key, slot):
+        elif self.discarded_rows and self.discarded_rows.may_have(key, slot):
             self._make_dirty(key)
 
     @property
-    def defers_many(self) -> bool:
+    def has_many_deferred_changes(self) -> bool:
         """Whether so many changes wait for the index to load that writers must pause."""
         return self._deferred_count > MAX_DEFERRED // 2
 
     @property
-    def defers_too_many(self) -> bool:
+    def has_too_many_deferred_changes(self) -> bool:
         """Whether so many changes await the index's loading that their slots must be discarded."""
         return self._deferred_count > MAX_DEFERRED
 
@@ -698,7 +702,7 @@ class LedgerTable:
 
         # If the disk may have matching rows, answers about them must wait for the commit.
         key_hashes = self._hashes.hash_range_of(prefix)
-        ledgers = [rows for rows in (self._rows, self.former) if rows is not None]
+        ledgers = [rows for rows in (self._rows, self.discarded_rows) if rows is not None]
         if any(rows.may_have_any(key_hashes, slots) for rows in ledgers):
             self.cleared[selector] = self.commit
 
@@ -740,7 +744,7 @@ class LedgerTable:
             return False
 
         self._queue_expiry(row_id, UNCHECKED)
-        self.hidden_in = self.commit
+        self.last_hiding_commit = self.commit
         self.versions.pop(row_id, None)
 
         key_in_hot = self._drop_copy(row_id)
@@ -778,7 +782,7 @@ class LedgerTable:
         monotonic_expiry = expires + self.index.shift_s
         self.missing.note_row(slot, leaf.key_hashes[position], worth, monotonic_expiry, cause)
 
-    def doubt(self, slots: Iterable[int]) -> set[int]:
+    def hide_as_unchecked(self, slots: Iterable[int]) -> set[int]:
         """Hide the rows of these slots as possibly outdated. Return the slots that may have any."""
         slots_with_rows = self.index.leaves.keys() | self.unloaded | self.suspended.keys()
         doubted_slots = slots_with_rows & set(slots)
@@ -793,7 +797,7 @@ class LedgerTable:
             self.restoring.pop(slot, None)
             self.index.doubt(slot)
             self.gaps[slot] = self.commit
-            self.hidden_in = self.commit
+            self.last_hiding_commit = self.commit
             self._deferred_count -= len(self.deferred.pop(slot, ()))
         return doubted_slots
 
@@ -816,9 +820,9 @@ class LedgerTable:
 
     def note_awaited(self, commit: int) -> None:
         """Record that another node delays its answers until this commit is on the disk."""
-        self.awaited = max(self.awaited, commit)
+        self.awaited_commit = max(self.awaited_commit, commit)
 
-    def hold_all_keys(self) -> None:
+    def delay_all_answers(self) -> None:
         """Delay the answers about all keys until the next commit is on the disk."""
         self.cleared[b""] = self.commit
 
@@ -857,10 +861,12 @@ class LedgerTable:
 
     def _hide_suspended(self, slot: int) -> None:
         """Hide the rows of a suspended slot, and save their expiries for when they are restored."""
-        self.suspended[slot].remember(self.index.leaves.get(slot, ()))
+        self.suspended[slot].save_expiries(self.index.leaves.get(slot, ()))
         self.index.doubt(slot)
 
-    def judge_suspended(self, slot: int, missed: ChangedKeys | None, *, are_needed: bool) -> None:
+    def decide_on_suspended_rows(
+        self, slot: int, missed: ChangedKeys | None, *, are_needed: bool
+    ) -> None:
         """Decide on a slot's suspended rows, by the owner's log of changes.
 
         Args:
@@ -868,14 +874,16 @@ class LedgerTable:
             missed: The changes since the rows were suspended; None if the log may not have all.
             are_needed: The owner lacks entries. Otherwise a backfill keeps or brings all rows.
         """
-        if self.suspended[slot].judge(missed, are_needed=are_needed):
+        if self.suspended[slot].decide_restoration(missed, are_needed=are_needed):
             self.restoring[slot] = None
 
     def restore_next(self, slot: int) -> None:
         """Put a slot at the head of ``restoring``, because a request waits for its rows."""
         self.restoring.move_to_end(slot, last=False)
 
-    def show(self, slot: int, ended: Iterable[int], doubtful: Iterable[int] = ()) -> None:
+    def unhide_unchanged_rows(
+        self, slot: int, ended: Iterable[int], doubtful: Iterable[int] = ()
+    ) -> None:
         """Unhide a slot's persistent entries whose keys have not changed; delete the rest.
 
         Args:
@@ -889,7 +897,7 @@ class LedgerTable:
         deleted_numbers = {id_at(address) & ROW_MASK for address in ended}
         doubtful_numbers = {id_at(address) & ROW_MASK for address in doubtful}
 
-        for leaf, position, expires in suspension.unchanged(leaves, deleted_numbers):
+        for leaf, position, expires in suspension.unchanged_rows(leaves, deleted_numbers):
             if leaf.locations[position] & ROW_MASK in doubtful_numbers:
                 self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
             else:
@@ -898,20 +906,20 @@ class LedgerTable:
         del self.restoring[slot]
         self._delete_unchecked(slot)
 
-    def give_up(self, slots: Iterable[int]) -> None:
+    def delete_suspended_rows(self, slots: Iterable[int]) -> None:
         """Delete these slots' hidden entries that were kept in the hope of restoring them.
 
         Slots whose restoration is already scheduled are left alone.
         """
         abandoned_slots = (self.suspended.keys() & slots) - self.restoring.keys()
-        self.doubt(abandoned_slots & self.unloaded)
+        self.hide_as_unchecked(abandoned_slots & self.unloaded)
 
         for slot in abandoned_slots - self.unloaded:
             suspension = self.suspended[slot]
-            if suspension.is_refused:
+            if suspension.is_unverifiable:
                 # The owner is missing entries, so these rows may have been the last copies.
                 leaves = self.index.leaves.get(slot, ())
-                for leaf, position, expires in suspension.unchanged(leaves):
+                for leaf, position, expires in suspension.unchanged_rows(leaves):
                     self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
                     self.has_kept_rows = False
             self._delete_unchecked(slot)
@@ -922,19 +930,19 @@ class LedgerTable:
         Both changes reach the disk in the same commit.
         """
         del self.suspended[slot]
-        self.resumed_in = self.commit
+        self.last_unsuspend_commit = self.commit
         for key_hash, number in self.index.unchecked(slot):
             self.index.pop(slot, key_hash, number)
             self._release_row(slot << ROW_BITS | number)
-            self.hidden_in = self.commit
+            self.last_hiding_commit = self.commit
 
     # --- the disk's answers -----------------------------------------------------------------------
 
-    def want(self, slots: Iterable[int]) -> None:
+    def request_loading(self, slots: Iterable[int]) -> None:
         """Have the index of these unloaded slots loaded first, because requests wait for it."""
         self.wanted.update(slots)
 
-    def loaded(self, rows: SlotRows) -> None:
+    def add_loaded_slot(self, rows: SlotRows) -> None:
         """Add a slot's index as read from the disk, and apply the changes deferred until now."""
         slot = rows.slot
         self.unloaded.remove(slot)
@@ -957,10 +965,10 @@ class LedgerTable:
             if expires is None:
                 self.forget(key, slot)
             else:
-                self.retime(key, slot, expires)
+                self.set_expiry(key, slot, expires)
 
     def unload(self) -> list[SlotRows]:
-        """Drop the uncommitted rows, and export the index for the next process (see `loaded`)."""
+        """Drop the uncommitted rows, and export the index for the next process to load."""
         for put in list(self.pending.values()):
             self.forget(put.key, put.id >> ROW_BITS)
 
@@ -988,7 +996,7 @@ class LedgerTable:
 
         # Save suspended rows with their real expiries. The ledger's header will hide them again.
         if slot in self.suspended:
-            for leaf, position, expires in self.suspended[slot].unchanged(leaves):
+            for leaf, position, expires in self.suspended[slot].unchanged_rows(leaves):
                 leaf.expiries[position] = expires
 
         columns_by_leaf = [leaf.columns for leaf in leaves]
@@ -1010,24 +1018,24 @@ class LedgerTable:
                 return puts
 
             puts.append(put)
-            remaining_bytes -= len(put.key) + len(put.value) + PUT_BYTES
+            remaining_bytes -= len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES
 
         self.last_sent = self.last_row
         return puts
 
-    def sent(self, reads: int, *, may_evict: bool) -> None:
+    def note_commit_sent(self, reads: int, *, may_evict: bool) -> None:
         """Record that a commit was sent, which included the first ``reads`` items of ``read``."""
         self.commit += 1
         self.read = dict(islice(self.read.items(), reads, None))
         self.is_evicting = may_evict
 
-    def answered(self) -> None:
+    def note_commit_answered(self) -> None:
         """Record that no commit is under way any more, whether it has succeeded or not."""
         self.is_evicting = False
 
-    def committed(self, number: int) -> None:
+    def note_committed(self, number: int) -> None:
         """Forget the pending changes that the commit sent last has made durable."""
-        self.durable = number
+        self.durable_commit = number
 
         written_ids = [row_id for row_id in self.pending if row_id & ROW_MASK <= self.last_sent]
         for row_id in written_ids:
@@ -1044,11 +1052,11 @@ class LedgerTable:
             if commit > number
         }
         self.gaps = {slot: commit for slot, commit in self.gaps.items() if commit > number}
-        self.yielding = {
-            row_id: commit for row_id, commit in self.yielding.items() if commit > number
+        self.rows_to_evict_first = {
+            row_id: commit for row_id, commit in self.rows_to_evict_first.items() if commit > number
         }
 
-    def removed(self, id: int, key_hash: int) -> tuple[float, bytes]:
+    def note_removed_by_disk(self, id: int, key_hash: int) -> tuple[float, bytes]:
         """Remove from the index a row that the disk has evicted or swept.
 
         Returns:

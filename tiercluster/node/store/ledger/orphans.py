@@ -30,7 +30,12 @@ from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
-from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_PAUSE_S, Collector
+from tiercluster.node.store.parts.collector import (
+    BUSY_PAUSE_S,
+    BUSY_PERIOD_S,
+    QUIET_PAUSE_S,
+    Collector,
+)
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.node.store.tables.packed_index import Picked
 from tiercluster.operations.parts import Part, manifest_in
@@ -107,7 +112,7 @@ class Orphans(Job):
         The more such entries the last page had, the shorter the pause. So the search keeps up with
         any rate of evictions, and costs little without any.
         """
-        pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
+        pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_PERIOD_S else QUIET_PAUSE_S
         return pause_s / (1 + self._retired_in_last_page)
 
     # --- reading ----------------------------------------------------------------------------------
@@ -149,7 +154,9 @@ class Orphans(Job):
         for slot in range(first_slot, SLOTS):
             if is_owned[slot] and slot in ledger.index.leaves:
                 key_hashes = ALL_KEY_HASHES[first_hash:] if slot == first_slot else ALL_KEY_HASHES
-                for candidates in ledger.manifests_and(catalog_hashes, slot, key_hashes):
+                for candidates in ledger.find_manifests_and_namespace(
+                    catalog_hashes, slot, key_hashes
+                ):
                     yield slot, candidates
 
     def _read_page(self, page: list[NeedsFetch], now: float) -> None:
@@ -194,7 +201,7 @@ class Orphans(Job):
             if manifest:
                 rows_by_first_part[manifest.part(row.key, 0)] = row
 
-        gone_parts = yield from self.collector.gone(list(rows_by_first_part))
+        gone_parts = yield from self.collector.find_gone_parts(list(rows_by_first_part))
         return [
             _Orphan(part.key, rows_by_first_part[part].version, MANIFEST_KEPT_S)
             for part in gone_parts

@@ -18,7 +18,7 @@ from tiercluster.operations.selectors import prefix_of
 
 from .suspended import Suspension
 
-TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
+ROWS_PER_TURN = 8192  # restored in one turn, and the rest of their slot
 
 _NO_SLOT = -1
 
@@ -51,7 +51,7 @@ class Restorer(Job):
             return
 
         restored_rows = 0
-        while restored_rows < TURN_ROWS:
+        while restored_rows < ROWS_PER_TURN:
             suspension = self._select_slot()
             if suspension is None:
                 return
@@ -120,11 +120,11 @@ class Restorer(Job):
         for address, head in self._heads.items():
             if not isinstance(head, Record):  # without its key, the row cannot be verified
                 doubtful_addresses.append(address)
-            elif changed.surely_clears(head.key, head.version):
+            elif changed.is_certainly_deleted(head.key, head.version):
                 deleted_addresses.append(address)
-            elif changed.clears(head.key, head.version):
+            elif changed.may_be_deleted(head.key, head.version):
                 doubtful_addresses.append(address)
-        self._ledger_index.show(self._slot, deleted_addresses, doubtful_addresses)
+        self._ledger_index.unhide_unchanged_rows(self._slot, deleted_addresses, doubtful_addresses)
 
         slots = (self._slot,)
         self._completeness.note_known(slots)

@@ -85,10 +85,10 @@ class ChangedKeys:
         """Shorten the list of deleted prefixes by merging similar ones into a common prefix."""
         self.prefixes = dict(_merge_similar_prefixes(tuple(sorted(self.prefixes.items()))))
 
-    def surely_clears(self, key: bytes, version: int) -> bool:
+    def is_certainly_deleted(self, key: bytes, version: int) -> bool:
         """Return whether a prefix delete has certainly removed this entry.
 
-        Unlike `clears`, this ignores merged prefixes, under which some keys may have survived.
+        Unlike `may_be_deleted`, this ignores merged prefixes, under which some keys may survive.
         """
         return any(
             version <= highest and selects(selector, key)
@@ -96,7 +96,7 @@ class ChangedKeys:
             if highest != ANY_VERSION
         )
 
-    def clears(self, key: bytes, version: int) -> bool:
+    def may_be_deleted(self, key: bytes, version: int) -> bool:
         """Return whether a recorded prefix delete covers this version of the key."""
         deleted = self.prefixes.items()
         return any(version <= highest and selects(selector, key) for selector, highest in deleted)
@@ -170,14 +170,14 @@ class Suspension:
         changed: The keys whose rows must not be restored.
         hidden: Copies of the index's locations and expiries from before the rows were hidden, the
             oldest first.
-        is_refused: The slot's owner lacks entries, but cannot tell which keys have changed, so
+        is_unverifiable: The slot's owner lacks entries, but cannot tell which keys have changed, so
             these rows cannot be restored.
     """
 
     baseline: Baseline
     changed: ChangedKeys = field(default_factory=ChangedKeys)
     hidden: list[tuple[array[int], array[float]]] = field(default_factory=list)
-    is_refused: bool = False
+    is_unverifiable: bool = False
 
     def note(self, changes: ChangedKeys) -> None:
         """Record more changed keys and deleted prefixes, whose entries must not be restored.
@@ -188,21 +188,21 @@ class Suspension:
         if len(self.changed.prefixes) > MAX_PREFIXES:
             self.changed.merge_prefixes()
 
-    def judge(self, missed: ChangedKeys | None, *, are_needed: bool) -> bool:
-        """Return whether to restore the rows. See `LedgerTable.judge_suspended`."""
-        self.is_refused = missed is None
+    def decide_restoration(self, missed: ChangedKeys | None, *, are_needed: bool) -> bool:
+        """Return whether to restore the rows. See `LedgerTable.decide_on_suspended_rows`."""
+        self.is_unverifiable = missed is None
         if missed is None or not are_needed:
             return False
         self.note(missed)
         return True
 
-    def remember(self, leaves: Iterable[Leaf]) -> None:
+    def save_expiries(self, leaves: Iterable[Leaf]) -> None:
         """Save the expiries of rows that are about to be hidden."""
         for leaf in leaves:
             if leaf.expiries.count(UNCHECKED) < len(leaf.expiries):
                 self.hidden.append((leaf.locations[:], leaf.expiries[:]))
 
-    def unchanged(
+    def unchanged_rows(
         self, leaves: Iterable[Leaf], ended: Container[int] = ()
     ) -> Iterator[tuple[Leaf, int, float]]:
         """Yield the leaf, position and former expiry of each hidden row whose key is unchanged.

@@ -229,7 +229,7 @@ class RowWorths:
             rows[position] ^= _LACKS_COPY
             self.lacking.add(id >> ROW_BITS, rows[position] & MAX_WORTH, -1)
 
-    def doubt_copies(self, slot: int) -> None:
+    def mark_slot_lacking(self, slot: int) -> None:
         """Mark a slot's costly or often-read entries as possibly missing on another replica."""
         rows = self._slots.get(slot, _NO_ROWS)
         for position in range(len(rows)):

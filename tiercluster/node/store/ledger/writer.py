@@ -1,7 +1,7 @@
 """Commits a node's persistent entries to its on-disk ledger, and delays answers until then.
 
 One command is under way at a time, so the changes that come meanwhile share the next fsync. A
-commit begins at once if an answer waits for it, and otherwise after at most BATCH_S.
+commit begins at once if an answer waits for it, and otherwise after at most COMMIT_INTERVAL_S.
 
 Each commit has a *header* with the map under which the ledger is complete. The next process trusts
 the ledger unless its own map *voids* that header (`TierMap.releases_ledger`). That is how the
@@ -55,22 +55,24 @@ from tiercluster.values.serialization import PERSISTENT
 from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, Commit, Committed, FoundLedger, SlotRows
 from .ledger_table import MAX_LAG_BYTES, MAX_PENDING_BYTES
 
-BATCH_S = 0.2  # between two commits for which nobody waits
+COMMIT_INTERVAL_S = 0.2  # between two commits for which nobody waits
 MAX_RESTING_BYTES = 2**16  # with more changes pending, a commit may soon be due for their size
 MAX_LAG_S = 0.6  # writers of new keys wait while a commit has been under way for longer
-ROW_S = 0.0005  # added to a commit's deadline for each row
+EXTRA_TIME_PER_ROW_S = 0.0005  # added to a commit's deadline for each row
 PAUSE_S = 0.1  # after a failure
 TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
-SWEEP_S = 5.0  # expired rows wait this long, so that they are removed in batches
+SWEEP_DELAY_S = 5.0  # expired rows wait this long, so that they are removed in batches
 SWEPT_BYTES = 2**18  # of given-up rows in one commit, while clients wait
 ROOMY_SHARE = 0.85  # of its room; a larger ledger sweeps at full speed
-COMMIT_SHARE = 32  # a commit adds 1 / COMMIT_SHARE of a disk that is short of space
-MAX_COMMIT_SHARE = 10  # and this share of any other
+SHORT_DISK_COMMIT_DIVISOR = (
+    32  # a commit adds 1 / SHORT_DISK_COMMIT_DIVISOR of a disk that is short of space
+)
+COMMIT_DIVISOR = 10  # and this share of any other
 CLOCK_STEP_S = 0.5  # of the wall clock; a larger one is recorded at once
 MAX_HELD = 2**14  # answers that wait for a commit
 MAX_HELD_BYTES = 64 * 2**20  # of their bodies
-HELD_S = 30.0  # for a request without a deadline
-LAST_ROW = ROW_MASK - 2**32  # 68 billion writes; then the ledger is replaced by a new one
+DEFAULT_HOLD_S = 30.0  # for a request without a deadline
+MAX_ROW_NUMBER = ROW_MASK - 2**32  # 68 billion writes; then the ledger is replaced by a new one
 
 _COMMIT_COUNTER_BITS = 30  # of a commit's number, below the hash of the process's id
 _REQUESTS_ABOUT_ALL_KEYS = Kind.SCAN, Kind.DELETE_PREFIX
@@ -271,7 +273,7 @@ class LedgerWriter(Job):
     def commits_on_disk(self) -> tuple[int, int]:
         """The range of numbers that the disk's last commit may have; empty without a ledger."""
         if self._exists_on_disk:
-            return self._table.durable, self._table.commit
+            return self._table.durable_commit, self._table.commit
         return self._found_commits
 
     @property
@@ -308,7 +310,7 @@ class LedgerWriter(Job):
             not self.store.is_disk_writable
             or self._is_bypassed
             or self._failure_count > 0
-            or self._table.former is not None
+            or self._table.discarded_rows is not None
         )
 
     def _should_bypass(self, now: float) -> bool:
@@ -331,7 +333,7 @@ class LedgerWriter(Job):
         if self._header_map is None or self.state is not LedgerState.FAILING:
             return 0
 
-        were_rows_discarded = self._table.former is not None
+        were_rows_discarded = self._table.discarded_rows is not None
         if were_rows_discarded:
             return self._header_map.version
         if self._has_last_copies_in_service:
@@ -367,7 +369,7 @@ class LedgerWriter(Job):
     @property
     def _is_awaited_elsewhere(self) -> bool:
         """Whether the answers of a key's owner are waiting for a commit of this replica."""
-        return self._table.awaited > self._table.durable
+        return self._table.awaited_commit > self._table.durable_commit
 
     def declines_fill(self, key: bytes, slot: int) -> bool:
         """Return whether to refuse a recomputed value, to protect last copies on a failing disk.
@@ -411,11 +413,11 @@ class LedgerWriter(Job):
         is_needed = self.is_urgent or self.store.is_sealed or self._budget.wanted_bytes
         if is_needed or self._table.pending_bytes > MAX_RESTING_BYTES:
             return -inf
-        return self._sent_at + BATCH_S
+        return self._sent_at + COMMIT_INTERVAL_S
 
     # --- answers ----------------------------------------------------------------------------------
 
-    def holds(self, origin: Origin, answer: Answer, now: float) -> bool:
+    def delay_until_committed(self, origin: Origin, answer: Answer, now: float) -> bool:
         """Delay the answer to a request, if it must wait until changes are committed to disk.
 
         Returns:
@@ -430,7 +432,7 @@ class LedgerWriter(Job):
         if not must_wait:
             return False
 
-        wait_until = origin.deadline or now + HELD_S
+        wait_until = origin.deadline or now + DEFAULT_HOLD_S
         if not is_needed_for_safety:
             # The delay only slows the writer down, so use at most half of its remaining time.
             commit = self._table.commit
@@ -454,9 +456,9 @@ class LedgerWriter(Job):
         # 3. The power fails. After the start B reads the value that it has seen gone.
         table = self._table
         if origin.kind not in _REQUESTS_ABOUT_ALL_KEYS:
-            return table.due_for(origin.keys)
+            return table.commit_needed_for(origin.keys)
         # These answers also show the absence of rows that were discarded without their keys.
-        return table.last_due
+        return table.last_needed_commit
 
     def _must_slow_down(self, origin: Origin, now: float) -> bool:
         """Return whether to delay a persistent write's answer, because disk commits are lagging."""
@@ -475,7 +477,7 @@ class LedgerWriter(Job):
 
     @property
     def is_shrinking(self) -> bool:
-        return self._exists_on_disk and self._shrink_commit > self._table.durable
+        return self._exists_on_disk and self._shrink_commit > self._table.durable_commit
 
     def _release_answers(self, now: float) -> None:
         """Send the held answers that need not wait any longer, or whose time has run out."""
@@ -485,7 +487,7 @@ class LedgerWriter(Job):
         is_lagging = self._budget.is_short and self._table.pending_bytes > MAX_LAG_BYTES
 
         for held in held_answers:
-            is_committed = held.commit <= self._table.durable
+            is_committed = held.commit <= self._table.durable_commit
             if held.is_needed:
                 may_send = is_committed or not rules.is_trusted
                 is_out_of_time = now > held.until and now > held.origin.waits_until
@@ -546,7 +548,7 @@ class LedgerWriter(Job):
         if self._held:
             self._release_answers(now)
 
-        must_wait = self._is_sending or now < self._pause_until or table.former is not None
+        must_wait = self._is_sending or now < self._pause_until or table.discarded_rows is not None
         if may_use_disk and not must_wait:
             self._send_next_command(now)
 
@@ -581,16 +583,19 @@ class LedgerWriter(Job):
     def _enforce_limits(self) -> None:
         """Discard what has outgrown its limit, and stop tracking changes to a distrusted ledger."""
         table = self._table
-        if table.defers_too_many:
+        if table.has_too_many_deferred_changes:
             self.store.give_up_unloaded(list(table.deferred))
 
-        if table.last_row > LAST_ROW:  # row numbers are running out, so start a new ledger
+        if table.last_row > MAX_ROW_NUMBER:  # row numbers are running out, so start a new ledger
             self.store.lose(None, "tier_lost", table.count)
             self.store.abandon_ledger()
             table.renumber_rows()
 
         is_waiting_for_disk = (
-            table.former or table.dirty or table.cleared or table.awaited > table.durable
+            table.discarded_rows
+            or table.dirty
+            or table.cleared
+            or table.awaited_commit > table.durable_commit
         )
         if is_waiting_for_disk and not self._rules.is_trusted:
             table.note_void()
@@ -602,7 +607,7 @@ class LedgerWriter(Job):
             return True
 
         is_closing = self.store.is_sealed
-        if now < self._sent_at + BATCH_S and not is_closing:
+        if now < self._sent_at + COMMIT_INTERVAL_S and not is_closing:
             return False
         if self._has_changes_to_commit():
             return True
@@ -621,7 +626,9 @@ class LedgerWriter(Job):
         if self._held or is_batch_full or needs_new_header or must_retry:
             return True
 
-        must_free_space = self._is_too_large(now) or self.is_shrinking or bool(table.yielding)
+        must_free_space = (
+            self._is_too_large(now) or self.is_shrinking or bool(table.rows_to_evict_first)
+        )
         return must_free_space or self._is_awaited_elsewhere
 
     def _has_changes_to_commit(self) -> bool:
@@ -632,7 +639,7 @@ class LedgerWriter(Job):
         if table.read and self.store.is_sealed:
             return True
         # Until the restoration of hidden rows is committed, a crash would hide them again.
-        if table.resumed_in > table.durable:
+        if table.last_unsuspend_commit > table.durable_commit:
             return True
         # A key is dirty without having a row if it changed before its slot's index was loaded.
         if table.pending or table.cleared or table.dirty:
@@ -644,7 +651,7 @@ class LedgerWriter(Job):
     def _is_maintenance_due(self, now: float) -> bool:
         """Return whether to commit only to remove dead rows, or to record a jump of the clock."""
         first_expiry = self._last_result.earliest + self._table.index.shift_s
-        if first_expiry < now - GRACE_S - SWEEP_S:
+        if first_expiry < now - GRACE_S - SWEEP_DELAY_S:
             return True
         if self._has_rows_to_sweep and self._sweep_throttle.allows(now):
             return True
@@ -676,7 +683,7 @@ class LedgerWriter(Job):
             return False
         if self._budget.ledger_bytes <= self._size_limit(is_growing=False):
             return False
-        return lowest_row_rank <= self.store.parts.lowest(now)
+        return lowest_row_rank <= self.store.parts.lowest_rank(now)
 
     @property
     def _max_put_bytes(self) -> int:
@@ -686,7 +693,7 @@ class LedgerWriter(Job):
         would push out older ones however valuable those are. On a disk that is short of space,
         SQLite's write-ahead log also needs room for the whole commit, beside the database.
         """
-        share = COMMIT_SHARE if self._budget.is_short else MAX_COMMIT_SHARE
+        share = SHORT_DISK_COMMIT_DIVISOR if self._budget.is_short else COMMIT_DIVISOR
         return min(self._budget.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
     def _commit(self, now: float) -> None:
@@ -698,7 +705,7 @@ class LedgerWriter(Job):
         commit = self._build_commit(now)
 
         is_too_large = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
-        table.sent(len(commit.read), may_evict=is_too_large or bool(commit.yielding))
+        table.note_commit_sent(len(commit.read), may_evict=is_too_large or bool(commit.yielding))
         self._sent_at = now
         self._wall_offset_s = self.wall.offset_s
 
@@ -706,7 +713,7 @@ class LedgerWriter(Job):
         data, values = commit.encode()
         row_count = len(commit.puts) + len(commit.expiries) + len(commit.read)
         size_bytes = len(data) + sum(len(value) for value in values)
-        extra_time_s = row_count * ROW_S + size_bytes / SLOWEST_BYTES_PER_S
+        extra_time_s = row_count * EXTRA_TIME_PER_ROW_S + size_bytes / SLOWEST_BYTES_PER_S
 
         command = partial(ColdCommit, data=data, values=values)
         self._send(command, now, commit_number=commit.number, extra_time_s=extra_time_s)
@@ -726,21 +733,21 @@ class LedgerWriter(Job):
             gaps=list(table.gaps),
             puts=puts,
             expiries={row_id: expires for row_id, (_, expires) in table.expiries.items()},
-            parts=parts.records(table.commit),
+            parts=parts.records_for_commit(table.commit),
             read=dict(islice(table.read.items(), table.max_rows)),
             # What the disk may remove.
             spared=list(self.store.unchecked),
             expired_before=now - GRACE_S - table.index.shift_s,
             max_bytes=self._size_limit(is_growing=bool(puts)),
-            evicts_below=parts.lowest(now),
+            evicts_below=parts.lowest_rank(now),
             oldest_newcomer=ranking.oldest_newcomer(self._budget.limit, self._budget.wanted_bytes),
             ranking=(ranking.clock, ranking.written, ranking.newest),
             kept_tokens=kept_tokens(self._budget.limit),
             max_rows=table.max_rows,
-            is_retry=table.commit > table.durable + 1,
+            is_retry=table.commit > table.durable_commit + 1,
             shrinks=self.is_shrinking,
             max_swept_bytes=self._allot_sweep(now),
-            yielding=list(table.yielding),
+            yielding=list(table.rows_to_evict_first),
         )
 
     def _allot_sweep(self, now: float) -> int | None:
@@ -813,7 +820,7 @@ class LedgerWriter(Job):
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_sending = False
-            table.answered()
+            table.note_commit_answered()
             self._overdue_at = inf
 
             is_same_ledger = table.lifetime == lifetime_when_sent  # it was not discarded meanwhile
@@ -834,7 +841,7 @@ class LedgerWriter(Job):
             self._handle_committed(commit_number, Committed(*result), now)
             return
         for slot_rows in result:
-            self._table.loaded(SlotRows(*slot_rows))
+            self._table.add_loaded_slot(SlotRows(*slot_rows))
 
     def _handle_failure(self, failure: Failure, operation: FailedOperation, now: float) -> None:
         """Pause after a failed commit or load, and take the disk out of service if it is broken."""
@@ -860,10 +867,10 @@ class LedgerWriter(Job):
         self.recovery.succeeded(COLD, is_write=True, now=now)
 
         # Forget the changes that are durable now.
-        extra_copy_ids = table.yielding
-        table.committed(number)
+        extra_copy_ids = table.rows_to_evict_first
+        table.note_committed(number)
         self.on_settled()
-        self.store.parts.recorded(number)
+        self.store.parts.note_records_committed(number)
 
         # Follow the evictions that the disk has made.
         self._budget.ranking.age(result.clock)
@@ -879,7 +886,7 @@ class LedgerWriter(Job):
         # Swept rows had expired or were hidden. If one is live, a version check has confirmed it
         # while the commit was under way, and its slot is now incomplete.
         for row_id, key_hash, _ in result.swept:
-            expires, _ = table.removed(row_id, key_hash)
+            expires, _ = table.note_removed_by_disk(row_id, key_hash)
             if expires > now:
                 self.store.completeness.lose((row_id >> ROW_BITS,))
 
@@ -898,7 +905,7 @@ class LedgerWriter(Job):
         store = self.store
         slot = row_id >> ROW_BITS
         worth = self._table.worths.get(row_id)
-        expires, key_in_hot = self._table.removed(row_id, key_hash)
+        expires, key_in_hot = self._table.note_removed_by_disk(row_id, key_hash)
         is_live = expires > now
 
         # The copy in hot stays if the disk is short of space, or if the copy was read recently.
@@ -977,7 +984,7 @@ class LedgerWriter(Job):
             if self._has_backlog:
                 self._displaced_throttle.spend(work_of(len(outcome.value), entries=1), now)
             is_in_hot = outcome.tier_index == HOT
-            is_in_ledger = table.keep(outcome.record(key), slot, outcome.expires, is_in_hot)
+            is_in_ledger = table.persist(outcome.record(key), slot, outcome.expires, is_in_hot)
             if is_in_ledger:
                 self.store.packed.forget(key, slot)  # warm and the log no longer need the entry
             table.note_hits(key, slot, hits)

@@ -48,15 +48,19 @@ from .files import PartFiles
 from .part_table import LargeValue, PartTable
 from .replicator import Replicator
 
-ROUND_VALUES = 128  # in a sample, and checked at once
+VALUES_PER_ROUND = 128  # in a sample, and checked at once
 MAX_SUSPECTS = 1024  # new values that one round checks, and as many deleted ones
-GARBAGE_SHARE = 16  # a sample is clean if at most 1 / GARBAGE_SHARE of its bytes have ended
+CLEAN_SAMPLE_DIVISOR = (
+    16  # a sample is clean if at most 1 / CLEAN_SAMPLE_DIVISOR of its bytes have ended
+)
 MAX_CLEAN_CHANGES = 512  # parts that may come or go before another sample is due
-BUSY_PAUSE_S = 1.0  # between two rounds, for BUSY_S after a change
+BUSY_PAUSE_S = 1.0  # between two rounds, for BUSY_PERIOD_S after a change
 QUIET_PAUSE_S = 10.0  # between two rounds otherwise
-BUSY_S = 60.0  # after a part has come or gone
-READER_S = 5.0  # for which a value stays after a read, so that an overwrite does not cut it short
-SOUGHT_PARTS = 2  # parts of a value that are looked for in a round
+BUSY_PERIOD_S = 60.0  # after a part has come or gone
+READER_GRACE_S = (
+    5.0  # for which a value stays after a read, so that an overwrite does not cut it short
+)
+SPOT_CHECKED_PARTS = 2  # parts of a value that are looked for in a round
 
 
 class InspectedEntry(NamedTuple):
@@ -112,7 +116,7 @@ class Collector:
         self._ticked_at = now
         table = self.table
 
-        removable_values = [value for value in table.ended if now >= value.read_at + READER_S]
+        removable_values = [value for value in table.ended if now >= value.read_at + READER_GRACE_S]
         for value in removable_values:
             table.remove_value(value)
 
@@ -121,12 +125,12 @@ class Collector:
             self._changed_at = now
 
         # Rounds follow faster after recent changes, and if the last sample had much garbage.
-        pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
-        pause_s /= 1 + int(GARBAGE_SHARE * self._garbage_share)
+        pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_PERIOD_S else QUIET_PAUSE_S
+        pause_s /= 1 + int(CLEAN_SAMPLE_DIVISOR * self._garbage_share)
         if self._routine_task.is_idle and table.values and now >= self._routine_task.now + pause_s:
             self._routine_task.start(self._run_routine_round(), now)
 
-    def has_looked(self, since: float, now: float) -> bool:
+    def collect_until_clean(self, since: float, now: float) -> bool:
         """Return whether a collection that began at ``since`` or later has found no garbage.
 
         If not, begin one. Live values are evicted only after such a round. Among many values, a
@@ -139,7 +143,7 @@ class Collector:
             self._urgent_task.start(self._run_urgent_round(now), now)
         return self._clean_since >= since
 
-    def looking_s(self, now: float) -> float:
+    def urgent_round_duration_s(self, now: float) -> float:
         """Return how long the current urgent collection has been running; 0 if there is none."""
         return 0.0 if self._urgent_task.is_idle else now - self._urgent_began_at
 
@@ -197,10 +201,10 @@ class Collector:
         sample_bytes = sum([value.size_bytes for value in sample])
         self._garbage_share = garbage_bytes / max(sample_bytes, 1)
 
-        is_clean = GARBAGE_SHARE * self._garbage_share <= 1
+        is_clean = CLEAN_SAMPLE_DIVISOR * self._garbage_share <= 1
         if is_clean:
-            unsampled_count = len(table.values) - ROUND_VALUES
-            allowed_changes = min(unsampled_count // GARBAGE_SHARE, MAX_CLEAN_CHANGES)
+            unsampled_count = len(table.values) - VALUES_PER_ROUND
+            allowed_changes = min(unsampled_count // CLEAN_SAMPLE_DIVISOR, MAX_CLEAN_CHANGES)
             self._clean_until = table.changes + allowed_changes
         else:
             self._clean_until = 0
@@ -222,8 +226,8 @@ class Collector:
     def _check_pages(self, values: Iterable[LargeValue]) -> Steps[None]:
         """Check each of these values once, in batches, except those known to be garbage."""
         live_values = [value for value in dict.fromkeys(values) if value not in self.table.ended]
-        for start in range(0, len(live_values), ROUND_VALUES):
-            yield from self._check(live_values[start : start + ROUND_VALUES])
+        for start in range(0, len(live_values), VALUES_PER_ROUND):
+            yield from self._check(live_values[start : start + VALUES_PER_ROUND])
 
     def _check(self, values: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
         """Mark the unreadable values as garbage. Return the live ones, with their manifests."""
@@ -269,7 +273,7 @@ class Collector:
             if lease is None:
                 table.note_finished(uploads_by_lease_key[key])
 
-        return {value for value in values if value.is_finished or value in table.committed}
+        return {value for value in values if value.is_finished or value in table.with_stored_manifest}
 
     def _is_leased_here(self, value: LargeValue) -> bool:
         """Return whether the upload lease that came with the value's parts is still running.
@@ -281,7 +285,9 @@ class Collector:
 
     def _end_values_with_lost_parts(self, parts: list[Part]) -> Steps[None]:
         """Search the cluster for these parts, and mark a value as lost if one is nowhere."""
-        lost_parts = yield from self.nowhere(parts, (PartState.ABSENT, PartState.NO_DISK))
+        lost_parts = yield from self.find_parts_on_no_member(
+            parts, (PartState.ABSENT, PartState.NO_DISK)
+        )
         for part in lost_parts:
             value = self.table.values.get(part.id)
             if value is None:  # its local parts have gone meanwhile, which `Losses` investigates
@@ -293,7 +299,7 @@ class Collector:
                 self.missing.lose(cause)
             self.end(part.id, "large_values_lost")
 
-    def gone(self, parts: list[Part]) -> Steps[list[Part]]:
+    def find_gone_parts(self, parts: list[Part]) -> Steps[list[Part]]:
         """Return those of these parts that are permanently gone.
 
         A part is gone if a member knows that its value was deleted, replaced or lost. It is also
@@ -301,7 +307,9 @@ class Collector:
         """
         has_ended = self.table.has_ended
         parts_to_search = [part for part in parts if not has_ended(part.id)]
-        parts_found_nowhere = yield from self.nowhere(parts_to_search, (PartState.ABSENT,))
+        parts_found_nowhere = yield from self.find_parts_on_no_member(
+            parts_to_search, (PartState.ABSENT,)
+        )
         is_own_disk_usable = self.files.takes_parts
         return [
             part
@@ -309,7 +317,9 @@ class Collector:
             if has_ended(part.id) or (is_own_disk_usable and part in parts_found_nowhere)
         ]
 
-    def nowhere(self, parts: list[Part], lacks: Container[int]) -> Steps[list[Part]]:
+    def find_parts_on_no_member(
+        self, parts: list[Part], lacks: Container[int]
+    ) -> Steps[list[Part]]:
         """Ask all members for these parts, and return those that none of them has.
 
         A member lacks a file if it reports a `PartState` in ``lacks``. Only answers under one
@@ -392,10 +402,12 @@ def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
     changes_when_listed = 0
     for sample_number in count():
         # A sample takes every n-th part, and starts one part later than the previous sample.
-        stride = ceil(len(table) / ROUND_VALUES) if len(table.values) > ROUND_VALUES else 1
+        stride = ceil(len(table) / VALUES_PER_ROUND) if len(table.values) > VALUES_PER_ROUND else 1
         offset = sample_number % stride
 
-        is_list_outdated = abs(table.changes - changes_when_listed) > len(parts) // GARBAGE_SHARE
+        is_list_outdated = (
+            abs(table.changes - changes_when_listed) > len(parts) // CLEAN_SAMPLE_DIVISOR
+        )
         if offset == 0 or is_list_outdated:
             parts = list(table.held)
             changes_when_listed = table.changes
@@ -445,7 +457,7 @@ def _to_seek(value: LargeValue, manifest: Manifest) -> list[Part]:
     many of a value's files with it.
     """
     part_count = len(manifest.numbers)
-    numbers = {position % part_count for position in value.next_sample(SOUGHT_PARTS)}
+    numbers = {position % part_count for position in value.next_sample(SPOT_CHECKED_PARTS)}
     return [
         manifest.part(value.key, number) for number in sorted(numbers) if not value.has_part(number)
     ]

@@ -39,16 +39,18 @@ from tiercluster.tiermap import Loss
 from .part_table import HeldPart
 
 LONG_QUEUE_S = 1.0  # a result that is cheap to compute again does not join a longer queue
-DIRECTORY_S = 30.0  # how long a command waits for a silent disk, unless a request waits for it
-LISTING_AGAIN_S = 5.0
-LISTED_NAMES = 1024  # compared with the table in one turn
-SYNCED_PARTS = 16  # by one command
+DIRECTORY_TIMEOUT_S = (
+    30.0  # how long a command waits for a silent disk, unless a request waits for it
+)
+LISTING_INTERVAL_S = 5.0
+NAMES_PER_TURN = 1024  # compared with the table in one turn
+PARTS_PER_SYNC = 16  # by one command
 ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
 
 _FILE_NAME = re.compile(rb"(?P<id>[0-9a-f]+)-(?P<number>[0-9]+)\S*")
 
 
-class Moving(NamedTuple):
+class RunningTransfer(NamedTuple):
     """A running transfer of a part, with its requester and the permission that it needs."""
 
     sender: Sender
@@ -65,7 +67,7 @@ class PartFiles:
 
     Attributes:
         is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
-        moving: The transfers under way, by request id.
+        running_transfers: The transfers under way, by request id.
         needs_check: Files may be missing, so the scrub should look for all of them.
     """
 
@@ -86,9 +88,9 @@ class PartFiles:
             None  # names that are not compared yet
         )
         self.needs_check = False
-        self.moving: dict[int, Moving] = {}
+        self.running_transfers: dict[int, RunningTransfer] = {}
         self._has_channels = False  # whether the cold process has ever had one
-        self.unlinking = 0  # the number of delete commands in flight
+        self.running_unlink_count = 0  # the number of delete commands in flight
 
     # --- what this node can do now ----------------------------------------------------------------
 
@@ -126,7 +128,9 @@ class PartFiles:
             return PartState.OUT
         return PartState.STORED if held.is_stored else PartState.ARRIVING
 
-    def if_silent(self, cost_s: float, patience_s: float, now: float) -> PartState | None:
+    def state_if_unresponsive(
+        self, cost_s: float, patience_s: float, now: float
+    ) -> PartState | None:
         """Return BUSY or OUT if the disk has stopped responding, and None if it can be asked.
 
         BUSY makes the requester try the other members first. Their disks may be silent too, as when
@@ -146,17 +150,19 @@ class PartFiles:
         self._table.note_reads(are_failing=True)
         return PartState.OUT
 
-    def is_loaded(self, now: float) -> bool:
+    def is_disk_busy(self, now: float) -> bool:
         return self.cold_queue.disk.is_loaded(now)
 
     def has_long_queue(self, now: float) -> bool:
         """Return whether the transfers under way will keep the disk busy for LONG_QUEUE_S."""
-        queued_bytes = sum([transfer.part.size_bytes for transfer in self.moving.values()])
+        queued_bytes = sum(
+            [transfer.part.size_bytes for transfer in self.running_transfers.values()]
+        )
         return self.cold_queue.disk.queue_s(queued_bytes, now) > LONG_QUEUE_S
 
     # --- one part ---------------------------------------------------------------------------------
 
-    def move(
+    def start_transfer(
         self, held: HeldPart, order: ColdMovePart, done: Done, now: float, sender: Sender = UNBOUND
     ) -> bool:
         """Start a read or write of a part's file, and return whether it could begin.
@@ -173,19 +179,19 @@ class PartFiles:
         self._submit_transfer(order, held, done, now, sender)
         return True
 
-    def keep_only(self, admitted: Admitted, now: float) -> None:
+    def abort_revoked_transfers(self, admitted: Admitted, now: float) -> None:
         """Abort the running transfers that the current credentials no longer allow.
 
         All idle channels are closed, too.
         """
         revoked_ids = [
             request_id
-            for request_id, transfer in self.moving.items()
+            for request_id, transfer in self.running_transfers.items()
             if not admitted.allows(transfer.sender, transfer.needed, transfer.part.key)
         ]
         if revoked_ids or self._has_channels:
             command = partial(ColdCutChannels, transfers=tuple(revoked_ids))
-            self.cold_queue.submit(command, lambda outcome, now: None, now, DIRECTORY_S)
+            self.cold_queue.submit(command, lambda outcome, now: None, now, DIRECTORY_TIMEOUT_S)
 
     def _submit_transfer(
         self, order: ColdMovePart, held: HeldPart, done: Done, now: float, sender: Sender
@@ -197,7 +203,7 @@ class PartFiles:
         operation = self.recovery.operation(COLD, is_write=is_write, had_room=order.creates)
 
         def finish(outcome: ColdResult, now: float) -> None:
-            del self.moving[request_id]
+            del self.running_transfers[request_id]
             if is_write:
                 held.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
 
@@ -218,7 +224,7 @@ class PartFiles:
         patience_s = TRANSFER_S if order.ticket else SILENT_S
         request_id = self.cold_queue.transfer(order, finish, now, patience_s)
         needed_right = Right.WRITE if is_write else Right.READ
-        self.moving[request_id] = Moving(sender, needed_right, held.part)
+        self.running_transfers[request_id] = RunningTransfer(sender, needed_right, held.part)
 
     def _handle_success(
         self,
@@ -253,13 +259,13 @@ class PartFiles:
         if not held.is_stored:
             self._table.remove(held)
         elif failure.kind is FailureKind.CORRUPT:
-            self.give_up([held])
+            self.discard_damaged([held])
         elif failure.counts:
             self._table.note_reads(are_failing=True)
         if failure is not GIVEN_UP:
             self.recovery.failed(COLD, failure, now, operation)
 
-    def give_up(self, damaged: Iterable[HeldPart]) -> None:
+    def discard_damaged(self, damaged: Iterable[HeldPart]) -> None:
         """Remove stored parts whose files are missing or corrupt, so that they are sent again."""
         lost_parts = [held for held in damaged if held in self._table]
         if not lost_parts:
@@ -290,10 +296,10 @@ class PartFiles:
         if not self.is_readable:
             # Anything may happen to the files meanwhile, so list them again when the disk is back.
             self._listed_names = None
-            table.doubt_files()
+            table.request_listing()
         elif table.needs_listing and now >= self._list_at and not self.is_starting():
             table.begin_listing()
-            self._list_at = now + LISTING_AGAIN_S
+            self._list_at = now + LISTING_INTERVAL_S
             self._list(now)
         elif self.is_listing:
             self._remove_strays()
@@ -308,16 +314,16 @@ class PartFiles:
 
         This is done even on a disk that is out of service, since it may be out because it is full.
         """
-        names = " ".join(self._table.take_unlinked())
+        names = " ".join(self._table.take_files_to_unlink())
         if not names:
             return
 
         def finish(outcome: ColdResult, now: float) -> None:
-            self.unlinking -= 1
+            self.running_unlink_count -= 1
             if isinstance(outcome, Failure):
-                self._table.doubt_files()  # a later listing will find the files that are left
+                self._table.request_listing()  # a later listing will find the files that are left
 
-        self.unlinking += 1
+        self.running_unlink_count += 1
         self.cold_queue.submit(partial(ColdRemoveParts, names=names), finish, now, TRANSFER_S)
 
     def _sync_files(self, now: float) -> None:
@@ -329,7 +335,7 @@ class PartFiles:
         if self._is_syncing or not table.unsynced or not self.is_readable:
             return
 
-        batch = list(islice(table.unsynced, SYNCED_PARTS))
+        batch = list(islice(table.unsynced, PARTS_PER_SYNC))
         self._is_syncing = True
         operation = self.recovery.operation(COLD, is_write=True)
 
@@ -353,21 +359,21 @@ class PartFiles:
                 self._listed_names = _FILE_NAME.finditer(bytes(outcome.data))
                 self._remove_strays()
             else:
-                self._table.doubt_files()
+                self._table.request_listing()
 
         self.needs_check = True
-        self.cold_queue.submit(ColdListParts, finish, now, DIRECTORY_S)
+        self.cold_queue.submit(ColdListParts, finish, now, DIRECTORY_TIMEOUT_S)
 
     def _remove_strays(self) -> None:
         """Go through the next batch of listed file names, and queue unknown files for deletion."""
-        matches = list(islice(self._listed_names or (), LISTED_NAMES))
-        is_last_batch = len(matches) < LISTED_NAMES
+        matches = list(islice(self._listed_names or (), NAMES_PER_TURN))
+        is_last_batch = len(matches) < NAMES_PER_TURN
         if is_last_batch:
             self._listed_names = None
 
         for match in matches:
             if not self._is_known_file(match):
-                self._table.unlinked.append(match.group().decode())
+                self._table.files_to_unlink.append(match.group().decode())
 
     def _is_known_file(self, name: re.Match[bytes]) -> bool:
         """Return whether a file name, which has a value's id and a part number, is in the table."""

@@ -28,9 +28,11 @@ from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import envelope_head, unseal
 
 from .files import PartFiles
-from .part_table import HeldPart, PartTable, room_for
+from .part_table import HeldPart, PartTable, disk_bytes_of
 
-FILE_S = 0.1  # the longest wait for one file; a little later, the client would repeat its request
+MAX_FILE_WAIT_S = (
+    0.1  # the longest wait for one file; a little later, the client would repeat its request
+)
 MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files, and the cache
 
 
@@ -87,10 +89,10 @@ class Inliner(Job):
     @property
     def _cached_bytes(self) -> int:
         return sum(
-            room_for(held.part) + 2 * len(manifest) for held, manifest in self._cached_values
+            disk_bytes_of(held.part) + 2 * len(manifest) for held, manifest in self._cached_values
         )
 
-    def complete(self, origin: Origin, fields: Values, body: bytes, now: float) -> None:
+    def inline_and_send(self, origin: Origin, fields: Values, body: bytes, now: float) -> None:
         """Replace the manifests in an answer with their values, and then send the answer.
 
         If the disk is slow or busy, send the answer at once, with its manifests.
@@ -105,7 +107,7 @@ class Inliner(Job):
             entries=values_of(body, [max(size, 0) for size in fields.sizes]),
             unread=manifests,
             size_bytes=size_bytes,
-            send_at=min(now + FILE_S, deadline),
+            send_at=min(now + MAX_FILE_WAIT_S, deadline),
             deadline=deadline,
         )
 
@@ -157,7 +159,7 @@ class Inliner(Job):
             tail=metadata.trace,
         )
         on_read = partial(self._on_file_read, answer, index, held)
-        self.files.move(held, command, on_read, now, answer.origin.sender)
+        self.files.start_transfer(held, command, on_read, now, answer.origin.sender)
         self._reading.append(answer)
 
         # The cache may only use the memory that waiting answers leave free.
@@ -186,7 +188,7 @@ class Inliner(Job):
             entry = cast(bytes, read.data)  # it may be a memoryview, which sockets accept too
             self._replace_manifest(answer, index, held, entry, now)
 
-        answer.send_at = min(now + FILE_S, answer.deadline)
+        answer.send_at = min(now + MAX_FILE_WAIT_S, answer.deadline)
         self._read_next_file(answer, now)
 
     def _replace_manifest(

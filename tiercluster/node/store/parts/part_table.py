@@ -42,11 +42,13 @@ from tiercluster.values.keys import scope_of
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.
-MIN_PIECE_SHARE = 8
-WRITER_S = 5.0  # for which an unfinished value is safe from eviction after a sign of its writer
+MIN_SIZE_DIVISOR = 8
+UPLOAD_GRACE_S = (
+    5.0  # for which an unfinished value is safe from eviction after a sign of its writer
+)
 MAX_TOMBSTONES = 4096
-SORTED_VALUES = 2048  # at once, by `held_by_worth`
-SORTED_PER_ITEM = 4
+SORT_BATCH_VALUES = 2048  # at once, by `held_by_worth`
+SORTED_VALUES_PER_PAUSE = 4
 
 _NEVER = -inf  # one object for all parts
 _NOT_SENT = 0  # in `PartTable.unrecorded`: no commit has included the change yet
@@ -112,7 +114,9 @@ class LargeValue:
         return gain_of(self.cost, self.hits, xxh32_intdigest(self.id) / 2**32)
 
     def is_being_written(self, now: float) -> bool:
-        return not self.is_finished and any(held.is_active(now, WRITER_S) for held in self.parts)
+        return not self.is_finished and any(
+            held.is_active(now, UPLOAD_GRACE_S) for held in self.parts
+        )
 
     def note_use(self, now: float) -> None:
         """Record that a reader is at work, so that the files stay for a while if the value ends."""
@@ -147,7 +151,7 @@ class HeldPart:
         written_at: When the last write began or ended.
         written: The number of bytes that are in the file.
         writes: The number of writes under way.
-        is_short: The part had too few copies when the replicator last looked.
+        lacks_copies: The part had too few copies when the replicator last looked.
     """
 
     part: Part
@@ -155,7 +159,7 @@ class HeldPart:
     has_file: bool = False
     written: int = 0
     writes: int = 0
-    is_short: bool = False
+    lacks_copies: bool = False
 
     @property
     def is_stored(self) -> bool:
@@ -182,9 +186,9 @@ class HeldPart:
         self.has_file |= has_succeeded
 
 
-def room_for(part: Part) -> int:
+def disk_bytes_of(part: Part) -> int:
     """Return the bytes of disk space that a part is charged."""
-    return max(file_bytes(part), bytes_of(1) // MIN_PIECE_SHARE)
+    return max(file_bytes(part), bytes_of(1) // MIN_SIZE_DIVISOR)
 
 
 @lru_cache
@@ -320,7 +324,7 @@ class SavedParts:
         held = HeldPart(part, _NEVER, has_file=True, written=part.size_bytes)
         value.parts.insert(value.index_of(part.number), held)
         self.held[part] = held
-        self.totals.add(value, room_for(part))
+        self.totals.add(value, disk_bytes_of(part))
 
         # Work out how far the earlier process's eviction counters must at least have got.
         self.clock = max(self.clock, priority - value.gain)
@@ -336,11 +340,12 @@ class PartTable:
         unverified: The stored parts whose other copies the replicator has yet to look for.
         extra: The parts that are or were held in place of an absent node, in the order of eviction.
         unfinished: The values whose writers may still be at work.
-        committed: Those of them whose manifests have passed this node under the current ring.
+        with_stored_manifest: The unfinished values whose manifests have passed this node under the
+            current ring.
         deleted: The values whose keys were deleted here since the collector last checked them.
         ended: The deleted, replaced or lost values, whose files stay until their last readers
             finish or the space is needed.
-        unlinked: The names of the files that the cold process has yet to be told to remove.
+        files_to_unlink: The names of the files that the cold process has yet to be told to remove.
         unrecorded: The parts whose changes the ledger lacks, each with the number of the commit
             that writes the change, or 0. Empty if there is no ledger.
         unsynced: The stored parts that a power cut may tear, the oldest first. Empty if there is no
@@ -384,10 +389,10 @@ class PartTable:
         self.unverified = saved.unverified
         self.extra = OrderedDict[HeldPart, None]()
         self.unfinished = saved.unfinished
-        self.committed: set[LargeValue] = set()
+        self.with_stored_manifest: set[LargeValue] = set()
         self.deleted: dict[LargeValue, None] = {}
         self.ended = saved.totals.ended
-        self.unlinked: list[str] = []
+        self.files_to_unlink: list[str] = []
 
         # The ledger's record of the parts.
         self.unrecorded: dict[Part, int] = {}
@@ -425,7 +430,7 @@ class PartTable:
         """The disk space that the parts use."""
         return self._totals.by_band.total
 
-    def held_by_worth(self) -> Iterator[HeldPart | None]:
+    def parts_by_priority(self) -> Iterator[HeldPart | None]:
         """Yield all parts, those of the values that are most worth keeping first.
 
         Sorting all at once would stall the node. So the generator sorts in batches, and yields None
@@ -435,10 +440,10 @@ class PartTable:
         by_priority = attrgetter("priority")
 
         sorted_batches = []
-        for start in range(0, len(values), SORTED_VALUES):
-            batch = sorted(values[start : start + SORTED_VALUES], key=by_priority, reverse=True)
+        for start in range(0, len(values), SORT_BATCH_VALUES):
+            batch = sorted(values[start : start + SORT_BATCH_VALUES], key=by_priority, reverse=True)
             sorted_batches.append(batch)
-            yield from repeat(None, len(batch) // SORTED_PER_ITEM)
+            yield from repeat(None, len(batch) // SORTED_VALUES_PER_PAUSE)
 
         for value in heapq.merge(*sorted_batches, key=by_priority, reverse=True):
             yield from list(value.parts)  # a copy, as parts may be removed while the caller pauses
@@ -483,10 +488,10 @@ class PartTable:
         self.held[part] = held
         self.arriving[held] = None
         value.parts.insert(value.index_of(part.number), held)
-        self._change_size(value, room_for(part))
+        self._change_size(value, disk_bytes_of(part))
 
         # The value is now the most recently written one, which protects it from eviction.
-        value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._budget.limit)
+        value.stamp = self._ranking.stamp(disk_bytes_of(part), value.size_bytes, self._budget.limit)
         self._budget.note_newcomer(value.stamp, value.size_bytes)
         self._newcomers.pop(value, None)
         self._newcomers[value] = None
@@ -505,7 +510,7 @@ class PartTable:
             self.unrecorded[held.part] = _NOT_SENT
             self.unsynced[held] = None
 
-    def doubt(self, parts: Iterable[HeldPart]) -> None:
+    def mark_unverified(self, parts: Iterable[HeldPart]) -> None:
         """Have the replicator look for the other copies of those parts that are stored."""
         self.unverified |= {held: None for held in parts if held.is_stored and held in self}
 
@@ -513,7 +518,7 @@ class PartTable:
         """Record that the value's writer no longer has an upload lease."""
         value.is_finished = True
         self.unfinished.pop(value, None)
-        self.committed.discard(value)
+        self.with_stored_manifest.discard(value)
         self.end_lease(value)
 
     def end_lease(self, value: LargeValue) -> None:
@@ -529,7 +534,7 @@ class PartTable:
         for key, manifest in zip(keys, map(manifest_in, datas, flags), strict=True):
             value = self.values.get(manifest.id) if manifest else None
             if value and value.key == key and not value.is_finished:
-                self.committed.add(value)
+                self.with_stored_manifest.add(value)
 
     def note_deleted(self, key: bytes) -> None:
         """Have the garbage collector check the deleted key's large value next, if it had one."""
@@ -552,16 +557,16 @@ class PartTable:
 
     def note_copies(self, held: HeldPart, *, is_short: bool) -> None:
         """Record whether the part has too few copies."""
-        if held.is_short == is_short:
+        if held.lacks_copies == is_short:
             return
 
-        held.is_short = is_short
+        held.lacks_copies = is_short
         value = self.values[held.part.id]
         with self._totals.changing(value):
             if is_short:
-                value.short_bytes += room_for(held.part)
+                value.short_bytes += disk_bytes_of(held.part)
             else:
-                value.short_bytes -= room_for(held.part)
+                value.short_bytes -= disk_bytes_of(held.part)
 
     def end(self, id: bytes) -> None:
         """Mark a value as deleted or replaced, so that its parts are refused from now on."""
@@ -598,16 +603,16 @@ class PartTable:
         if self._is_recorded and held.is_stored:
             self.unrecorded[part] = _NOT_SENT
         self._on_removal(held)
-        self.unlinked.append(part.name)
+        self.files_to_unlink.append(part.name)
 
-        self._change_size(value, -room_for(part))
+        self._change_size(value, -disk_bytes_of(part))
         if not value.parts:
             self._forget_value(value)
 
     def _forget_value(self, value: LargeValue) -> None:
         """Remove all traces of a value whose last part on this node has been removed."""
         del self.values[value.id]
-        self.committed.discard(value)
+        self.with_stored_manifest.discard(value)
         self.unfinished.pop(value, None)
         self.deleted.pop(value, None)
         self.ended.pop(value, None)
@@ -640,16 +645,16 @@ class PartTable:
     def note_reads(self, *, are_failing: bool) -> None:
         self.are_reads_failing = are_failing
 
-    def doubt_files(self) -> None:
+    def request_listing(self) -> None:
         """Record that the disk may have other files than the table, or lack some."""
         self.needs_listing = True
 
     def begin_listing(self) -> None:
         self.needs_listing = False
 
-    def take_unlinked(self) -> list[str]:
+    def take_files_to_unlink(self) -> list[str]:
         """Return and forget the names of the files that are to be removed."""
-        names, self.unlinked = self.unlinked, []
+        names, self.files_to_unlink = self.files_to_unlink, []
         return names
 
     # --- eviction ---------------------------------------------------------------------------------
@@ -657,7 +662,7 @@ class PartTable:
     def _update_priority(self, value: LargeValue) -> None:
         value.priority = self._ranking.clock + value.gain
 
-    def age_only(self, values: Iterable[LargeValue], priority: float) -> None:
+    def lower_priorities(self, values: Iterable[LargeValue], priority: float) -> None:
         """Lower these values' eviction priorities, after a value of this ``priority`` was evicted.
 
         `Ranking.age` ages all values instead. But an eviction for one namespace's quota must not
@@ -667,15 +672,15 @@ class PartTable:
         for value in values:
             value.priority -= decrease
 
-    def lowest(self, now: float) -> Rank:
+    def lowest_rank(self, now: float) -> Rank:
         """Return the eviction rank of the large value that would be evicted next; LAST if none.
 
         Values that are still being uploaded are not considered.
         """
-        victims = self.victims(1, now, spares_uploads=True) if self.values else ()
+        victims = self.choose_victims(1, now, spares_uploads=True) if self.values else ()
         return victims[0].rank if victims else LAST
 
-    def victims(
+    def choose_victims(
         self,
         size_bytes: int,
         now: float,
@@ -752,27 +757,27 @@ class PartTable:
         """Queue all parts for the first commit of a new ledger, and track their changes."""
         self._is_recorded = True
         self.unrecorded = {}
-        self.record_again(part for part, held in self.held.items() if held.is_stored)
+        self.queue_for_ledger(part for part, held in self.held.items() if held.is_stored)
 
     def resume_records(self) -> None:
         """Queue the parts in which an adopted ledger differs from the table, and track changes."""
         self._is_recorded = True
-        self.record_again(self._differing)
+        self.queue_for_ledger(self._differing)
         self._differing = []
 
-    def unsettled(self) -> list[Part]:
+    def parts_with_unsettled_records(self) -> list[Part]:
         """Return the parts whose records in the ledger may differ from those of `saved`."""
         dead_parts = [held for value in self.ended for held in value.parts]
         return [*self.unrecorded, *(held.part for held in (*self.unsynced, *dead_parts))]
 
-    def record_again(self, parts: Iterable[Part]) -> None:
+    def queue_for_ledger(self, parts: Iterable[Part]) -> None:
         """Queue these parts for the ledger's next commit, and sync the files that exist."""
         for part in parts:
             self.unrecorded[part] = _NOT_SENT
             if part in self.held:
                 self.unsynced[self.held[part]] = None
 
-    def records(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
+    def records_for_commit(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
         """Return the changes of parts to write in this commit, and mark them as sent.
 
         Returns:
@@ -788,7 +793,7 @@ class PartTable:
                 records[held.part.name] = self.row_of(held), is_synced
         return records
 
-    def recorded(self, commit: int) -> None:
+    def note_records_committed(self, commit: int) -> None:
         """Forget the changes of parts that this commit has made durable."""
         self.unrecorded = {
             part: sent_in for part, sent_in in self.unrecorded.items() if sent_in != commit
@@ -821,7 +826,7 @@ class PartTable:
         for value in self.values.values():
             if value in self.ended:
                 continue
-            lease_s = 0.0 if value in self.committed else value.lease_s
+            lease_s = 0.0 if value in self.with_stored_manifest else value.lease_s
             for held in value.parts:
                 if held.is_stored:
                     yield (

@@ -56,16 +56,16 @@ from tiercluster.operations.ranking import Amount
 from tiercluster.tiermap import Member, Tier
 
 from .files import PartFiles
-from .part_table import HeldPart, LargeValue, PartTable, room_for
+from .part_table import HeldPart, LargeValue, PartTable, disk_bytes_of
 
 ROUND_PARTS = 64
-MARKED_PARTS = 512  # the parts queued as unverified in one turn, after a new map
+PARTS_QUEUED_PER_TURN = 512  # the parts queued as unverified in one turn, after a new map
 MAX_COPIES = 2  # under way
 MAX_SMALL_COPIES = 8  # on a node without clients; their time goes into waiting, not into bytes
-FILE_S = 0.002  # the work of copying a part, beside that for its bytes
+WORK_PER_FILE_S = 0.002  # the work of copying a part, beside that for its bytes
 RETRY_S = 0.2  # after a round without progress
-WRITER_S = 0.5  # after a part has come: its writer is probably sending the other copies
-NEW_S = 2.0  # after which a part that is still unverified is reported
+WRITER_HEAD_START_S = 0.5  # after a part has come: its writer is probably sending the other copies
+NEW_PART_AGE_S = 2.0  # after which a part that is still unverified is reported
 MAX_STAND_INS = 2  # members after the holders that are asked for a copy which one of those lacks
 MAX_SENT_HITS = 2**31 - 1
 
@@ -146,7 +146,7 @@ class _Upload:
 
 def work_of_part(part: Part) -> float:
     """Estimate the seconds of background work that sending or receiving this part takes."""
-    return FILE_S + work_of(part_bytes=part.size_bytes)
+    return WORK_PER_FILE_S + work_of(part_bytes=part.size_bytes)
 
 
 def _is_small(part: Part) -> bool:
@@ -240,7 +240,7 @@ class Replicator:
     def missing(self) -> int:
         """The number of parts that may lack a copy, not counting those written just now."""
         # The writer of a fresh part is probably still sending its other copies.
-        fresh_since = max(self._ticked_at - NEW_S, self.view.applied_at)
+        fresh_since = max(self._ticked_at - NEW_PART_AGE_S, self.view.applied_at)
         latest_parts = islice(reversed(self.table.unverified), MAX_FOUND_PARTS)
         fresh_parts = [held for held in latest_parts if held.written_at > fresh_since]
         return self._unverified_count - len(fresh_parts)
@@ -254,7 +254,7 @@ class Replicator:
 
     @property
     def _queued_copy_bytes(self) -> int:
-        return sum([room_for(held.part) for _, held in self._to_copy])
+        return sum([disk_bytes_of(held.part) for _, held in self._to_copy])
 
     @property
     def without_room(self) -> int:
@@ -314,7 +314,7 @@ class Replicator:
         self.keeps_last_copies = False
 
         self._next_round_at = 0.0
-        self._parts_to_queue = self.table.held_by_worth()
+        self._parts_to_queue = self.table.parts_by_priority()
         self._unqueued_count = len(self.table)
         self._pass = _Pass(total_bytes=self.table.room_bytes)
         self._queue_some_unverified()
@@ -324,14 +324,14 @@ class Replicator:
         if not self._unqueued_count:
             return
 
-        batch = list(islice(self._parts_to_queue, MARKED_PARTS))
+        batch = list(islice(self._parts_to_queue, PARTS_QUEUED_PER_TURN))
         parts = [held for held in batch if held is not None]  # None stands for time spent sorting
-        may_have_more = len(batch) == MARKED_PARTS
+        may_have_more = len(batch) == PARTS_QUEUED_PER_TURN
         if may_have_more:
             self._unqueued_count = max(self._unqueued_count - len(parts), 1)
         else:
             self._unqueued_count = 0
-        self.table.doubt(parts)
+        self.table.mark_unverified(parts)
 
     def recheck(self, value: LargeValue) -> None:
         """Queue a check of the value's replicas, which also sends its hit count to their nodes."""
@@ -351,7 +351,7 @@ class Replicator:
         self._start_copies(now)
 
         is_copying = self._to_copy or not all(copier.is_idle for copier in self._copiers)
-        is_round_due = now >= max(self._next_round_at, self._throttle.due)
+        is_round_due = now >= max(self._next_round_at, self._throttle.next_batch_at)
         if is_round_due and self._task.is_idle and not is_copying:
             self._start_round(now)
 
@@ -368,7 +368,9 @@ class Replicator:
         # 1. A full member says BUSY, and looks for dead values before it evicts or refuses.
         # 2. We offer it all our other parts, and it forgets that this one has waited (`POLL_S`).
         # 3. It says BUSY again, for ever.
-        idle_unverified = (held for held in table.unverified if not held.is_active(now, WRITER_S))
+        idle_unverified = (
+            held for held in table.unverified if not held.is_active(now, WRITER_HEAD_START_S)
+        )
         queues = (self._deferred, idle_unverified, self._rechecks)
         self._deferred = {}
         batch = dict.fromkeys(held for queue in queues for held in islice(queue, ROUND_PARTS))
@@ -467,7 +469,7 @@ class Replicator:
             # Update the progress of a handover, and the estimate of what is left to copy.
             if self._is_leaving and any(held not in table.unverified for held in unverified_parts):
                 self.background.progress.advance("parts", self.pending)
-            self._pass.seen_bytes += sum([room_for(held.part) for held in unverified_parts])
+            self._pass.seen_bytes += sum([disk_bytes_of(held.part) for held in unverified_parts])
             self._pass.lacking_bytes += self._queued_copy_bytes
 
         self._start_copies(self._task.now)
@@ -514,7 +516,7 @@ class Replicator:
         is_retry = held in self._repairs and not self._is_leaving
 
         self._record_copy_count(held, placement, states)
-        if slot_of_part(held.part) in self.rule.extra:
+        if slot_of_part(held.part) in self.rule.extra_slots:
             table.extra[held] = None
 
         is_done = table.has_ended(held.part.id) or self._order_copies(held, placement, states)
@@ -532,7 +534,7 @@ class Replicator:
 
         # Start the next round at once only for real repair work. A few new parts and rechecks wait
         # for the regular round, or writes and hits would keep the shard ticking.
-        is_repair = held in unverified and not held.is_active(self._task.now, NEW_S)
+        is_repair = held in unverified and not held.is_active(self._task.now, NEW_PART_AGE_S)
         has_backlog = max(len(unverified), len(self._rechecks)) >= ROUND_PARTS
         if is_repair or has_backlog:
             self._next_round_at = 0.0
@@ -581,7 +583,9 @@ class Replicator:
 
         reported_states = {states[node, part] for node in self._targets(held, placement, states)}
         # The writer of a new part is probably still sending its other copies.
-        is_new = PartState.ABSENT in reported_states and held.is_active(self._task.now, NEW_S)
+        is_new = PartState.ABSENT in reported_states and held.is_active(
+            self._task.now, NEW_PART_AGE_S
+        )
         may_be_arriving = PartState.ARRIVING in reported_states or PartState.BUSY in reported_states
         if not (is_new or may_be_arriving):
             self.table.note_copies(held, is_short=True)
@@ -703,7 +707,7 @@ class Replicator:
 
     def _copy_queued_parts(self, task: Task) -> Steps[None]:
         """Send queued copies one after the other, until none is left or a pause is due."""
-        while self._to_copy and task.now >= max(self._throttle.due, self._rests_until):
+        while self._to_copy and task.now >= max(self._throttle.next_batch_at, self._rests_until):
             node, held = next(iter(self._to_copy))
 
             # Only a few tasks may copy at once, except for small parts on a node without clients.
@@ -737,7 +741,7 @@ class Replicator:
 
     def _handle_not_copied(self, node: str, held: HeldPart, state: int, now: float) -> None:
         """Plan what to do after a member has answered a copy with a state other than STORED."""
-        self._throttle.spend(FILE_S, now)
+        self._throttle.spend(WORK_PER_FILE_S, now)
         is_still_held = held in self.table
 
         if state in _FULL_STATES:
@@ -807,7 +811,7 @@ class Replicator:
             start = answer.written
             end = min(start + bytes_of(1), size_bytes)
             command = ColdMovePart(request_id=0, part=held.part.pack(), start=start, end=end)
-            (piece,) = yield [partial(self.files.move, held, command)]
+            (piece,) = yield [partial(self.files.start_transfer, held, command)]
             if piece is None:
                 return PartState.ABSENT
 
@@ -879,7 +883,7 @@ class Replicator:
                 to=member.address,
                 channel=idle_channel,
             )
-            (outcome,) = yield [partial(self.files.move, held, command)]
+            (outcome,) = yield [partial(self.files.start_transfer, held, command)]
             if outcome is None:
                 return PartState.ABSENT
 

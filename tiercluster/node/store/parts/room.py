@@ -44,15 +44,15 @@ from tiercluster.operations.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank
 from tiercluster.tiermap import Loss
 
 from .collector import Collector
-from .part_table import LargeValue, room_for
+from .part_table import LargeValue, disk_bytes_of
 from .replicator import Replicator
 
-COLLECTOR_S = 0.5  # the longest that a writer waits for the collector
-LOADING_S = 5.0  # and before that, for the ledger to be read back
+MAX_COLLECTION_WAIT_S = 0.5  # the longest that a writer waits for the collector
+MAX_LOADING_WAIT_S = 5.0  # and before that, for the ledger to be read back
 POLL_S = 1.0  # a writer that waits for room asks again within this time
 MAX_WAITING = 1024  # parts
-# Ranking a namespace's values is slow, so a quota evicts at least 1 / BATCH_SHARE of them at once.
-BATCH_SHARE = 64
+# Ranking a namespace's values is slow, so a quota evicts at least this fraction (1 / n) at once.
+EVICTION_BATCH_DIVISOR = 64
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -60,14 +60,14 @@ class Room:
     """Decides whether a part fits on the disk, and evicts for it.
 
     Args:
-        are_moving: Tells whether parts may still have to be sent to other members.
+        may_have_parts_to_send: Tells whether parts may still have to be sent to other members.
     """
 
     view: MapView
     store: EntryStore
     collector: Collector
     outbox: Outbox
-    are_moving: Callable[[], bool]
+    may_have_parts_to_send: Callable[[], bool]
     extras: ExtraCopies
 
     def __post_init__(self) -> None:
@@ -92,7 +92,7 @@ class Room:
             return True
         return bool(budget.wanted_bytes) or None in self._waiting
 
-    def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
+    def make_room(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
         """Make room for a part, evicting at most what ``evicts`` (an `Evicts`) allows.
 
         Returns:
@@ -100,7 +100,7 @@ class Room:
             refused.
         """
         budget = self._budget
-        needed_bytes = room_for(part)
+        needed_bytes = disk_bytes_of(part)
         budget.borrow(more_bytes=needed_bytes)
 
         # The space that existing files and the ledger may take, once this part is added.
@@ -110,8 +110,11 @@ class Room:
             return PartState.NO_ROOM
 
         # A discarded ledger stays on the disk until the cluster has recorded that it is void.
-        old_ledger = self.store.ledger_index.former
-        if old_ledger and budget.used_bytes + old_ledger.left_bytes + needed_bytes > budget.limit:
+        old_ledger = self.store.ledger_index.discarded_rows
+        if (
+            old_ledger
+            and budget.used_bytes + old_ledger.leftover_bytes + needed_bytes > budget.limit
+        ):
             return PartState.BUSY
 
         account = self.store.accounts.get(value.namespace)
@@ -145,13 +148,13 @@ class Room:
         Returns:
             Why the part has to wait or is refused, or None if neither is the case.
         """
-        needed_bytes = room_for(part)
+        needed_bytes = disk_bytes_of(part)
         fits_without_dead_values = self._remove_ended(max_bytes)
         if not fits_without_dead_values:
             if not self._may_evict_live_values(part, now):
                 return PartState.BUSY
-            self.extras.give_way(needed_bytes)
-            if self.extras.is_freeing:
+            self.extras.evict_to_make_room(needed_bytes)
+            if self.extras.has_pending_evictions:
                 return PartState.BUSY
 
         if self._budget.file_bytes > max_bytes:
@@ -179,11 +182,11 @@ class Room:
             return
 
         # Copies held for absent nodes go before this node's own values.
-        self.extras.give_way()
-        if self.extras.is_freeing or budget.file_bytes <= max_file_bytes:
+        self.extras.evict_to_make_room()
+        if self.extras.has_pending_evictions or budget.file_bytes <= max_file_bytes:
             return
 
-        victims = self._table.victims(budget.file_bytes - max_file_bytes, now)
+        victims = self._table.choose_victims(budget.file_bytes - max_file_bytes, now)
         self._evict_and_announce(self._take_ranked_below(self._lowest_row_rank, victims), now)
 
     @property
@@ -243,7 +246,7 @@ class Room:
             self._waiting.popitem(last=False)
 
         # The collector cannot tell that a value is dead until its manifest is loaded from the disk.
-        if self.store.is_loading and now < first_asked_at + LOADING_S:
+        if self.store.is_loading and now < first_asked_at + MAX_LOADING_WAIT_S:
             self._loading_at = now
             return False
 
@@ -251,12 +254,14 @@ class Room:
         if part is None:
             # If a silent member holds up the collection, a disk that is already too full waits for
             # it only once. Otherwise it would outgrow its limit again after each eviction.
-            waiting_since = min(waiting_since, now - self.collector.looking_s(now))
+            waiting_since = min(waiting_since, now - self.collector.urgent_round_duration_s(now))
 
-        # Time spent waiting for the ledger to load does not count, up to LOADING_S.
-        waiting_since = min(max(waiting_since, self._loading_at), waiting_since + LOADING_S)
-        is_garbage_gone = self.collector.has_looked(waiting_since, now)
-        return is_garbage_gone or now >= waiting_since + COLLECTOR_S
+        # Time spent waiting for the ledger to load does not count, up to MAX_LOADING_WAIT_S.
+        waiting_since = min(
+            max(waiting_since, self._loading_at), waiting_since + MAX_LOADING_WAIT_S
+        )
+        is_garbage_gone = self.collector.collect_until_clean(waiting_since, now)
+        return is_garbage_gone or now >= waiting_since + MAX_COLLECTION_WAIT_S
 
     def _evict_for(
         self, value: LargeValue, needed_bytes: int, max_bytes: int, evicts: int, now: float
@@ -345,7 +350,7 @@ class Room:
         for upload in other_uploads:
             reserved_by_writer[upload.writer] += upload.size_bytes
 
-        victims = self._table.victims(
+        victims = self._table.choose_victims(
             excess_bytes, now, spares_uploads=True, newcomer=value, more_bytes=needed_bytes
         )
         row_rank = self._lowest_row_rank
@@ -382,7 +387,7 @@ class Room:
         # Values held only in place of an absent node must stay on the other members.
         own_ids = [victim.id for victim in victims if not self._is_extra(victim)]
         extra_ids = [victim.id for victim in victims if self._is_extra(victim)]
-        self.tell_lacking(extra_ids)
+        self.request_new_copies(extra_ids)
         self._evict(victims)
 
         if self.view.map.copies == 1:  # without replicas, the values' other parts are useless now
@@ -409,7 +414,7 @@ class Room:
             self._table.end(value_id)
         self._announce_drop(ids, self._budget.standing, is_final=True)
 
-    def tell_lacking(self, ids: list[bytes]) -> None:
+    def request_new_copies(self, ids: list[bytes]) -> None:
         """Tell the other members that this node lacks these values' files, so they resend them."""
         self._announce_drop(ids, NOT_TO_FOLLOW, is_final=False)
 
@@ -431,7 +436,7 @@ class Room:
 
     # --- quotas -----------------------------------------------------------------------------------
 
-    def exceeds_limit(self, value: LargeValue, value_bytes: int) -> bool:
+    def refuse_if_over_quota(self, value: LargeValue, value_bytes: int) -> bool:
         """Return whether the value alone exceeds its namespace's quota, and count that refusal."""
         account = self.store.accounts.get(value.namespace)
         if account and value_bytes > account.limit_bytes:
@@ -446,7 +451,7 @@ class Room:
 
         The result is None on success, BUSY if the writer should ask again, or OVER_QUOTA.
         """
-        needed_bytes = room_for(part)
+        needed_bytes = disk_bytes_of(part)
         max_bytes = account.max_part_bytes(value.size_bytes + needed_bytes) - needed_bytes
         may_exceed_quota = self._table.bytes_by_namespace[account.name] > max_bytes
         live_values = self._collect_live_values(account) if may_exceed_quota else []
@@ -484,7 +489,7 @@ class Room:
         written by the time ``moving_until``. Their share of the quota has moved with the slots, and
         a rebalance must not cause evictions.
         """
-        if not (values and self.are_moving()):
+        if not (values and self.may_have_parts_to_send()):
             return {value: value.size_bytes for value in values}
 
         min_epochs = self.store.min_epochs  # NOBODYS for the slots that this node does not hold
@@ -494,12 +499,12 @@ class Room:
             leaving_parts = [
                 part for part in old_parts if min_epochs[slot_of_part(part)] == NOBODYS
             ]
-            size_bytes = value.size_bytes - sum(room_for(part) for part in leaving_parts)
+            size_bytes = value.size_bytes - sum(disk_bytes_of(part) for part in leaving_parts)
             if size_bytes:
                 charged_bytes[value] = size_bytes
         return charged_bytes
 
-    def trim(self, account: Account, now: float) -> float:
+    def trim_to_quota(self, account: Account, now: float) -> float:
         """Evict a namespace's large values down to its quota. Return the bytes still charged."""
         # Values that are being written are evicted last.
         values = sorted(
@@ -517,8 +522,8 @@ class Room:
         # Dead values must go before live ones, so give the garbage collector some time first.
         over_since = min(account.over_since, now)
         if excess_bytes > 0:
-            is_garbage_gone = self.collector.has_looked(over_since, now)
-            if not is_garbage_gone and now <= over_since + COLLECTOR_S:
+            is_garbage_gone = self.collector.collect_until_clean(over_since, now)
+            if not is_garbage_gone and now <= over_since + MAX_COLLECTION_WAIT_S:
                 account.note_over(over_since)
                 return total_bytes - excess_bytes
 
@@ -554,7 +559,7 @@ class Room:
         if excess_bytes <= 0:
             return 0
 
-        min_victims = len(sizes) // BATCH_SHARE  # ranking is slow, so evict in batches
+        min_victims = len(sizes) // EVICTION_BATCH_DIVISOR  # ranking is slow, so evict in batches
         victims: list[LargeValue] = []
         freed_bytes = 0
         for value, size_bytes in sizes.items():
@@ -564,7 +569,7 @@ class Room:
             freed_bytes += size_bytes
 
         if victims:
-            self._table.age_only(sizes, min(new_priority, victims[-1].priority))
+            self._table.lower_priorities(sizes, min(new_priority, victims[-1].priority))
             account.note_evicted(len(victims))
             self._evict(victims)
             self._drop_everywhere([victim.id for victim in victims])

@@ -52,11 +52,13 @@ from tiercluster.operations.parts import PART_PIECES, RELAYED_PIECES, Part, byte
 from .collector import Collector
 from .files import PartFiles
 from .inliner import Inliner
-from .part_table import HeldPart, LargeValue, room_for
-from .replicator import WRITER_S, Replicator, UsualHolders, work_of_part
+from .part_table import HeldPart, LargeValue, disk_bytes_of
+from .replicator import WRITER_HEAD_START_S, Replicator, UsualHolders, work_of_part
 from .room import Room
 
-TICKET_S = 6.0  # within which its connection must arrive; a far client needs seven round trips
+TICKET_LIFETIME_S = (
+    6.0  # within which its connection must arrive; a far client needs seven round trips
+)
 COUNTERS = (
     *("large_values_evicted", "large_values_collected", "large_values_lost"),
     *("large_values_not_admitted", "parts_copied", "parts_lost"),
@@ -147,14 +149,14 @@ class PartService(Job):
             missing=store.missing,
         )
         self.extras = ExtraCopies(
-            store, rule, on_parts_gone=lambda ids: self.room.tell_lacking(ids)
+            store, rule, on_parts_gone=lambda ids: self.room.request_new_copies(ids)
         )
         self.room: Room = Room(
             view=view,
             store=store,
             collector=self.collector,
             outbox=outbox,
-            are_moving=self._are_moving,
+            may_have_parts_to_send=self._may_have_parts_to_send,
             extras=self.extras,
         )
         self.inliner = Inliner(
@@ -186,7 +188,7 @@ class PartService(Job):
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
         """End the transfers and uploads that the current credentials no longer allow."""
-        self._files.keep_only(admitted, now)
+        self._files.abort_revoked_transfers(admitted, now)
         for value in list(self._table.unfinished):
             if not (admitted.knows(value.writer) and admitted.may_write(value.writer, value.key)):
                 self._end_upload(value)
@@ -236,9 +238,11 @@ class PartService(Job):
     def are_removed(self, values: Iterable[LargeValue]) -> bool:
         """Return whether the files of these dead large values have been deleted from the disk."""
         still_in_table = [value for value in values if value in self._table.ended]
-        return not (still_in_table or self._table.unlinked or self._files.unlinking)
+        return not (
+            still_in_table or self._table.files_to_unlink or self._files.running_unlink_count
+        )
 
-    def _are_moving(self) -> bool:
+    def _may_have_parts_to_send(self) -> bool:
         """Return whether some parts may still have to be sent to other members."""
         return self.replicator.missing > 0 or not self._files.takes_parts
 
@@ -285,7 +289,7 @@ class PartService(Job):
         if drop.is_final or self._store.budget.follows(value.band, drop.limit_bytes, drop.is_short):
             self._table.end(value_id)
         elif wants_new_copy:
-            self._table.doubt(value.parts)
+            self._table.mark_unverified(value.parts)
         else:
             self.replicator.recheck(value)
 
@@ -330,7 +334,7 @@ class PartService(Job):
         value = self._table.values[part.id]
         compute_time_s = value.cost * value.size_bytes
         patience_s = until_of(origin, now) - now
-        silent_state = self._files.if_silent(compute_time_s, patience_s, now)
+        silent_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
         return state if silent_state is None else silent_state
 
     def _note_hit(self, value_id: bytes, now: float) -> None:
@@ -390,7 +394,9 @@ class PartService(Job):
 
         if not self._may_start_transfer(request.sender, now):
             self._table.counts["transfers_deferred"] += 1
-            return _move_answer(PartState.QUEUED if self._files.is_loaded(now) else PartState.BUSY)
+            return _move_answer(
+                PartState.QUEUED if self._files.is_disk_busy(now) else PartState.BUSY
+            )
 
         if held is None:
             return self._reserve_and_transfer(request, now)
@@ -409,7 +415,7 @@ class PartService(Job):
 
         compute_time_s = args.cost * args.value_bytes
         patience_s = until_of(origin, now) - now
-        silent_state = self._files.if_silent(compute_time_s, patience_s, now)
+        silent_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
         if silent_state is not None and state in (PartState.ABSENT, PartState.ARRIVING):
             should_wait = silent_state is PartState.BUSY and args.is_patient
             return PartState.BUSY if should_wait else PartState.NO_DISK
@@ -421,7 +427,9 @@ class PartService(Job):
         # Two writers of one part do each other no harm, but a replica need not race the first.
         is_redundant_copy = args.evicts <= Evicts.LESSER
         is_first_request = args.via == Via.CHANNEL or args.end == 0
-        would_race = is_redundant_copy and is_first_request and held.is_active(now, WRITER_S)
+        would_race = (
+            is_redundant_copy and is_first_request and held.is_active(now, WRITER_HEAD_START_S)
+        )
         return PartState.BUSY if would_race or held.is_being_created else state
 
     def _reserve_and_transfer(self, request: _MoveRequest, now: float) -> Answer | None:
@@ -441,7 +449,7 @@ class PartService(Job):
         evictions_before = self._table.counts["large_values_evicted"]
         if args.is_copy and self._rule.is_repair(args.evicts):
             self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
-        state = self.room.make(value, part, args.evicts, now)
+        state = self.room.make_room(value, part, args.evicts, now)
         evicted_count = self._table.counts["large_values_evicted"] - evictions_before
         if state is not PartState.READY:
             return _with_costs(_move_answer(state), evicted_count)
@@ -460,11 +468,11 @@ class PartService(Job):
         self, request: _MoveRequest, value: LargeValue, *, is_extra_copy: bool
     ) -> PartState | None:
         """Return why a new part is refused without any eviction, or None if it is not."""
-        if self.room.exceeds_limit(value, request.args.value_bytes):
+        if self.room.refuse_if_over_quota(value, request.args.value_bytes):
             return PartState.OVER_QUOTA
 
         budget = self._store.budget
-        needed_bytes = room_for(request.part)
+        needed_bytes = disk_bytes_of(request.part)
         if is_extra_copy and not budget.admits_extra(needed_bytes, value.band):
             return PartState.NO_ROOM
         if budget.crowds_newcomers(needed_bytes, value.band, request.args.evicts):
@@ -503,7 +511,7 @@ class PartService(Job):
             else:
                 self._answer_late(request.origin, _move_answer(PartState.FAILED))
 
-        has_begun = self._files.move(held, command, on_done, now, request.sender)
+        has_begun = self._files.start_transfer(held, command, on_done, now, request.sender)
         return None if has_begun else _move_answer(PartState.FAILED)
 
     def _answer_late(self, origin: Origin, answer: Answer) -> None:
@@ -530,7 +538,7 @@ class PartService(Job):
             [ticket.sender.application for ticket in self._tickets.values()]
         )
         transfers_by_application.update(
-            [transfer.sender.application for transfer in self._files.moving.values()]
+            [transfer.sender.application for transfer in self._files.running_transfers.values()]
         )
         max_transfers = self._store.memory.transfers(MAX_TRANSFERS)
         return may_take(transfers_by_application, sender.application, max_transfers)
@@ -554,7 +562,7 @@ class PartService(Job):
         order = replace(order, ticket=packed_ticket, identity=offer.identity)
 
         if not order.channel:  # the transfer begins when the requester connects
-            self._tickets[number] = _Ticket(now + TICKET_S, held, order, sender)
+            self._tickets[number] = _Ticket(now + TICKET_LIFETIME_S, held, order, sender)
             return packed_ticket
 
         # The requester has a connection open already, so the transfer begins at once.
@@ -562,7 +570,7 @@ class PartService(Job):
             self._begun_tickets.pop(args, None)
 
         self._begun_tickets[args] = packed_ticket
-        has_begun = self._files.move(held, order, forget_ticket, now, sender)
+        has_begun = self._files.start_transfer(held, order, forget_ticket, now, sender)
         if not has_begun:
             self._begun_tickets.pop(args, None)
         return packed_ticket
@@ -574,7 +582,9 @@ class PartService(Job):
             return
 
         order = replace(ticket.order, descriptor=descriptor)
-        self._files.move(ticket.held, order, lambda outcome, now: None, now, ticket.sender)
+        self._files.start_transfer(
+            ticket.held, order, lambda outcome, now: None, now, ticket.sender
+        )
 
 
 def _ticket_answer(ticket: bytes) -> Answer:

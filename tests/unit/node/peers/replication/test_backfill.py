@@ -482,7 +482,7 @@ def test_a_delete_by_pattern_reaches_the_rows_on_the_disk_of_a_replica() -> None
     replica = cluster["n2"].shard.store
     replica.ledger_index.is_used = True
     cluster.run_until_stable()
-    assert replica.ledger_index.keep(record, slot_of(name), NEVER, is_in_hot=False)
+    assert replica.ledger_index.persist(record, slot_of(name), NEVER, is_in_hot=False)
     cluster.run_until_stable()
     cluster.fail("n2", Tier.COLD)
     cluster.ask("n1", DeletePrefix(Selection(name[:-1], "?").encode(), 0))

@@ -37,7 +37,9 @@ class Node:
         self.slot = slot_of(self.key)
         self.hashed = self.store.hashes.fingerprint_of(self.key)
         self.store.ledger_index.is_open = True
-        self.store.ledger_index.keep(Record(self.key, 1, PERSISTENT, b"v"), self.slot, NEVER, False)
+        self.store.ledger_index.persist(
+            Record(self.key, 1, PERSISTENT, b"v"), self.slot, NEVER, False
+        )
 
     def use(self, version: int, *members: Member, previous: int = 0) -> None:
         """``previous``: the last earlier map that has changed holders; by default, the last."""

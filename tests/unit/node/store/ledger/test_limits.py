@@ -339,7 +339,7 @@ def test_many_expired_rows_leave_in_several_commits(
 
 
 def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledger_table, "MAX_READ", 2)
+    monkeypatch.setattr(ledger_table, "MAX_READ_ROWS", 2)
     node = filled(4)
     node.start()
     assert all(map(node.get, range(4)))
@@ -354,12 +354,12 @@ def test_only_so_many_keys_that_are_too_large_wait_to_be_reported(
     node = Node(cold=MiB)
     rows = node.core.engine.store.ledger_index
     for number in range(3):
-        assert not rows.keep(Record(key(number), 1, PERSISTENT, bytes(MiB)), 0, inf, False)
+        assert not rows.persist(Record(key(number), 1, PERSISTENT, bytes(MiB)), 0, inf, False)
     assert ([*rows.too_large], node.count("not_persisted")) == ([key(0), key(1)], 3)
 
 
 def test_a_ledger_that_has_used_all_numbers_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "LAST_ROW", 72)
+    monkeypatch.setattr(writer, "MAX_ROW_NUMBER", 72)
     node = filled(4)
     node.start()
     node.set("last", b"1")

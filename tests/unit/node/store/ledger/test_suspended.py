@@ -71,7 +71,7 @@ def test_a_suspension_outlasts_the_process(node: Node, is_clean: bool) -> None:
 def test_one_turn_restores_a_limited_number_of_rows(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restorer, "TURN_ROWS", 2)
+    monkeypatch.setattr(restorer, "ROWS_PER_TURN", 2)
     engine = node.core.engine
     engine.store.ledger_index.restoring.update(dict.fromkeys(SLOTS))
     engine.jobs.tick(node.now)

@@ -111,7 +111,7 @@ def test_a_hung_disk_delays_one_read_briefly(
     began = three.now
     for _ in range(5):
         assert sources(three, key) in (["n2"], ["n3"])
-    assert three.now - began < 3 * inliner.FILE_S
+    assert three.now - began < 3 * inliner.MAX_FILE_WAIT_S
 
 
 def test_a_value_whose_only_disk_hangs_is_a_miss(

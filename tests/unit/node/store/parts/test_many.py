@@ -23,7 +23,7 @@ FITTING = 270  # values, on the disk of `node`
 
 @pytest.fixture
 def node(make: Make, monkeypatch: pytest.MonkeyPatch) -> Nodes:
-    monkeypatch.setattr(collector, "ROUND_VALUES", 16)
+    monkeypatch.setattr(collector, "VALUES_PER_ROUND", 16)
     monkeypatch.setattr("tiercluster.cluster.large.upload.PART_PIECES", 16)
     monkeypatch.setattr("tiercluster.node.store.parts.service.PART_PIECES", 16)
     return make(nodes=1, replicas=1, cold_bytes=24 * MiB)

@@ -495,14 +495,14 @@ def test_parts_that_wait_for_a_disk_in_service_are_reported(three: Nodes) -> Non
 def test_a_new_map_marks_a_few_parts_in_each_turn_and_a_handover_waits_for_all(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replicator, "MARKED_PARTS", 0)
+    monkeypatch.setattr(replicator, "PARTS_QUEUED_PER_TURN", 0)
     (two := make(1, 2)).set("k", WIDE)
     two.wait(SOON_S)
     monkeypatch.setattr(replicator.Replicator, "recheck", lambda self, value: None)
     stop(two, "n1")
     two.wait(0.3)
     assert sole_parts(two, "n1") == len(two.table()) > len(two.table().unverified) == 0
-    monkeypatch.setattr(replicator, "MARKED_PARTS", 1)
+    monkeypatch.setattr(replicator, "PARTS_QUEUED_PER_TURN", 1)
     two.wait(SOON_S)
     assert (sole_parts(two, "n1"), len(two.table("n2"))) == (0, len(two.sent_parts()))
 
@@ -512,7 +512,7 @@ def test_a_new_map_marks_a_few_parts_in_each_turn_and_a_handover_waits_for_all(
 def test_a_drain_of_a_disk_waits_for_the_stand_ins_which_get_parts_within_the_budget(
     three: Nodes, busy: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replicator, "FILE_S", MIN_SHARE)
+    monkeypatch.setattr(replicator, "WORK_PER_FILE_S", MIN_SHARE)
     three.set("k", WIDE)
     three.wait(QUIET_S + 0.1)
     for node in busy:
@@ -530,7 +530,7 @@ def test_a_drain_of_a_disk_waits_for_the_stand_ins_which_get_parts_within_the_bu
 def test_new_holders_get_the_best_parts_first_even_in_the_middle_of_a_pass(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(part_table, "SORTED_VALUES", 2)
+    monkeypatch.setattr(part_table, "SORT_BATCH_VALUES", 2)
     monkeypatch.setattr(replicator, "ROUND_PARTS", 0)
     for number in range(5):
         three.set(f"k{number}", value(number, 12 * PIECE))
@@ -540,7 +540,7 @@ def test_new_holders_get_the_best_parts_first_even_in_the_middle_of_a_pass(
     drain(three, "n2")
     three.wait(0.1)
     priorities = [table.values[held.part.id].priority for held in table.unverified]
-    assert len(priorities) == len(table) > part_table.SORTED_VALUES
+    assert len(priorities) == len(table) > part_table.SORT_BATCH_VALUES
     assert priorities == sorted(priorities, reverse=True)
 
 
@@ -554,7 +554,7 @@ def test_the_total_at_risk_follows_reads_removals_and_the_end_of_a_value(three: 
     assert table.at_risk.amount == (0, 0)
     table.note_hits(stored, 100)
     table.remove(first)
-    assert table.at_risk.amount == (1, part_table.room_for(second.part))
+    assert table.at_risk.amount == (1, part_table.disk_bytes_of(second.part))
     table.end(stored.id)
     assert table.at_risk.amount == table.worth_keeping.amount == (0, 0)
 

@@ -20,7 +20,7 @@ from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
 from tiercluster.node.settings import MiB, TierSettings
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.collector import Collector
-from tiercluster.node.store.parts.room import COLLECTOR_S, LOADING_S
+from tiercluster.node.store.parts.room import MAX_COLLECTION_WAIT_S, MAX_LOADING_WAIT_S
 from tiercluster.tiermap import Tier
 from tiercluster.values.limits import MAX_COST_S
 from tiercluster.values.serialization import Metadata
@@ -82,7 +82,7 @@ def test_a_value_that_has_just_ended_goes_before_any_live_one(make: Make, end: s
 def test_a_deleted_value_is_found_at_once_among_more_than_a_round_takes(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tiercluster.node.store.parts.collector.ROUND_VALUES", 8)
+    monkeypatch.setattr("tiercluster.node.store.parts.collector.VALUES_PER_ROUND", 8)
     one = alone(make, 8)
     live = fill(one, "live", 80)  # all that fit beside the ledger
     one.wait(SOON_S)
@@ -157,10 +157,10 @@ def test_a_disk_that_is_too_large_waits_only_once_for_a_collector_without_answer
     nodes.wait(SOON_S)
     monkeypatch.setattr(Collector, "inspect", never_answered)
     write_rows("first")
-    nodes.wait(2 * COLLECTOR_S)
+    nodes.wait(2 * MAX_COLLECTION_WAIT_S)
     evicted = nodes.count("large_values_evicted")
     write_rows("second")
-    nodes.wait(COLLECTOR_S - 0.1)
+    nodes.wait(MAX_COLLECTION_WAIT_S - 0.1)
     assert nodes.count("large_values_evicted") > evicted > 0
     assert used_bytes(nodes) + nodes.count("ledger_bytes") <= MiB
 
@@ -335,7 +335,7 @@ def test_large_values_and_rows_make_way_for_each_other_by_their_worth(make: Make
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("loading_s", "evicted"), [(1, 0), (2 * LOADING_S, 1)])
+@pytest.mark.parametrize(("loading_s", "evicted"), [(1, 0), (2 * MAX_LOADING_WAIT_S, 1)])
 def test_an_eviction_waits_some_time_for_the_manifests_to_be_read_back(
     make: Make, monkeypatch: pytest.MonkeyPatch, loading_s: float, evicted: int
 ) -> None:

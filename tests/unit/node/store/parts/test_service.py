@@ -25,10 +25,10 @@ from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdDied, ColdM
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.parts.files import ABANDONED_S, DIRECTORY_S, LISTING_AGAIN_S
-from tiercluster.node.store.parts.part_table import room_for
-from tiercluster.node.store.parts.replicator import WRITER_S
-from tiercluster.node.store.parts.service import TICKET_S, ChannelOffer
+from tiercluster.node.store.parts.files import ABANDONED_S, DIRECTORY_TIMEOUT_S, LISTING_INTERVAL_S
+from tiercluster.node.store.parts.part_table import disk_bytes_of
+from tiercluster.node.store.parts.replicator import WRITER_HEAD_START_S
+from tiercluster.node.store.parts.service import TICKET_LIFETIME_S, ChannelOffer
 from tiercluster.operations.parts import MAX_BYTES, Part
 from tiercluster.tiermap import AdminState, Tier
 from tiercluster.values.limits import MAX_COST_S
@@ -163,7 +163,7 @@ def test_each_request_about_each_part_is_answered_on_a_disk_that_is(disk: str) -
     def answer(fields: FindParts | MovePart, body: bytes = b"") -> str:
         prepare(shard := Shard())
         if (rid := shard.send(fields, body)) not in shard.answers:
-            shard.tick(0.1, 10 * int(DIRECTORY_S + 1))
+            shard.tick(0.1, 10 * int(DIRECTORY_TIMEOUT_S + 1))
         _, result, data = shard.answers[rid]
         state = PartState(result.states[0] if isinstance(fields, FindParts) else result.state)
         assert data == (DATA if state is PartState.READY and not body else b"")
@@ -183,7 +183,7 @@ def test_requests_under_way_are_answered_when_the_disk_becomes(disk: str) -> Non
     rids = {shard.send(read(STORED)), shard.send(*write(ABSENT)), shard.send(*write(ARRIVING))}
     DISKS[disk][0](shard)
     shard.hold_cold = False
-    shard.tick(0.1, 10 * int(DIRECTORY_S + 1))
+    shard.tick(0.1, 10 * int(DIRECTORY_TIMEOUT_S + 1))
     assert rids <= shard.answers.keys()
     assert not shard.table.arriving
 
@@ -237,7 +237,7 @@ def test_a_part_waits_for_the_room_of_a_ledger_that_is_not_void_yet() -> None:
 def test_a_second_copy_waits_while_the_writer_is_at_work() -> None:
     shard, copy = Shard(), MovePart(ARRIVING.pack(), 0, 0, Via.RELAY, True, Evicts.NEVER)
     assert shard.ask(copy).state == PartState.BUSY
-    shard.tick(WRITER_S)
+    shard.tick(WRITER_HEAD_START_S)
     assert (shard.ask(copy).written, shard.ask(copy).state) == (PIECE, PartState.BUSY)
 
 
@@ -248,7 +248,7 @@ def test_a_ticket_opens_one_channel_in_time_and_under_the_same_credentials() -> 
     shard = Shard()
     used, late = shard.ticket(), shard.ticket()
     assert list(map(shard.connect, (bytes(16), used, used))) == [False, True, False]
-    shard.now += TICKET_S
+    shard.now += TICKET_LIFETIME_S
     assert not shard.connect(late)
     revoked = shard.ticket()
     shard.shard.parts.use_offer(OFFER)
@@ -266,7 +266,7 @@ def test_a_small_part_on_an_open_channel_gets_its_ticket_without_waiting_for_the
     assert shard.ask(fields).ticket
     on_another_channel = replace(fields, channel=b"\1" * 16)
     assert shard.ask(on_another_channel).state == PartState.BUSY, "the file is created only once"
-    assert len(shard.shard.files.moving) == 1
+    assert len(shard.shard.files.running_transfers) == 1
 
 
 def test_a_repeated_request_gets_the_ticket_of_the_transfer_that_it_has_begun() -> None:
@@ -277,7 +277,7 @@ def test_a_repeated_request_gets_the_ticket_of_the_transfer_that_it_has_begun() 
     first = shard.ask(fields)
     repeated = shard.ask(fields)
     assert (repeated.state, repeated.ticket) == (PartState.READY, first.ticket)
-    assert len(shard.shard.files.moving) == 1
+    assert len(shard.shard.files.running_transfers) == 1
 
 
 def test_transfers_and_tickets_share_a_limit_and_give_their_places_back() -> None:
@@ -289,7 +289,7 @@ def test_transfers_and_tickets_share_a_limit_and_give_their_places_back() -> Non
             assert shard.send(read(STORED)) not in shard.answers
         assert shard.ask(read(STORED)).state == shard.ask(*write(ABSENT)).state == PartState.BUSY
         shard.release_cold(MAX_TRANSFERS)
-        shard.now += TICKET_S
+        shard.now += TICKET_LIFETIME_S
     assert counter(shard, "transfers_deferred") == 4
 
 
@@ -361,11 +361,11 @@ def test_any_requests_are_answered_and_leave_no_stray_file(seed: int) -> None:
         if random.random() < 0.003:
             shard.fail(Tier.COLD)
             shard.recover(Tier.COLD, keep=random.random() < 0.7)
-        assert budget.file_bytes == sum(map(room_for, shard.table.held)) <= MiB
+        assert budget.file_bytes == sum(map(disk_bytes_of, shard.table.held)) <= MiB
     shard.hold_cold, shard.cold.failing = False, None
     shard.run()
     DISKS["back"][0](shard)
-    shard.tick(0.1, 10 * int(ABANDONED_S + LISTING_AGAIN_S))
+    shard.tick(0.1, 10 * int(ABANDONED_S + LISTING_INTERVAL_S))
     assert len(shard.answers) == shard.rid
     assert not shard.table.arriving
     assert shard.cold.files.keys() == {part.name for part in shard.table.held}

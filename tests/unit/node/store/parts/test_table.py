@@ -13,12 +13,12 @@ from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.parts import room
 from tiercluster.node.store.parts.part_table import (
     MAX_TOMBSTONES,
-    WRITER_S,
+    UPLOAD_GRACE_S,
     PartTable,
     SavedParts,
-    room_for,
+    disk_bytes_of,
 )
-from tiercluster.node.store.parts.room import COLLECTOR_S, Room
+from tiercluster.node.store.parts.room import MAX_COLLECTION_WAIT_S, Room
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tables.missing import Missing
@@ -35,7 +35,7 @@ class Disk:
     def __init__(self, count: int, seed: int = 0) -> None:
         self.budget = DiskBudget(int((count + 0.5) * SIZE * 64 / 63))
         self.table, self.sent = PartTable(self.budget), []
-        self.collector = SimpleNamespace(has_looked=lambda since, now: True)
+        self.collector = SimpleNamespace(collect_until_clean=lambda since, now: True)
         store = SimpleNamespace(
             is_loading=False,
             missing=Missing(self.budget, KeyHashes()),
@@ -43,7 +43,9 @@ class Disk:
             parts=self.table,
             budget=self.budget,
         )
-        store.ledger_index = SimpleNamespace(former=None, is_open=True, yielding={})
+        store.ledger_index = SimpleNamespace(
+            discarded_rows=None, is_open=True, rows_to_evict_first={}
+        )
         view = SimpleNamespace(others_up=["n2"], map=SimpleNamespace(copies=1))
         extras = ExtraCopies(store, SecondCopies(view), lambda ids: None)
         self.room = Room(
@@ -51,7 +53,7 @@ class Disk:
             store=store,
             collector=self.collector,
             outbox=self.sent,
-            are_moving=lambda: False,
+            may_have_parts_to_send=lambda: False,
             extras=extras,
         )
         self._random, self._ids = Random(seed), dict[object, bytes]()
@@ -64,7 +66,7 @@ class Disk:
     ) -> PartState:
         part = Part(self._random.randbytes(16), 0, 0, size, f"\0{key}".encode())
         value, self._ids[key] = self.table.value_for(part, cost_s / size), part.id
-        if (state := self.room.make(value, part, evicts, 0.0)) is PartState.READY:
+        if (state := self.room.make_room(value, part, evicts, 0.0)) is PartState.READY:
             self.table.note_written(self.table.reserve(value, part, 0.0), size)
             self.table.note_finished(value)
         assert self.budget.used_bytes <= self.budget.capacity
@@ -187,9 +189,9 @@ def test_a_value_is_safe_from_other_writers_only_while_its_own_is_at_work() -> N
     table = Disk(1).table
     first, second = (table.value_for(part_of(number), 0) for number in range(2))
     table.reserve(first, part_of(0), 0.0)
-    assert table.victims(1, WRITER_S - 0.1, True, second) == []
-    assert table.victims(1, WRITER_S, True, first) == []
-    assert table.victims(1, WRITER_S, True, second) == [first]
+    assert table.choose_victims(1, UPLOAD_GRACE_S - 0.1, True, second) == []
+    assert table.choose_victims(1, UPLOAD_GRACE_S, True, first) == []
+    assert table.choose_victims(1, UPLOAD_GRACE_S, True, second) == [first]
 
 
 def test_a_restart_keeps_the_order_of_eviction() -> None:
@@ -226,14 +228,17 @@ def test_a_limited_number_of_writers_wait_for_a_silent_collector_for_a_limited_t
 ) -> None:
     def ask(number: int, now: float) -> PartState:
         part = part_of(number)
-        return disk.room.make(disk.table.value_for(part, 0), part, Evicts.NEVER, now)
+        return disk.room.make_room(disk.table.value_for(part, 0), part, Evicts.NEVER, now)
 
     monkeypatch.setattr(room, "MAX_WAITING", 2)
     disk = Disk(1)
     disk.flood(1)
-    disk.collector.has_looked = lambda since, now: False
+    disk.collector.collect_until_clean = lambda since, now: False
     assert {ask(number, 0.0) for number in range(3)} == {PartState.BUSY}
-    assert (ask(2, COLLECTOR_S), ask(0, COLLECTOR_S)) == (PartState.NO_ROOM, PartState.BUSY)
+    assert (ask(2, MAX_COLLECTION_WAIT_S), ask(0, MAX_COLLECTION_WAIT_S)) == (
+        PartState.NO_ROOM,
+        PartState.BUSY,
+    )
 
 
 # --- accounting -----------------------------------------------------------------------------------
@@ -270,7 +275,7 @@ def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> 
             table.clear()
             gone = list(model)
     for one in gone:
-        assert table.needs_listing or one.name in table.unlinked
+        assert table.needs_listing or one.name in table.files_to_unlink
         del model[one]
 
 
@@ -284,13 +289,13 @@ def test_the_table_adds_up_after_any_changes(seed: int) -> None:
         values = set(table.values.values())
         sizes = [value.size_bytes for value in values]
         assert {part: held.is_stored for part, held in table.held.items()} == model
-        assert budget.file_bytes == sum(map(room_for, model)) == sum(sizes)
+        assert budget.file_bytes == sum(map(disk_bytes_of, model)) == sum(sizes)
         assert budget.largest_value_bytes in (0, *sizes)
         assert table.values.keys() == {part.id for part in model}
         assert {held.part for held in table.arriving} == {one for one in model if not model[one]}
         assert {held.part for held in table.unverified} == {one for one in model if model[one]}
         assert values >= {*table.ended, *table.unfinished}
-        ranks = [victim.rank for victim in table.victims(2**60, 0.0)]
+        ranks = [victim.rank for victim in table.choose_victims(2**60, 0.0)]
         assert ranks == sorted(value.rank for value in values)
 
 
@@ -305,7 +310,7 @@ def test_a_loop_hits_on_an_old_disk_where_measured_costs_leave_no_ties() -> None
         ids[key] = drawn.randbytes(16)
         part = Part(ids[key], 0, 0, 1, b"\0%d" % key)
         new = table.value_for(part, drawn.uniform(0.98, 1.02))
-        for victim in table.victims(1, 0.0) if len(table) == 40 else ():
+        for victim in table.choose_victims(1, 0.0) if len(table) == 40 else ():
             budget.ranking.age(victim.priority)
             table.remove_value(victim)
         table.reserve(new, part, 0.0)
