@@ -33,8 +33,8 @@ SLOT_STATE = {
     "LedgerTable": ("unloaded", "wanted", "deferred", "suspended", "restoring", "gaps"),
     "EntryStore": ("unchecked", "min_epochs", "kept"),
     "Missing": ("slots",),
-    "ReplicaState": ("min_epochs", "begun"),
-    "Visits": ("brought",),
+    "ReplicaState": ("min_epochs", "reset_slots"),
+    "Visits": ("slots_to_share",),
 }
 READ_ONLY = {"builtins.set": "builtins.frozenset", "builtins.list": "typing.Sequence"}
 OWNERSHIP = ErrorCode("ownership", "Only the module of a class assigns its fields", "General")

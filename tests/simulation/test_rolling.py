@@ -12,7 +12,7 @@ from tiercluster.node.peers.replication.replica_state import DeduplicationWindow
 BUGS = {
     "an INCR under way at a return is in doubt": (
         DeduplicationWindow,
-        "is_sure",
+        "would_have_seen",
         False,
         "incr|add|cas|replace",
     ),

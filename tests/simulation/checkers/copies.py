@@ -222,7 +222,8 @@ class ReplicationReceiver:
         for node in filter(lambda node: node.boot, self.nodes):
             shard = _core(node).engine
             if not shard.replica_state.is_fully_synced or shard.sender.is_busy:
-                return f"{node.name} misses {shard.replica_state.missing} slots, or sends"
+                missing = shard.replica_state.incomplete_slot_count
+                return f"{node.name} misses {missing} slots, or sends"
         return ""
 
     def count_unchecked(self) -> int:

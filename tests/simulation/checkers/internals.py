@@ -272,7 +272,7 @@ def watch_ledger(
 def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:
     """Call ``declined`` with the key of each copy that a full disk does not take."""
     intake = core.engine.receiver.intake
-    take = intake.take
+    take = intake.store_or_decline
 
     def watched_take(record: Record, *rest: Any) -> None:
         before = intake.declined
@@ -280,7 +280,7 @@ def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:
         if intake.declined > before:
             declined([record.key])
 
-    intake.take = watched_take
+    intake.store_or_decline = watched_take
 
 
 def _watch_finding(store: Any, judge: Judge) -> None:

@@ -9,7 +9,12 @@ from collections.abc import Callable, Iterable
 
 from tiercluster.node.cold.ledger import _IS_UNCHECKED, LedgerTables
 from tiercluster.node.common.wall_clock import WallClock
-from tiercluster.node.maintenance.saved_index import Header, Holding, holding_in, read_header
+from tiercluster.node.maintenance.saved_index import (
+    Header,
+    SlotSnapshot,
+    read_header,
+    read_snapshot,
+)
 from tiercluster.node.store.ledger.batches import ROW_BITS, Commit, Committed, FoundLedger, Put
 from tiercluster.operations.selectors import selects
 
@@ -41,7 +46,7 @@ class Ledger(LedgerTables):
         for put in self.rows():
             self._by_key[put.key].append(put)
         self._head: Header | None = None
-        self.holding: Holding | None = None
+        self.holding: SlotSnapshot | None = None
         self._read_state()
 
     def _read_state(self) -> None:
@@ -50,8 +55,8 @@ class Ledger(LedgerTables):
         self.used_bytes = self.size_bytes
         before = self._head
         self._head = read_header(header) if header else None
-        if self._head and (before is None or self._head.holding != before.holding):
-            self.holding = holding_in(header)
+        if self._head and (before is None or self._head.snapshot != before.snapshot):
+            self.holding = read_snapshot(header)
 
     def open(self, process: str, is_complete: Callable[[bytes], bool]) -> FoundLedger:
         found = super().open(process, is_complete)

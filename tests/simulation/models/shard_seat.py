@@ -24,7 +24,7 @@ from tiercluster.node.common.cold_messages import (
     ColdMovePart,
 )
 from tiercluster.node.common.messages import ShardOrder, ShardReport, ShardStopped, UseMap
-from tiercluster.node.peers.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import ChannelArrived, Event, Requested, TurnBegan
 from tiercluster.node.shard.loop import ShardLoop
@@ -215,7 +215,7 @@ class ShardSeat:
     def link_peers(self, tier_map: TierMap) -> None:
         self._founded = tier_map.founded
         wanted = {m.id: m.address for m in tier_map.members if m.id != self._node.name}
-        quick = {*tier_map.grantors, *list(wanted)[:MANY]}
+        quick = {*tier_map.grantors, *list(wanted)[:MAX_SMALL_CLUSTER_PEERS]}
         self._link(self._links, wanted, PEER_TIMEOUT_S)
         self._link(self._ping_links, {n: wanted[n] for n in wanted if n in quick}, PING_TIMEOUT_S)
 

@@ -97,7 +97,7 @@ def _those_up(original: Any) -> Any:
 
 def _grants_all(original: Any) -> Any:
     def pinged(self: Heartbeats, *args: Any) -> Any:
-        self.withheld = frozenset()
+        self.suspected_members = frozenset()
         return original(self, *args)
 
     return pinged

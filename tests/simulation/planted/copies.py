@@ -40,7 +40,7 @@ def _in_any_order(original: Any) -> Any:
 def _only_says_backfilled(
     self: Backfill, node: str, slots: tuple[int, ...], loss_number: int
 ) -> None:
-    self.sender.backfilled(node, slots, loss_number)
+    self.sender.send_backfill_done(node, slots, loss_number)
 
 
 def _from_anybody(original: Any) -> Any:
@@ -123,9 +123,15 @@ COPY_BUGS: dict[str, Bug] = {
         replicas=3,
         spikes=0.2,
     ),
-    "epochs that do not rise": _skipping_maps(wrapped(ReplicaState, "_begin", _same_epoch), 29),
+    "epochs that do not rise": _skipping_maps(
+        wrapped(ReplicaState, "_reset_copy", _same_epoch), 29
+    ),
     "a node that is out of sync keeps its copies": Bug(
-        wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
+        wrapped(ReplicaState, "_update_local_copies", _holds_on),
+        0,
+        only(OLDER),
+        ("cut",),
+        every_s=1.5,
     ),
     "an absent key is not dropped": Bug(
         wrapped(Verbs, "_remove", _drops_what_is_there),
@@ -163,7 +169,7 @@ COPY_BUGS: dict[str, Bug] = {
         replicas=3,
     ),
     "maps passed over are no gap": _skipping_maps(
-        wrapped(ReplicaState, "_compare", _knows_of_no_gap), 15
+        wrapped(ReplicaState, "_update_local_copies", _knows_of_no_gap), 15
     ),
     "no map says that it displaces": Bug(
         set_to(machine.dispatch, "_may_displace", lambda before, after: False),
@@ -172,7 +178,7 @@ COPY_BUGS: dict[str, Bug] = {
         ("crash", "kill"),
     ),
     "a write that moved is said to be done": Bug(
-        set_to(ReplicationSender, "_give_up_moved", lambda self, is_same_ring: None),
+        set_to(ReplicationSender, "_fail_answers_for_moved_keys", lambda self, is_same_ring: None),
         6,
         only(OLDER),
         ("crash", "kill"),

@@ -18,7 +18,7 @@ def _first_members(original: Any) -> Any:
 
 GRANTOR_BUGS: dict[str, Bug] = {
     "a grantor confirms before the members have the map": Bug(
-        set_to(Grants, "_is_awaited", lambda self, process, now: False), 1, only(OWNER), lags=0.3
+        set_to(Grants, "_must_wait_for", lambda self, process, now: False), 1, only(OWNER), lags=0.3
     ),
     "a grantor confirms while its grant runs": Bug(
         set_to(Grants, "_has_lease_ended", lambda self, process, holder, now: True),

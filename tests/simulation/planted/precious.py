@@ -52,7 +52,10 @@ PRECIOUS_BUGS: dict[str, Bug] = {
         ordeals=("pause", "crash"),
     ),
     "the cost is lost in a backfill": _bug(
-        wrapped(Intake, "take", _without_cost), 1, STAYS, ordeals=("replace_disk", "roll", "crash")
+        wrapped(Intake, "store_or_decline", _without_cost),
+        1,
+        STAYS,
+        ordeals=("replace_disk", "roll", "crash"),
     ),
     "a dead disk stays in the placement": _bug(
         _NEVER_UNPLACED, 0, STAYS, dies_for_good="disk", ordeals=("crash",)

@@ -11,7 +11,7 @@ from tests.simulation.checkers.copies import OLDER
 from tests.simulation.checkers.misses import COMPLETE, LOST
 from tiercluster.node.maintenance import restart
 from tiercluster.node.maintenance.restart import Startup
-from tiercluster.node.maintenance.saved_index import holding_in
+from tiercluster.node.maintenance.saved_index import read_snapshot
 from tiercluster.node.peers.replication.sender import ReplicationSender
 
 from .planting import Bug, only, set_to, wrapped
@@ -19,7 +19,7 @@ from .planting import Bug, only, set_to, wrapped
 
 def _forgets_its_disk(original: Any) -> Any:
     def close(self: Any, now: float) -> Any:
-        self.startup.undecided = None
+        self.startup.found_on_disk = None
         return original(self, now)
 
     return close
@@ -27,7 +27,7 @@ def _forgets_its_disk(original: Any) -> Any:
 
 def _only_owned(original: Any) -> Any:
     def adopt(self: Startup, opened: Any, slots: Any, now: float) -> None:
-        original(self, opened, holding_in(opened.index).owned, now)
+        original(self, opened, read_snapshot(opened.index).owned, now)
 
     return adopt
 

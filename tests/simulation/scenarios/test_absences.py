@@ -121,9 +121,9 @@ def test_the_logs_wait_for_a_late_visit(make: Make) -> None:
     leave(cluster, "2", "crash")
     cluster.nodes[3].start()
     cluster.wait(VOTED_OUT_S)
-    with patch.object(Visits, "wanted", ()):
+    with patch.object(Visits, "slots_to_visit", ()):
         come_back(cluster, "2")
-        cluster.wait(2 * peering.LINGER_S)
+        cluster.wait(2 * peering.LOG_RETENTION_S)
     cluster.wait(2 * BACK_S)
     judge(cluster)
 

@@ -23,7 +23,7 @@ SHAPES = [(1, 2, "1"), (2, 2, "2"), (3, 1, "2"), (3, 2, "23")]
 
 @pytest.fixture(autouse=True)
 def short_lived_logs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peering, "LINGER_S", 2.0)
+    monkeypatch.setattr(peering, "LOG_RETENTION_S", 2.0)
 
 
 def joined(make: Make, nodes: int, replicas: int, out: str) -> Cluster:

@@ -173,7 +173,7 @@ def test_a_replicas_hung_ledger_delays_no_read_and_no_new_result(
 def test_a_replica_reports_its_commit_without_being_polled(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender, "SETTLE_S", inf)
+    monkeypatch.setattr(sender, "STATUS_UPDATE_DELAY_S", inf)
     cluster = make()
     cluster.fill()
     key = next(key for key in cluster.values if cluster.holders_of(key) == ("n1", "n2"))

@@ -208,7 +208,7 @@ def test_a_copy_from_after_the_last_ping_restores_nothing(
     cluster, key = stocked(make, "n2", "n3")
     (node,) = cluster.named(copied)
     older = copy_of_disk(node.disk)
-    monkeypatch.setattr(ReplicationSender, "durable", 0)  # what the pings say
+    monkeypatch.setattr(ReplicationSender, "last_durable_commit", 0)  # what the pings say
     cluster.delete(key)
     cluster.wait(1.0)
     leave(cluster, copied, "crash")

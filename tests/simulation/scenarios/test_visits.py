@@ -36,7 +36,7 @@ def guests(cluster: Cluster) -> list[str]:
 @contextmanager
 def visiting(cluster: Cluster) -> Iterator[None]:
     """Bring n2 back, and keep the owners from fetching what it has."""
-    with patch.object(Backfill, "_begin_own"):
+    with patch.object(Backfill, "_begin_own_backfill"):
         come_back(cluster, "2")
         assert guests(cluster) == ["n2"]
         yield

@@ -51,7 +51,7 @@ CAPS = {
     "peers.replication.sender.MAX_UNREPLICATED_BYTES": 48 * KIB,
     "peers.replication.stream.MAX_BYTES": 64 * KIB,
     "peers.replication.stream.MESSAGE_BYTES": 4 * KIB,
-    "peers.replication.stream.MESSAGE_OPS": 8,
+    "peers.replication.stream.MAX_MESSAGE_OPS": 8,
     "peers.replication.stream.WINDOW": 8,
 }
 

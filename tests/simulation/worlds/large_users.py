@@ -78,7 +78,7 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
         (part_files, "ABANDONED_S", 2.0),
         (part_files, "LISTING_AGAIN_S", 0.3),
         (part_table, "WRITER_S", 1.0),
-        (peering, "LINGER_S", 5.0),  # until then, a lost manifest may still return
+        (peering, "LOG_RETENTION_S", 5.0),  # until then, a lost manifest may still return
         (collector, "BUSY_PAUSE_S", 0.2),
         (collector, "READER_S", 0.1),
         (collector, "ROUND_VALUES", 8),

@@ -33,7 +33,7 @@ from tiercluster.node.control import disk_placement, replica_health
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.maintenance import restart
-from tiercluster.node.peers.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
 from tiercluster.node.peers.replication import backfill, intake
 from tiercluster.node.store import second_copies
 from tiercluster.node.store.entries import accounts, change_log, entry_store
@@ -96,10 +96,12 @@ def small_ring(seed: int) -> Iterator[None]:
                     setattr(module, constant, value)
     _forget_rings()
     replica_state: Any = tiercluster.node.peers.replication.replica_state
-    changed.append((replica_state, "NEW_S", replica_state.NEW_S))
-    replica_state.NEW_S = max(TIMEOUTS_S) + 0.5
-    changed.append((replica_state, "WATCH_S", replica_state.WATCH_S))
-    replica_state.WATCH_S = 0.0  # it only avoids doubts, and those are what the worlds should meet
+    changed.append((replica_state, "RETRY_PERIOD_S", replica_state.RETRY_PERIOD_S))
+    replica_state.RETRY_PERIOD_S = max(TIMEOUTS_S) + 0.5
+    changed.append((replica_state, "OBSERVE_WRITES_S", replica_state.OBSERVE_WRITES_S))
+    replica_state.OBSERVE_WRITES_S = (
+        0.0  # it only avoids doubts, and those are what the worlds should meet
+    )
     session: Any = tiercluster.cluster.session.session
     changed.append((session, "chance", session.chance))
     session.chance = Random(f"jitter {seed}")
@@ -362,7 +364,9 @@ class World:
                 node.start()
             operators.restore(node.name)
         well_s = WELL_S + ALONE_S * bool(self.plan.voters)
-        if len(self.nodes) - 1 > MANY:  # where replica changes wait for each other
+        if (
+            len(self.nodes) - 1 > MAX_SMALL_CLUSTER_PEERS
+        ):  # where replica changes wait for each other
             well_s += sum(map(replica_changes_s, self.nodes))
         removed: set[str] = set()
         self._wait(lambda: self._is_back(removed), well_s, "after everything was healed")

@@ -65,7 +65,7 @@ class Replicas(ReplicationSender):
     peer: FakePeer | None = None
 
     @property
-    def is_on(self) -> bool:
+    def has_replicas(self) -> bool:
         return self.peer is not None
 
     def replicas_of(self, slot: int) -> Sequence[str]:

@@ -177,7 +177,7 @@ def named(rid: int, counts: bool = False) -> bytes:
 
 def taken_over(world: World) -> None:
     """n3 dies. n1 had all its entries."""
-    world.core.engine.replica_state.backfilled("n3", tuple(range(SLOTS)))
+    world.core.engine.replica_state.note_backfilled("n3", tuple(range(SLOTS)))
     world.use(map_of(2, N1, N2, down(N3, 2)))
     world.now += 0.1
     world.granted()

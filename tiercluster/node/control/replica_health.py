@@ -16,7 +16,7 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.routing import is_newcomer
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.common.proposals import Proposal
-from tiercluster.node.peers.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
 from tiercluster.tiermap import (
     Member,
     NodeBackfilled,
@@ -387,7 +387,7 @@ class ReplicaDamper:
         }
 
         peer_count = len(tier_map.present) - 1
-        is_small_cluster = peer_count <= MANY
+        is_small_cluster = peer_count <= MAX_SMALL_CLUSTER_PEERS
         if is_small_cluster:
             return proposals
 

@@ -339,7 +339,7 @@ class Drains(Job):
         are_fully_synced = synced_versions == {view.version}
 
         return (
-            self.sender.is_on
+            self.sender.has_replicas
             and are_in_sync_with_us
             and are_fully_synced
             and self._is_next_in_line(drain)
@@ -380,7 +380,7 @@ class Drains(Job):
 
         is_replicated = (
             drain.tier_index == COLD
-            and self.sender.is_on
+            and self.sender.has_replicas
             and are_entries_safe
             and not self.store.completeness.passed_over
         )
@@ -390,7 +390,7 @@ class Drains(Job):
     def _are_entries_safe(self, drain: _Drain) -> bool:
         """Return whether the drain need not wait for other members to get copies of its entries."""
         # Even a member whose slots are complete may be missing a persistent value that it evicted.
-        if drain.tier_index == COLD and self.reconciler.lacking:
+        if drain.tier_index == COLD and self.reconciler.rows_to_copy:
             return False
         return not self._needs_copies(drain) or self._are_others_synced(drain)
 

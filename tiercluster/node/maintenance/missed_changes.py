@@ -104,7 +104,7 @@ class MissedChanges(NamedTuple):
         """Return whether this ledger is at a commit to which these changes apply."""
         return self.ledger.commit <= ledger.commit < self.next_commit
 
-    def amended(self, on_disk: FoundLedger) -> FoundLedger:
+    def apply_to_summary(self, on_disk: FoundLedger) -> FoundLedger:
         """Return the summary of the ledger on disk, as it is together with these missed changes."""
         processes = [process.removesuffix(WITH_MISSED_CHANGES) for process in on_disk.processes]
         if not self.belong_to(on_disk):

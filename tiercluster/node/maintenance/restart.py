@@ -87,13 +87,13 @@ from .missed_changes import WITH_MISSED_CHANGES, MissedChanges
 from .saved_index import (
     DecodedIndex,
     Header,
-    Holding,
+    SlotSnapshot,
     Unreplicated,
     decode_index,
     encode_index,
-    holding_in,
     plain_log,
     read_header,
+    read_snapshot,
     read_unreplicated,
     restore,
 )
@@ -148,7 +148,7 @@ _NO_CLEAN_STOP = _CleanStop(marker=None, index=b"")
 class _Sealed(NamedTuple):
     """The slots and the unreplicated changes that a running process had when its store froze."""
 
-    holding: Holding
+    snapshot: SlotSnapshot
     unreplicated: Unreplicated
 
 
@@ -157,7 +157,7 @@ class Shutdown(Job):
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
     Attributes:
-        holding: The slots that the node stored, and its tier map, when `seal` froze the store.
+        snapshot: The slots that the node stored, and its tier map, when `seal` froze the store.
         closed: How many entries were saved and lost; None until the store is closed.
     """
 
@@ -186,7 +186,7 @@ class Shutdown(Job):
         self._written_count = 0
 
         # These are recorded by `seal`.
-        self.holding = Holding(
+        self.snapshot = SlotSnapshot(
             map=TierMap(),
             incarnation="",
             slots=frozenset(),
@@ -195,7 +195,7 @@ class Shutdown(Job):
         )
         self._removed_before_seal = 0  # the number of entries that had left the store
         self._unreplicated: Unreplicated = []
-        self._unsettled: Mapping[int, ChangedKeys] = {}
+        self._changes_in_flight: Mapping[int, ChangedKeys] = {}
         self._change_logs: list[SlotHistory] = []
 
     @property
@@ -226,7 +226,7 @@ class Shutdown(Job):
         store = self.store
         slots = frozenset(slot for slot, epoch in enumerate(store.min_epochs) if epoch != NOBODYS)
         owned_slots = frozenset(slot for slot in slots if store.owned[slot])
-        self.holding = Holding(
+        self.snapshot = SlotSnapshot(
             map=tier_map,
             incarnation=incarnation,
             slots=slots,
@@ -238,7 +238,7 @@ class Shutdown(Job):
         logged_slots = sorted(owned_slots.intersection(change_logs))
         self._change_logs = [change_logs[slot].history(slot) for slot in logged_slots]
         self._unreplicated = unreplicated
-        self._unsettled = unsettled
+        self._changes_in_flight = unsettled
         self._removed_before_seal = store.left.total()
 
         store.seal()
@@ -254,7 +254,7 @@ class Shutdown(Job):
         `Startup` then resumes from the entries in memory.
         """
         self.store.unseal()
-        self.startup.in_memory = _Sealed(self.holding, self._unreplicated)
+        self.startup.in_memory = _Sealed(self.snapshot, self._unreplicated)
 
     def begin(self, now: float, grace_s: float) -> None:
         """Start saving; call `seal` first. Saving ends after ``grace_s`` without progress."""
@@ -395,15 +395,15 @@ class Shutdown(Job):
         if clean_stop.marker is None and not self.startup.has_crashed:
             return 0
 
-        if self.startup.entries:
+        if self.startup.saved_entry_count:
             # The previous process's entries were never loaded, and are still on the disk.
-            return self.startup.entries
+            return self.startup.saved_entry_count
         return self.store.log.count + self._committed_rows
 
     def _count_entries_to_save(self) -> int:
         """Return how many entries a stop without any loss would save."""
         removed_since_seal = self.store.left.total() - self._removed_before_seal
-        return self.store.held + removed_since_seal + self.startup.entries
+        return self.store.held + removed_since_seal + self.startup.saved_entry_count
 
     def _report_closed(
         self,
@@ -437,7 +437,7 @@ class Shutdown(Job):
         self.closed = StoreClosed(
             entries=saved_count,
             lost=lost_count,
-            complete_in=holding_in(clean_stop.index).complete_in if is_intact else 0,
+            complete_in=read_snapshot(clean_stop.index).complete_in if is_intact else 0,
             is_replicated=is_intact and self._is_replicated,
             missed_changes=missed_changes.encode() if missed_changes else b"",
             losses=tuple(self.store.missing.lost.items()),
@@ -461,13 +461,13 @@ class Shutdown(Job):
             return None
 
         return MissedChanges.of(
-            self.store, header.encoded, self.process_id, self.holding.owned, now
+            self.store, header.encoded, self.process_id, self.snapshot.owned, now
         )
 
     @property
     def _is_replicated(self) -> bool:
         """Whether the replicas had confirmed all writes to this node's slots when it stopped."""
-        if not self.holding.slots:
+        if not self.snapshot.slots:
             return False
 
         unconfirmed_slots: set[int] = set()
@@ -476,7 +476,7 @@ class Shutdown(Job):
             if change.clear is not None:
                 unconfirmed_slots.update(change.clear.slots)
 
-        return unconfirmed_slots.isdisjoint(self.holding.owned)
+        return unconfirmed_slots.isdisjoint(self.snapshot.owned)
 
     @property
     def _committed_rows(self) -> int:
@@ -496,7 +496,7 @@ class Shutdown(Job):
 
         tier_health = self.store.tier_health
         cold_tier = tier_health.tiers[COLD]
-        unused_disk = self.startup.undecided
+        unused_disk = self.startup.found_on_disk
         if unused_disk is not None and unused_disk.marker is not None and not cold_tier.is_barred:
             # The node stops before it has loaded the disk, so keep the previous process's index.
             return _CleanStop(unused_disk.marker, unused_disk.index)
@@ -504,7 +504,7 @@ class Shutdown(Job):
         if not cold_tier.is_readable:
             return _NO_CLEAN_STOP
 
-        incarnation = self.holding.incarnation or self.process_id
+        incarnation = self.snapshot.incarnation or self.process_id
         marker = (incarnation, tier_health.generation(COLD))
         return _CleanStop(marker, self._build_index(now))
 
@@ -514,16 +514,16 @@ class Shutdown(Job):
         entries_on_disk = store.log.count + self._committed_rows
         if store.held > entries_on_disk:
             # Some entries have not reached the disk, and they could be in any slot.
-            incomplete_slots = self.holding.slots
+            incomplete_slots = self.snapshot.slots
         else:
             incomplete_slots = self._incomplete_slots()
 
-        holding = replace(
-            self.holding,
-            incomplete=self.holding.incomplete | incomplete_slots,
+        snapshot = replace(
+            self.snapshot,
+            incomplete=self.snapshot.incomplete | incomplete_slots,
             entries=entries_on_disk,
         )
-        header = Header.of(store, holding.encode(), self.wall.stamp(now), self._unsettled)
+        header = Header.of(store, snapshot.encode(), self.wall.stamp(now), self._changes_in_flight)
         header = header._replace(
             commits=self.ledger_writer.commits_on_disk,
             logs=[plain_log(log) for log in self._change_logs],
@@ -538,17 +538,17 @@ class _Ownership(NamedTuple):
     incarnation: str
     is_owned: bytes
 
-    def encode_as_holding(self) -> bytes:
-        """Encode the owned slots as a `Holding` in which all of them are incomplete."""
+    def encode_as_snapshot(self) -> bytes:
+        """Encode the owned slots as a `SlotSnapshot` in which all of them are incomplete."""
         owned_slots = frozenset(compress(range(SLOTS), self.is_owned))
-        holding = Holding(
+        snapshot = SlotSnapshot(
             map=self.tier_map,
             incarnation=self.incarnation,
             slots=owned_slots,
             owned=owned_slots,
             incomplete=owned_slots,
         )
-        return holding.encode()
+        return snapshot.encode()
 
 
 class LedgerHeaders:
@@ -563,7 +563,7 @@ class LedgerHeaders:
         self._peering = peering
         self._wall = wall
         self._ownership: _Ownership | None = None  # under the last map in which the node had slots
-        self._encoded_holding: bytes | None = None  # cached at the first commit under that map
+        self._encoded_snapshot: bytes | None = None  # cached at the first commit under that map
 
     def use_map(self, tier_map: TierMap, incarnation: str) -> None:
         """Remember this map for the next headers, if this node holds slots in it.
@@ -572,7 +572,7 @@ class LedgerHeaders:
         """
         if incarnation:
             self._ownership = _Ownership(tier_map, incarnation, self._store.owned)
-            self._encoded_holding = None
+            self._encoded_snapshot = None
 
     def make(self, now: float) -> NewHeader | None:
         """Return the crash-recovery metadata to save with the ledger's next commit.
@@ -583,12 +583,12 @@ class LedgerHeaders:
         if self._ownership is None:
             return None
 
-        if self._encoded_holding is None:
-            self._encoded_holding = self._ownership.encode_as_holding()
+        if self._encoded_snapshot is None:
+            self._encoded_snapshot = self._ownership.encode_as_snapshot()
 
-        unsettled_keys = self._peering.unsettled(only_rows=True)
+        unsettled_keys = self._peering.changes_in_flight(only_persistent=True)
         stamp = self._wall.stamp(now)
-        header = Header.of(self._store, self._encoded_holding, stamp, unsettled_keys)
+        header = Header.of(self._store, self._encoded_snapshot, stamp, unsettled_keys)
         is_provisional = bool(unsettled_keys) and not self._store.is_sealed
         return NewHeader(header.encode(), self._ownership.tier_map, is_provisional)
 
@@ -651,8 +651,8 @@ class _OpenedDisk:
         return read_header(self.opened.index)
 
     @cached_property
-    def holding(self) -> Holding:
-        return Holding.decode(self.header.holding)
+    def snapshot(self) -> SlotSnapshot:
+        return SlotSnapshot.decode(self.header.snapshot)
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -660,8 +660,8 @@ class Startup(Job):
     """Opens the cold store, and decides whether the entries saved there may be served.
 
     Attributes:
-        undecided: What the store found on disk, until `adopt_or_wipe` has decided.
-        entries: The number of entries in ``undecided``.
+        found_on_disk: What the store found on disk, until `adopt_or_wipe` has decided.
+        saved_entry_count: The number of entries in ``found_on_disk``.
         missed_changes: What the last stop has saved beside Raft's log, until that decision.
         in_memory: The slots and unreplicated changes of this process, if it kept running while the
             cluster was stopped.
@@ -689,12 +689,12 @@ class Startup(Job):
         self._open_failure: Failure | None = None
         # The ledger that was found on the disk, until it is adopted or rejected.
         self._found_ledger: FoundLedger | None = None
-        self.undecided: ColdOpened | None = None
+        self.found_on_disk: ColdOpened | None = None
         self.missed_changes: MissedChanges | None = None
         self._ledger_process_id = self.view.process_id
         # Whether the node has resumed from its missed changes alone, before the disk opened.
         self._is_resumed_unopened = False
-        self.entries = 0
+        self.saved_entry_count = 0
         # The saved index, if it was decoded ahead of the join.
         self._decoded_index: DecodedIndex | None = None
         self.in_memory: _Sealed | None = None
@@ -734,7 +734,7 @@ class Startup(Job):
         self._ledger_process_id += WITH_MISSED_CHANGES
 
         ledger = self.missed_changes.ledger
-        saved_map = holding_in(ledger.header).map
+        saved_map = read_snapshot(ledger.header).map
         self.outbox.control(
             MissedChangesFound(saved_map, tuple(ledger.processes), self.missed_changes.has_marker)
         )
@@ -872,7 +872,7 @@ class Startup(Job):
         if ledger is None or missed_changes is None:
             self.missed_changes = None
         else:
-            ledger = missed_changes.amended(ledger)
+            ledger = missed_changes.apply_to_summary(ledger)
             if not missed_changes.belong_to(ledger):
                 self.missed_changes = None
             elif _has_outdated_marker(opened, missed_changes):
@@ -894,19 +894,19 @@ class Startup(Job):
             incarnation, generation = opened.marker
             report = replace(report, keepable=True, incarnation=incarnation, generation=generation)
             if opened.index:
-                self.entries = holding_in(opened.index).entries
+                self.saved_entry_count = read_snapshot(opened.index).entries
         elif ledger is not None and ledger.header:
             # After a crash, the ledger's header takes the place of the saved index.
             self.state = DiskState.CRASHED
             opened = replace(opened, index=ledger.header)
             header = read_header(ledger.header)
-            self.entries = header.rows
-            saved_map = Holding.decode(header.holding).map
+            self.saved_entry_count = header.rows
+            saved_map = SlotSnapshot.decode(header.snapshot).map
             report = replace(report, ledger_map=saved_map, processes=tuple(ledger.processes))
         else:
             self.state = DiskState.BARE
 
-        self.undecided = opened
+        self.found_on_disk = opened
         if opened.index:
             self._prepare_index(opened.index, ledger)
         self.outbox.control(report)
@@ -938,11 +938,11 @@ class Startup(Job):
             self._reopen_at = inf
 
         if has_ledger:
-            if self.undecided is not None:
-                self.undecided = replace(self.undecided, oldest=0, size_bytes=0)
+            if self.found_on_disk is not None:
+                self.found_on_disk = replace(self.found_on_disk, oldest=0, size_bytes=0)
             return False
 
-        if self.entries == 0 and self._found_ledger is None:
+        if self.saved_entry_count == 0 and self._found_ledger is None:
             return False
 
         # The index must be neither adopted nor saved again:
@@ -950,9 +950,9 @@ class Startup(Job):
         # 2. The cluster resumes. We offer the versions in the index, so the owners do not send the
         #    values.
         # 3. The backfill ends, and we own keys whose values are nowhere.
-        self.undecided = _EMPTY_DISK
+        self.found_on_disk = _EMPTY_DISK
         self.state = DiskState.BARE
-        self.entries = 0
+        self.saved_entry_count = 0
         self._decoded_index = None
         self._reject_ledger()
         return True
@@ -977,8 +977,8 @@ class Startup(Job):
         if is_disk_closed and me.disk_of and me.has_crashed:
             self._resume_unopened(now)
 
-        if self.undecided is not None:
-            self._decide_on_disk(me, _OpenedDisk(self.undecided), now)
+        if self.found_on_disk is not None:
+            self._decide_on_disk(me, _OpenedDisk(self.found_on_disk), now)
 
     def _resume_from_memory(self) -> None:
         """Resume replication if this process has kept its entries in memory through a cluster stop.
@@ -991,15 +991,15 @@ class Startup(Job):
         if sealed is None or me is None or not me.disk_of:
             return
 
-        if me.disk_of == sealed.holding.incarnation and self._is_seal_valid(sealed.holding):
-            self._resume_replication(sealed.holding, sealed.unreplicated, self.store.min_epochs)
+        if me.disk_of == sealed.snapshot.incarnation and self._is_snapshot_valid(sealed.snapshot):
+            self._resume_replication(sealed.snapshot, sealed.unreplicated, self.store.min_epochs)
 
     def _decide_on_disk(self, me: Member, disk: _OpenedDisk, now: float) -> None:
         """Reuse or discard the contents of the disk, as the table `FATES` says."""
         standing = self._judge_standing(me, disk)
-        has_only_copies = self.entries > 0 and self.view.map.copies == 1
+        has_only_copies = self.saved_entry_count > 0 and self.view.map.copies == 1
         if has_only_copies and not me.is_placed:
-            self._count_uncopied_slots(disk.holding, standing)
+            self._count_uncopied_slots(disk.snapshot, standing)
 
         match FATES[self.state, standing]:
             case Fate.ADOPT:
@@ -1014,18 +1014,18 @@ class Startup(Job):
                 assert_never(fate)
 
         self.state = DiskState.DECIDED
-        self.undecided = None
+        self.found_on_disk = None
         self.missed_changes = None
-        self.entries = 0
+        self.saved_entry_count = 0
 
-    def _count_uncopied_slots(self, holding: Holding, standing: Standing) -> None:
+    def _count_uncopied_slots(self, snapshot: SlotSnapshot, standing: Standing) -> None:
         """Report a loss for each slot that moved away before this failed disk could be copied."""
         if standing is Standing.UNWANTED:
             return
 
-        uncopied_slots = holding.owned
+        uncopied_slots = snapshot.owned
         if standing is Standing.CURRENT:
-            uncopied_slots -= self._valid_slots(holding)
+            uncopied_slots -= self._valid_slots(snapshot)
 
         if uncopied_slots:
             self.store.missing.lost[Loss.UNACCOUNTED] += len(uncopied_slots)
@@ -1050,7 +1050,7 @@ class Startup(Job):
 
         tier_health = self.store.tier_health
         has_index = bool(disk.opened.index)
-        is_of_other_cluster = has_index and disk.holding.map.founded != self.view.map.founded
+        is_of_other_cluster = has_index and disk.snapshot.map.founded != self.view.map.founded
         if is_of_other_cluster or tier_health.is_drained(COLD):
             return Standing.UNWANTED
 
@@ -1069,16 +1069,16 @@ class Startup(Job):
         if not self._is_expected_disk(me, disk):
             return False
 
-        holding = disk.holding
-        has_slots = bool(self._still_owned_slots(holding) or self._valid_slots(holding))
-        return has_slots and self._is_seal_valid(holding)
+        snapshot = disk.snapshot
+        has_slots = bool(self._still_owned_slots(snapshot) or self._valid_slots(snapshot))
+        return has_slots and self._is_snapshot_valid(snapshot)
 
     def _is_expected_disk(self, me: Member, disk: _OpenedDisk) -> bool:
         """Return whether the opened disk is the one that the tier map records as still current."""
         if self.has_crashed and self._found_ledger is not None:
             # A crash leaves no marker, so the ledger identifies the disk.
             is_from_last_process = process_of(me.disk_of) in self._found_ledger.processes
-            is_invalidated = self.view.map.voids_ledger(me.id, disk.holding.map)
+            is_invalidated = self.view.map.voids_ledger(me.id, disk.snapshot.map)
             return me.has_crashed and is_from_last_process and not is_invalidated
 
         expected_marker = (me.disk_of, me.tier(Tier.COLD).generation)
@@ -1103,17 +1103,17 @@ class Startup(Job):
         store = self.store
         header = disk.header
         me = self.view.members[self.view.node]
-        is_ledger_invalid = self.has_crashed and disk.holding.map.version <= me.ledger_void_until
+        is_ledger_invalid = self.has_crashed and disk.snapshot.map.version <= me.ledger_void_until
 
         if not is_ledger_invalid:
             # Values that the previous process had already set aside stay so.
             for slot, (baseline, changed_keys) in header.suspended.items():
                 store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed_keys)})
-            store.suspend(self._find_baselines(disk.holding, slots), header.unsettled_changes)
+            store.suspend(self._find_baselines(disk.snapshot, slots), header.changes_in_flight)
 
         store.doubt(slots)
 
-    def _find_baselines(self, holding: Holding, slots: Sequence[int]) -> dict[int, Baseline]:
+    def _find_baselines(self, snapshot: SlotSnapshot, slots: Sequence[int]) -> dict[int, Baseline]:
         """Return, by slot, the tier map version and commit up to which this disk is current.
 
         Slots that the previous process did not store are left out.
@@ -1126,17 +1126,17 @@ class Startup(Job):
         # 2. All crash, and no other disk survives. We serve at once, so no reset is recorded.
         # 3. The new log of changes begins at the stop, so we would restore x.
         has_served_until_stop = node in stopped_map.stop.served
-        if has_served_until_stop and self._held_slots_until_stop(holding):
+        if has_served_until_stop and self._held_slots_until_stop(snapshot):
             current_until = stopped_map.version
         else:
-            current_until = holding.map.version
+            current_until = snapshot.map.version
         baseline = Baseline(current_until, self.store.ledger_index.durable)
 
         if self.has_crashed:
-            # After a crash ``holding`` lists only the owned slots, so look the others up.
-            saved_holders = holders_and_guests(holding.map)
+            # After a crash ``snapshot`` lists only the owned slots, so look the others up.
+            saved_holders = holders_and_guests(snapshot.map)
             return {slot: baseline for slot in slots if node in saved_holders[slot]}
-        return {slot: baseline for slot in slots if slot in holding.slots}
+        return {slot: baseline for slot in slots if slot in snapshot.slots}
 
     def _can_be_checked(self, disk: _OpenedDisk) -> bool:
         """Return whether other nodes can tell which entries on this disk are still current.
@@ -1151,7 +1151,7 @@ class Startup(Job):
         if not is_backfilling and self._found_ledger is None:
             return False
 
-        saved_map = disk.holding.map
+        saved_map = disk.snapshot.map
         current_map = self.view.map
         return (
             saved_map.founded == current_map.founded
@@ -1166,18 +1166,18 @@ class Startup(Job):
         """
         store = self.store
         header = disk.header
-        holding = disk.holding
-        valid_slots = self._valid_slots(holding)
+        snapshot = disk.snapshot
+        valid_slots = self._valid_slots(snapshot)
         is_ledger_missing = bool(header.ledger_commits) and not self._is_ledger_current(header)
 
         # Load the entries. If any are lost on the way, they could be from any slot.
         removed_before = store.left.total()
         self.adopt(disk.opened, range(SLOTS), now)
         if is_ledger_missing or store.left.total() > removed_before:
-            holding = replace(holding, incomplete=holding.slots)
+            snapshot = replace(snapshot, incomplete=snapshot.slots)
 
         self._hide_until_checked(disk, [slot for slot in range(SLOTS) if slot not in valid_slots])
-        owned_slots = self._still_owned_slots(holding)
+        owned_slots = self._still_owned_slots(snapshot)
         self._inherit_change_logs(disk, owned_slots)
 
         # If a replica's values take precedence over ours, ours must be hidden on the disk, too:
@@ -1187,9 +1187,9 @@ class Startup(Job):
         if owned_slots - valid_slots:
             store.ledger_index.hold_all_keys()
 
-        store.resume_checks(holding.incomplete)
+        store.resume_checks(snapshot.incomplete)
         unreplicated = read_unreplicated(disk.opened.index, self.wall, now)
-        self._resume_replication(holding, unreplicated, min_epochs=[0] * SLOTS)
+        self._resume_replication(snapshot, unreplicated, min_epochs=[0] * SLOTS)
         if is_ledger_missing:
             store.completeness.note_unknown(valid_slots)
 
@@ -1198,62 +1198,62 @@ class Startup(Job):
 
         The logs are dropped if the cluster has been reconfigured by force since they were saved.
         """
-        saved_map = disk.holding.map
+        saved_map = disk.snapshot.map
         if saved_map.recovery == self.view.map.recovery:
             change_logs = [log for log in disk.header.histories if log.slot in owned_slots]
         else:
             change_logs = []
 
-        self.peering.inherit(saved_map.version, disk.header.unsettled_changes, change_logs)
+        self.peering.inherit(saved_map.version, disk.header.changes_in_flight, change_logs)
 
-    def _is_seal_valid(self, holding: Holding) -> bool:
+    def _is_snapshot_valid(self, snapshot: SlotSnapshot) -> bool:
         """Return whether the cluster has not reset this node to empty since it saved these slots.
 
         The tier map records the last such reset, so one that this process never saw counts too.
         """
-        return self.view.me is not None and self.view.me.emptied_in <= holding.map.version
+        return self.view.me is not None and self.view.me.emptied_in <= snapshot.map.version
 
-    def _has_missed_no_write(self, holding: Holding) -> bool:
+    def _has_missed_no_write(self, snapshot: SlotSnapshot) -> bool:
         """Return whether the saved slots have missed no acknowledged write.
 
         That is so if this node stored them until the whole cluster stopped, and has not crashed.
         """
-        return self._held_slots_until_stop(holding) and not self.has_crashed
+        return self._held_slots_until_stop(snapshot) and not self.has_crashed
 
-    def _held_slots_until_stop(self, holding: Holding) -> bool:
+    def _held_slots_until_stop(self, snapshot: SlotSnapshot) -> bool:
         """Return whether this node held the saved slots right up to the last cluster stop."""
         previous_map = self.view.previous
         is_first_map_after_stop = previous_map.is_stopped and self.view.map.follows(previous_map)
-        if not is_first_map_after_stop or not self._is_seal_valid(holding):
+        if not is_first_map_after_stop or not self._is_snapshot_valid(snapshot):
             return False
 
-        was_saved_just_before_stop = previous_map.stop.since == holding.map.version + 1
+        was_saved_just_before_stop = previous_map.stop.since == snapshot.map.version + 1
         if was_saved_just_before_stop:
             return True
-        return previous_map.leaves_slots_with(self.view.node, holding.map)
+        return previous_map.leaves_slots_with(self.view.node, snapshot.map)
 
-    def _still_owned_slots(self, holding: Holding) -> frozenset[int]:
+    def _still_owned_slots(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the slots that this node owned when it saved its store, and still owns."""
         current_holders = holders(self.view.map)
         node = self.view.node
-        return frozenset(slot for slot in holding.owned if _owner(current_holders[slot]) == node)
+        return frozenset(slot for slot in snapshot.owned if _owner(current_holders[slot]) == node)
 
-    def _valid_slots(self, holding: Holding) -> frozenset[int]:
+    def _valid_slots(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the slots whose saved entries may be served without validation."""
         if self.has_crashed:
-            return self._valid_slots_after_crash(holding)
-        return self._valid_slots_after_clean_stop(holding)
+            return self._valid_slots_after_crash(snapshot)
+        return self._valid_slots_after_clean_stop(snapshot)
 
-    def _valid_slots_after_crash(self, holding: Holding) -> frozenset[int]:
+    def _valid_slots_after_crash(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the owned slots in which the ledger's values may be served after a crash.
 
         The last writes may have reached only the ledger or only a replica. If that replica has kept
         all its entries, its values take precedence, unless the two are known to agree.
         """
-        saved_holders = holders_and_guests(holding.map)
+        saved_holders = holders_and_guests(snapshot.map)
         current_holders = holders_and_guests(self.view.map)
         intact_members = self._intact_members()
-        owned_slots = self._still_owned_slots(holding)
+        owned_slots = self._still_owned_slots(snapshot)
 
         # A replica that is not among the saved holders was filled after the ledger's last commit.
         # It has everything that the ledger has, so both may stay.
@@ -1262,20 +1262,20 @@ class Startup(Job):
             for slot in owned_slots
             if not intact_members.intersection(saved_holders[slot], current_holders[slot])
         }
-        return owned_slots & (slots_without_intact_replica | self._settled_slots())
+        return owned_slots & (slots_without_intact_replica | self._slots_agreeing_with_replicas())
 
-    def _valid_slots_after_clean_stop(self, holding: Holding) -> frozenset[int]:
+    def _valid_slots_after_clean_stop(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the slots, owned or replicated, that may be served after a clean stop."""
-        saved_holders = holders_and_guests(holding.map)
+        saved_holders = holders_and_guests(snapshot.map)
         intact_members = self._intact_members()
 
         # Two replicas may differ by their owner's last writes, so only the first one is trusted.
-        valid_slots = self._still_owned_slots(holding).union(
+        valid_slots = self._still_owned_slots(snapshot).union(
             slot
-            for slot in holding.slots
+            for slot in snapshot.slots
             if _first_among(saved_holders[slot], intact_members) == self.view.node
         )
-        if not self._has_missed_no_write(holding):
+        if not self._has_missed_no_write(snapshot):
             return valid_slots
 
         # The other replicated slots are valid too, unless their owner has crashed. Such an owner
@@ -1285,14 +1285,14 @@ class Startup(Job):
         }
         unsure_owners = crashed_members.difference(self.view.previous.stop.replicated)
         return valid_slots.union(
-            slot for slot in holding.slots if _owner(saved_holders[slot]) not in unsure_owners
+            slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unsure_owners
         )
 
     def _intact_members(self) -> set[str]:
         """Return the ids of the members that have kept all their entries through the last stop."""
         return {member.id for member in self.view.map.members if member.whole_in}
 
-    def _settled_slots(self) -> set[int]:
+    def _slots_agreeing_with_replicas(self) -> set[int]:
         """Return the slots in which the ledger and the replicas are known to agree.
 
         Only the changes that the last stop has saved can show that. In these slots the ledger must
@@ -1309,14 +1309,14 @@ class Startup(Job):
         unsettled_slots = read_header(ledger.header).unsettled
         return set(range(SLOTS)).difference(unsettled_slots)
 
-    def _last_held_version(self, holding: Holding) -> int:
+    def _last_held_version(self, snapshot: SlotSnapshot) -> int:
         """Return the last map version under which this node certainly held the saved slots.
 
         `ReplicaState` compares it with the current version to tell whether the node may have missed
         writes.
         """
         previous_version = self.view.version - 1
-        if self._has_missed_no_write(holding):
+        if self._has_missed_no_write(snapshot):
             return previous_version
 
         me = self.view.me
@@ -1324,19 +1324,19 @@ class Startup(Job):
         return min(previous_version, last_intact_version)
 
     def _resume_replication(
-        self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
+        self, snapshot: SlotSnapshot, unreplicated: Unreplicated, min_epochs: Sequence[int]
     ) -> None:
         """Resume replication of the saved slots, as if there had been no restart."""
         store = self.store
         replica_state = self.replica_state
-        new_incarnations = self._new_incarnations(holding)
-        resumed_map = self._map_to_resume_from(holding, new_incarnations)
-        min_epoch_by_slot = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
+        new_incarnations = self._new_incarnations(snapshot)
+        resumed_map = self._map_to_resume_from(snapshot, new_incarnations)
+        min_epoch_by_slot = {slot: min_epochs[slot] for slot in self._valid_slots(snapshot)}
         valid_slots = min_epoch_by_slot.keys()
 
-        incomplete_replica_slots = holding.incomplete - holding.owned
+        incomplete_replica_slots = snapshot.incomplete - snapshot.owned
         store.completeness.note_known(valid_slots - incomplete_replica_slots)
-        replica_state.resume(resumed_map, min_epoch_by_slot, holding.incomplete)
+        replica_state.resume(resumed_map, min_epoch_by_slot, snapshot.incomplete)
         self.peering.suspend()
 
         store.set_min_epochs(replica_state.min_epochs, replica_state.epoch)
@@ -1348,28 +1348,30 @@ class Startup(Job):
         # Do not resend in a slot whose owner may have gone on without us: that would undo writes.
         self.sender.uncommitted.pop(set(range(SLOTS)) - valid_slots)
 
-    def _new_incarnations(self, holding: Holding) -> dict[str, str]:
+    def _new_incarnations(self, snapshot: SlotSnapshot) -> dict[str, str]:
         """Map the old incarnation of each member that is back with its disk to its new one."""
         new_incarnations = {
             member.disk_of: member.incarnation for member in self.view.map.members if member.disk_of
         }
         # Our own `disk_of` may name a process that has started and crashed since the save.
-        new_incarnations[holding.incarnation] = self.view.incarnation
+        new_incarnations[snapshot.incarnation] = self.view.incarnation
         return new_incarnations
 
-    def _map_to_resume_from(self, holding: Holding, new_incarnations: Mapping[str, str]) -> TierMap:
+    def _map_to_resume_from(
+        self, snapshot: SlotSnapshot, new_incarnations: Mapping[str, str]
+    ) -> TierMap:
         """Return the saved tier map, changed so that it shows no restart of the returning members.
 
         Each restart gives a member a new incarnation (membership id). Replication would take that
         as a sign of missed writes, and hide the saved entries.
         """
         members = []
-        for member in holding.map.members:
+        for member in snapshot.map.members:
             incarnation = new_incarnations.get(member.incarnation, member.incarnation)
             members.append(replace(member, incarnation=incarnation))
 
-        version = self._last_held_version(holding)
-        return replace(holding.map, members=tuple(members), version=version)
+        version = self._last_held_version(snapshot)
+        return replace(snapshot.map, members=tuple(members), version=version)
 
     def _resend_changes(self, changes: Unreplicated, new_incarnations: Mapping[str, str]) -> None:
         """Queue the changes that only some nodes had at the stop, to be replicated again."""
@@ -1444,7 +1446,7 @@ class Startup(Job):
         assert ledger is not None
         self._found_ledger = None
 
-        saved_map = holding_in(ledger.header).map if ledger.header else None
+        saved_map = read_snapshot(ledger.header).map if ledger.header else None
         self.ledger_writer.adopt(ledger, saved_map, row_count, shift_s)
 
         missed_changes = self.missed_changes

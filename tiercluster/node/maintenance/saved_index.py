@@ -48,7 +48,7 @@ class _LeafShape(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Holding:
+class SlotSnapshot:
     """A snapshot of the slots that a node stored, from which it resumes after a restart.
 
     Attributes:
@@ -78,7 +78,7 @@ class Holding:
         return cbor2.dumps((encode_map(self.map), self.incarnation, masks, self.entries))
 
     @classmethod
-    def decode(cls, encoded: bytes) -> Holding:
+    def decode(cls, encoded: bytes) -> SlotSnapshot:
         """Decode the result of `encode`."""
         encoded_map, incarnation, masks, entries = cbor2.loads(encoded)
         slots_mask, owned_mask, incomplete_mask = masks
@@ -107,7 +107,7 @@ class Header(NamedTuple):
     for recovery after a crash.
 
     Attributes:
-        holding: An encoded `Holding`. It is slow to encode, and most commits repeat the last.
+        snapshot: An encoded `SlotSnapshot`. It is slow to encode, and most commits repeat the last.
         stamp: When it was made, by which the next process translates expiry times.
         version: The highest version that an entry has had.
         rows: The number of entries in the ledger.
@@ -120,7 +120,7 @@ class Header(NamedTuple):
         logs: After a clean stop, the logs of changes of the owned slots; see `plain_log`.
     """
 
-    holding: bytes
+    snapshot: bytes
     stamp: Stamp
     version: int
     rows: int
@@ -133,7 +133,7 @@ class Header(NamedTuple):
 
     @classmethod
     def of(
-        cls, store: EntryStore, holding: bytes, stamp: Stamp, unsettled: Mapping[int, ChangedKeys]
+        cls, store: EntryStore, snapshot: bytes, stamp: Stamp, unsettled: Mapping[int, ChangedKeys]
     ) -> Header:
         """Build a header from the current state of the store, using only types that CBOR has."""
         ledger_index = store.ledger_index
@@ -147,7 +147,7 @@ class Header(NamedTuple):
         }
 
         return cls(
-            holding=holding,
+            snapshot=snapshot,
             stamp=stamp,
             version=store.version,
             rows=ledger_index.row_count,
@@ -163,7 +163,7 @@ class Header(NamedTuple):
         return range(*self.commits)
 
     @property
-    def unsettled_changes(self) -> dict[int, ChangedKeys]:
+    def changes_in_flight(self) -> dict[int, ChangedKeys]:
         """The decoded form of ``unsettled``."""
         return {slot: ChangedKeys.of(plain) for slot, plain in self.unsettled.items()}
 
@@ -300,8 +300,8 @@ class _Reader:
 
     def read_header(self) -> Header:
         """Read and decode the header, which is the first section."""
-        holding, stamp, *other_fields = cbor2.loads(self.read_section())
-        return Header(holding, Stamp(*stamp), *other_fields)
+        snapshot, stamp, *other_fields = cbor2.loads(self.read_section())
+        return Header(snapshot, Stamp(*stamp), *other_fields)
 
     def read_log(self, store: EntryStore) -> _SavedLog:
         """Read the index of the block log: first its table, and then the arrays that it lists."""
@@ -339,9 +339,9 @@ def read_header(index: bytes) -> Header:
     return _Reader(index).read_header()
 
 
-def holding_in(index: bytes) -> Holding:
+def read_snapshot(index: bytes) -> SlotSnapshot:
     """Read from a saved index which slots the node stored, and under which tier map."""
-    return Holding.decode(read_header(index).holding)
+    return SlotSnapshot.decode(read_header(index).snapshot)
 
 
 def read_unreplicated(index: bytes, wall: WallClock, now: float) -> Unreplicated:

@@ -321,7 +321,7 @@ class ShardCore:
         self._report_turn(now)
 
         if now >= self._ownership.agreed_at:
-            self.engine.replica_state.dedup_window.owners_agreed(now)
+            self.engine.replica_state.dedup_window.note_owners_agreed(now)
         self._report_serving(now)
 
         # In a stop of the whole cluster the leases end too, but that is no loss of quorum.
@@ -400,7 +400,7 @@ class ShardCore:
 
         # A GET, or a SET without replicas, usually leads to nothing but its answer. The work at the
         # end of the iteration can then be skipped.
-        is_simple = kind is _GET or (kind is _STORE and not self._sender.is_on)
+        is_simple = kind is _GET or (kind is _STORE and not self._sender.has_replicas)
         outbox = self._outbox
         has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
         may_have_claims_to_send = origin.claims and self._sender.is_busy
@@ -528,7 +528,7 @@ class ShardCore:
             case Confirmed() as confirmation:
                 # A replica confirms every write, and a tick for each would slow all writes during a
                 # repair. So background work continues at once only while a replica is behind.
-                if self._sender.is_pressed:
+                if self._sender.is_any_replica_behind:
                     self._may_continue_work = True
                 self._sender.confirmed(node, confirmation, now)
             case Refusal() if reply.status is Status.WAITING:
@@ -682,7 +682,7 @@ class ShardCore:
     def status(self, now: float) -> Result:
         """Return the answer to a STATUS request."""
         stats = self.engine.stats(now)
-        distant_peers = self._heartbeats.too_far()
+        distant_peers = self._heartbeats.slow_round_trips_ms()
         return self.reports.report(stats, self._build_serving_report(now), distant_peers, now)
 
     def _report_serving(self, now: float) -> None:
@@ -715,12 +715,14 @@ class ShardCore:
         self._reported_essentials = essentials
 
         # Peers learn from our pings whether we hide entries that we may yet restore.
-        has_suspended = bool(engine.store.ledger_index.suspended) or engine.returns.has_passed_over
+        has_suspended = (
+            bool(engine.store.ledger_index.suspended) or engine.returns.has_skipped_entries
+        )
         self._heartbeats.report(report, has_suspended=has_suspended)
 
         # Only the control worker needs these two fields.
         if engine.store.is_sealed:
-            report = replace(report, complete_in=engine.shutdown.holding.complete_in)
+            report = replace(report, complete_in=engine.shutdown.snapshot.complete_in)
         losses_by_cause = engine.store.missing.lost
         if losses_by_cause:
             report = replace(report, lost=tuple(losses_by_cause.items()))
@@ -734,18 +736,18 @@ class ShardCore:
 
         return ShardTurn(
             at=now,
-            withheld=self._heartbeats.reportable(now),
+            withheld=self._heartbeats.reportable_members(now),
             version=self.view.version,
             fully_synced=self._is_fully_synced(now),
             unreachable=self._sender.unreachable(now, unreachable_after_s),
             is_full=engine.receiver.waits_for_room,
             timeout_multiplier=timeout_multiplier,
-            sole_parts=engine.parts.sole_parts + engine.reconciler.lacking,
+            sole_parts=engine.parts.sole_parts + engine.reconciler.rows_to_copy,
             has_ledger=engine.store.ledger_index.is_used,
             ledger_to_void=engine.ledger_writer.version_to_void,
             writes_to_disk=COLD in engine.tier_health.writable,
             is_read_only=engine.tier_health.tiers[COLD].is_read_only,
-            visits=engine.visits.wanted,
+            visits=engine.visits.slots_to_visit,
             last_copies=tuple(engine.losses.last_copies()),
             progress=self._background.progress.steps,
             keeps_last_copies=engine.keeps_last_copies,

@@ -261,7 +261,7 @@ class ShardEngine:
             outbox=self.outbox,
             background=self.background,
             may_answer=self.receiver.may_answer,
-            gives_up=self.backfill.gives_up,
+            skips_failed_tiers=self.backfill.skips_failed_tiers,
         )
 
     def _build_reconciliation(self) -> None:
@@ -279,7 +279,7 @@ class ShardEngine:
             peers=self.peers,
             outbox=self.outbox,
             background=self.background,
-            put_off=self.receiver.put_off,
+            postponed_slots=self.receiver.postponed_slots,
         )
         self.auditor = Auditor(self.view, self.store, self.replica_state, self.peers)
 
@@ -474,9 +474,11 @@ class ShardEngine:
                 return self._replica_answers.keys(fields, map_version, origin, now)
             case ReplicaVersions():
                 may_answer = self.receiver.may_answer
-                return self._checks.offer(fields, map_version, origin, may_answer, now)
+                return self._checks.answer_version_request(
+                    fields, map_version, origin, may_answer, now
+                )
             case StartBackfill(has_more=True):
-                return self.returns.heard(fields, map_version)
+                return self.returns.handle_notice(fields, map_version)
             case StartBackfill():
                 return self.receiver.start_backfill(fields)
             case HasFetched():

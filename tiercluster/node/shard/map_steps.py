@@ -298,7 +298,7 @@ class MapSteps:
 
         # Slots that have moved away may have left entries here that their new holders lack.
         moved_slots = engine.returns.use_map()
-        engine.visits.bring(moved_slots)
+        engine.visits.add_slots_to_share(moved_slots)
 
     def update_change_logs(self, change: MapChange) -> None:
         """Begin, extend or drop the logs of the keys that change while a member is away."""

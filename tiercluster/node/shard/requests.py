@@ -483,7 +483,7 @@ class Requests:
         if admitted_in_version > self._view.last_replicated:
             return False
 
-        if not self._sender.owned.has_all(origin.keys):
+        if not self._sender.owned.owns_all(origin.keys):
             return True
         # The keys are ours now, but they may have moved away and back.
         return self._gate.has_gained(slots_of(origin.keys), admitted_in_version)

@@ -416,7 +416,7 @@ class Retries:
         # Without this exception, every return of a member would fail the INCRs under way.
         replica_state = self._replica_state
         first_sent_at = retry.began_ms / 1000
-        if replica_state.dedup_window.is_sure(slots, first_sent_at):
+        if replica_state.dedup_window.would_have_seen(slots, first_sent_at):
             return False
 
         # A slot that began empty here contains only writes that this node has applied itself.

@@ -124,7 +124,7 @@ class Replication(Protocol):
     """
 
     @property
-    def is_on(self) -> bool:
+    def has_replicas(self) -> bool:
         """Whether some other node has replicas of this node's slots."""
 
     def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
@@ -149,7 +149,7 @@ class Replication(Protocol):
         """Return whether a replica can store an entry that this node cannot."""
 
     @property
-    def is_pressed(self) -> bool:
+    def is_any_replica_behind(self) -> bool:
         """Whether some replica is holding up writes."""
 
     def pressure(self, slots: Sequence[int]) -> int:

@@ -42,7 +42,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import other_protocol
 from tiercluster.node.access.security import KeyPair, NodeKeys
-from tiercluster.node.peers.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
 from tiercluster.tiermap import TierMap, first_member_of, process_of
 
 from .poller import Poller
@@ -138,7 +138,7 @@ class PeerLinks:
         new_nodes = [node for node in addresses if node not in self._links]
         candidates = connected_nodes + new_nodes
 
-        chosen_nodes = {*self._map.grantors, *candidates[:MANY]}
+        chosen_nodes = {*self._map.grantors, *candidates[:MAX_SMALL_CLUSTER_PEERS]}
         return {node: address for node, address in addresses.items() if node in chosen_nodes}
 
     def use_keys(self, keys: NodeKeys | None) -> None:

@@ -191,7 +191,7 @@ def test_an_unknown_outcome_fails_an_incr_and_retries_a_set() -> None:
 
 @pytest.mark.parametrize("operation", [incr(), store(Mode.ADD), store()])
 def test_only_repeatable_writes_are_rerouted_long_after_they_began(operation: Any) -> None:
-    """A node that has kept the key for longer than NEW_S treats an unknown write as not applied."""
+    """A node that has kept the key for longer than RETRY_PERIOD_S applies an unknown write."""
     world = world_of(operation)
     asked(world)
     go_down(world, owner_of(KEY))

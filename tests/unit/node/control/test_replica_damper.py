@@ -6,7 +6,7 @@ import pytest
 
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.node.control.replica_health import ReplicaDamper
-from tiercluster.node.peers.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
 from tiercluster.tiermap import Barrier, Member, TierMap
 
 WANTED = [Proposal("copies:n2", True, Barrier(id="", by="n1"))]
@@ -21,12 +21,12 @@ def map_of(others: int, version: int = 1) -> TierMap:
 @pytest.mark.parametrize(
     ("others", "timeout_multiplier", "maps_until_s", "due_s"),
     [
-        (MANY, 8, 99, 0),
-        (MANY + 1, 1, 0, 0.5),
-        (MANY + 1, 1, 2, 2.5),
-        (MANY + 1, 4, 2, 4),
-        (MANY + 1, 1, 99, 4),
-        (MANY + 1, 8, 99, 32),
+        (MAX_SMALL_CLUSTER_PEERS, 8, 99, 0),
+        (MAX_SMALL_CLUSTER_PEERS + 1, 1, 0, 0.5),
+        (MAX_SMALL_CLUSTER_PEERS + 1, 1, 2, 2.5),
+        (MAX_SMALL_CLUSTER_PEERS + 1, 4, 2, 4),
+        (MAX_SMALL_CLUSTER_PEERS + 1, 1, 99, 4),
+        (MAX_SMALL_CLUSTER_PEERS + 1, 8, 99, 32),
     ],
 )
 def test_among_many_it_waits_for_the_map_to_rest_but_not_for_ever(
@@ -40,7 +40,7 @@ def test_among_many_it_waits_for_the_map_to_rest_but_not_for_ever(
 
 
 def test_a_replica_that_caught_up_in_between_is_given_the_whole_time_again() -> None:
-    damper, many = ReplicaDamper(), map_of(MANY + 1)
+    damper, many = ReplicaDamper(), map_of(MAX_SMALL_CLUSTER_PEERS + 1)
     assert not damper.due(WANTED, many, 1, 0.0)
     assert not damper.due([], many, 1, 0.25)
     assert not damper.due(WANTED, many, 1, 60.0)

@@ -32,7 +32,7 @@ from tiercluster.node.common.messages import (
     UseMap,
     Withhold,
 )
-from tiercluster.node.maintenance.saved_index import holding_in
+from tiercluster.node.maintenance.saved_index import read_snapshot
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Requested, Started, TurnBegan
@@ -203,7 +203,7 @@ def test_a_node_that_has_handed_over_saves_the_slots_that_it_owned_and_replicate
     )
     world.step(StopServing(5.0))
     world.run(200)
-    holding = holding_in(world.disk.opened().index)
+    holding = read_snapshot(world.disk.opened().index)
     assert holding.map == held_under
     assert holding.slots >= {slot_of(own), slot_of(copy)}
     assert holding.incomplete & {slot_of(own), slot_of(copy)} == {slot_of(copy)}
@@ -340,7 +340,7 @@ def test_a_replica_that_skips_a_hand_over_keeps_the_slot_or_counts_it(is_displac
     committed, state = Committed(), ReplicaState("n1", "boot")
     state.use_map(committed.map)
     slots = tuple(slot for slot, kept_by in enumerate(state.table) if kept_by == ("n3", "n1"))
-    state.backfilled("n3", slots)
+    state.note_backfilled("n3", slots)
     if is_displaced:
         committed.commit(
             ReplicaOutOfSync, "n2", node="n1", incarnation="boot#1", by_incarnation="i2"
@@ -359,7 +359,7 @@ def test_a_node_that_finds_nobody_to_backfill_it_counts_its_slots_as_lost() -> N
     committed, state = Committed(), ReplicaState("n1", "again")
     committed.stop("n2", "n3")
     state.use_map(committed.join("n1", "again#1", "boot#1"))
-    assert state.slots_lost == state.kept > 0
+    assert state.slots_lost == state.held_slot_count > 0
 
 
 def test_pings_tell_a_stopping_node_how_many_slots_a_member_lacks() -> None:

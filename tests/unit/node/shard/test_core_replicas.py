@@ -157,8 +157,8 @@ def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_pin
     world = World()
     heartbeat_s = settings().detector.heartbeat_s
     replica_state = world.core.engine.replica_state
-    for owner, slots in replica_state.wanted().items():
-        replica_state.backfilled(owner, tuple(slots))
+    for owner, slots in replica_state.slots_to_backfill_by_owner().items():
+        replica_state.note_backfilled(owner, tuple(slots))
     world.now += heartbeat_s
     world.step(TurnEnded(False))
     assert world.core.next_turn_at == pytest.approx(world.now + heartbeat_s)
@@ -173,8 +173,8 @@ def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_pin
 def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
     world = World()
     engine = world.core.engine
-    for owner, slots in engine.replica_state.wanted().items():
-        engine.replica_state.backfilled(owner, tuple(slots))
+    for owner, slots in engine.replica_state.slots_to_backfill_by_owner().items():
+        engine.replica_state.note_backfilled(owner, tuple(slots))
     world.pass_by(TIDY_S)
     world.granted()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")

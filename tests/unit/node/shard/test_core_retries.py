@@ -39,7 +39,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.common.tier_index import DIVERGENT, HOT
-from tiercluster.node.peers.replication.replica_state import NEW_S
+from tiercluster.node.peers.replication.replica_state import RETRY_PERIOD_S
 from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import NodeState
 
@@ -216,7 +216,7 @@ def test_an_unseen_incr_is_applied_by_a_node_that_has_long_held_the_slot() -> No
     world = World()
     counter = key_of("n3", "n1")
     replicated(world, counter, b"5", b"")
-    world.now += NEW_S
+    world.now += RETRY_PERIOD_S
     taken_over(world)
     counted = world.begin(1, Incr(counter, 1, 1, None), prior=70)
     world.confirm()
@@ -254,7 +254,7 @@ def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again(
     names = (key(f"k{i}") for i in range(2000))
     counter = next(k for k in names if moves[slot_of(k)] == (("n3", "n2"), ("n1", "n2")))
     world = World(before)
-    world.now += NEW_S
+    world.now += RETRY_PERIOD_S
     world.use(after)
     began = world.now + 0.01
     run_until_stable(world)
@@ -270,7 +270,7 @@ def test_the_first_node_does_not_count_twice_in_slots_that_it_once_began_empty()
     world = World(map_of(1, N1, replicas=3))
     world.use(three)
     told_by(world, "n3", 1, counter, b"5")
-    world.now += NEW_S
+    world.now += RETRY_PERIOD_S
     began = world.now
     world.use(map_of(3, N1, N2, down(N3, 3), replicas=3))
     told_by(world, "n2", 1, counter, b"6", version=7)
@@ -288,7 +288,7 @@ class LosesOwner(World):
         self.tokens: list[int] = []
         super().__init__(map_of(1, N1, N2, N3, replicas=3))
         replicated(self, key_of("n3", "n1", 1), b"v", b"")
-        self.now += NEW_S
+        self.now += RETRY_PERIOD_S
         self.began = self.now
         self.use(map_of(2, N1, N2, down(N3, 2), replicas=3))
         self.now += 0.1

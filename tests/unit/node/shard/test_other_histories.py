@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
 )
 from tiercluster.node.common.messages import ClusterHeard, SplitBrainDetected, SplitBrainLost
-from tiercluster.node.peers.membership.heartbeats import MAX_CALLED
+from tiercluster.node.peers.membership.heartbeats import MAX_MISSING_PER_BEAT
 from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import Member, NodeState, TierMap
 from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP
@@ -167,10 +167,10 @@ def test_grants_that_arrive_too_late_cause_no_extra_messages(lease_ms: int, sear
 
 
 def test_many_missing_members_are_called_in_turn() -> None:
-    lost = tuple(replace(LOST, id=f"x{i:02}") for i in range(2 * MAX_CALLED))
+    lost = tuple(replace(LOST, id=f"x{i:02}") for i in range(2 * MAX_MISSING_PER_BEAT))
     world = World(replace(OURS, members=(replace(N1, raft="a:2"), *lost)))
     first, second = told_in_a_beat(world), told_in_a_beat(world)
-    assert len(first) == len(second) == MAX_CALLED
+    assert len(first) == len(second) == MAX_MISSING_PER_BEAT
     assert first | second == {member.id for member in lost}
 
 

@@ -125,7 +125,7 @@ def test_a_key_that_left_came_back_and_was_deleted_stays_deleted(is_applied: boo
     world.use(LATER)
     world.use(map_of(3, N1, down(N2, 3), N3))
     run_until_stable(world)
-    world.core.engine.replica_state.backfilled("n1", (slot_of(name),))  # n3 had nothing to add
+    world.core.engine.replica_state.note_backfilled("n1", (slot_of(name),))  # n3 had nothing to add
     world.begin(2, Delete((name,)))
     again = world.begin(3, put(name), b"A", prior=1)
     assert read(world, name) == [b""]

@@ -22,7 +22,7 @@ from tiercluster.cluster.protocol.messages import (
     Subscribe,
 )
 from tiercluster.node.common.messages import HandOver, PingReceived, ShardTurn
-from tiercluster.node.peers.membership.heartbeats import MAX_ASKED
+from tiercluster.node.peers.membership.heartbeats import MAX_AWAITED_PER_BEAT
 from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import Member, TierMap
 
@@ -108,7 +108,7 @@ def test_a_member_that_stops_asks_all_others_a_few_at_a_time() -> None:
     world = NonVoter(40)
     world.step(HandOver())
     beats = [{node for node, ping in world.run(0.1) if ping.asks} for _ in range(4)]
-    assert (max(map(len, beats)), len(set().union(*beats))) == (MAX_ASKED, 43)
+    assert (max(map(len, beats)), len(set().union(*beats))) == (MAX_AWAITED_PER_BEAT, 43)
 
 
 def test_a_member_pings_back_when_it_is_asked_and_grants_nothing() -> None:

@@ -27,7 +27,7 @@ from tiercluster.tiermap.types import process_of
 from .timeout_multiplier import MAX_MULTIPLIER
 
 DRIFT_S = 0.01  # between two clocks, within one lease
-ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
+ETCD_LOSS_DETECTION_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
 
 
 class _Process(NamedTuple):
@@ -67,7 +67,9 @@ class Grants:
 
     def __init__(self, settings: DetectorSettings, view: MapView, now: float) -> None:
         self._view = view
-        self._longest_lease_s = max(MAX_MULTIPLIER * settings.lease_s + DRIFT_S, ETCD_BLIND_S)
+        self._longest_lease_s = max(
+            MAX_MULTIPLIER * settings.lease_s + DRIFT_S, ETCD_LOSS_DETECTION_S
+        )
         self._records: dict[_Process, _LeaseRecord] = {}
         # Members that were removed or replaced while UP, each with the latest end of its lease.
         self._removed_while_up: list[tuple[Member, float]] = []
@@ -128,7 +130,7 @@ class Grants:
         self.confirms = False
 
     def _update_awaited(self, now: float) -> None:
-        self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
+        self._awaited = {process for process in self._awaited if self._must_wait_for(process, now)}
 
     def _note_removed_members(self, now: float) -> None:
         """Remember the members that the new tier map has removed or replaced while they were UP.
@@ -242,7 +244,7 @@ class Grants:
         # not follow for a host name, which may now point to another machine.
         return member.address == record.address and not is_name(record.address)
 
-    def _is_awaited(self, process: _Process, now: float) -> bool:
+    def _must_wait_for(self, process: _Process, now: float) -> bool:
         """Return whether new owners must wait for a process that may still serve its old slots."""
         record = self._records.get(process)
         if record is None:
@@ -261,7 +263,7 @@ class Grants:
             return True
         return not self._has_lease_ended(process, record, now)
 
-    def heard(self, node: str, incarnation: str, version: int, now: float) -> None:
+    def note_applied_map(self, node: str, incarnation: str, version: int, now: float) -> None:
         """Record that a process has applied map ``version``, which may end the wait for it."""
         process = _Process(node, process_of(incarnation))
         record = self._records.get(process)
@@ -273,10 +275,10 @@ class Grants:
             # Under this map, the process no longer relies on grants from before we began.
             record.unknown_lease_until = -math.inf
 
-        if process in self._awaited and not self._is_awaited(process, now):
+        if process in self._awaited and not self._must_wait_for(process, now):
             self._awaited.remove(process)
 
-    def granted(self, member: Member, until: float) -> None:
+    def record_grant(self, member: Member, until: float) -> None:
         """Record that this node has granted the member a lease that ends at ``until``.
 
         If the member is removed, this node does not approve the takeover of its slots before then.
@@ -291,7 +293,7 @@ class Grants:
         """
         self._update_awaited(now)
 
-    def begins_to_confirm(self) -> bool:
+    def confirm_if_safe(self) -> bool:
         """Approve the tier map's new owners, if no process can still be serving its old slots.
 
         Returns:
@@ -308,11 +310,11 @@ class Grants:
         return is_newly_confirmed
 
     @property
-    def awaited(self) -> list[str]:
+    def awaited_members(self) -> list[str]:
         """The live members that have not yet reported applying the new tier map, and need pings."""
         return sorted(process.node for process in self._awaited if self._is_up(process))
 
-    def is_doubted(self, node: str, now: float) -> bool:
+    def may_have_unknown_lease(self, node: str, now: float) -> bool:
         """Return whether the member may hold a lease that this process has not granted.
 
         It may come from an earlier process of this node, or from earlier grantors. The failure

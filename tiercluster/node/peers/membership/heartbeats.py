@@ -55,12 +55,12 @@ from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP
 from .grants import Grants
 from .serving_lease import ServingLease, grants_needed
 from .slots import SlotOwnership
-from .timeout_multiplier import MANY, MAX_MULTIPLIER
+from .timeout_multiplier import MAX_MULTIPLIER, MAX_SMALL_CLUSTER_PEERS
 
 # The most members that one heartbeat pings because this node waits to hear from them.
-MAX_ASKED = 16
+MAX_AWAITED_PER_BEAT = 16
 # The most missing members that one heartbeat contacts. If there are more, they take turns.
-MAX_CALLED = 16
+MAX_MISSING_PER_BEAT = 16
 ROTATION_INTERVAL_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
 QUIET_S = 5.0  # without data requests of clients; then the heartbeats slow down
 ROUNDING_ERROR_S = 0.001  # leases travel as whole milliseconds
@@ -86,7 +86,7 @@ class Heartbeats:
     The contents of pings and pongs are passed to the lease, the slot ownership and the control
     worker.
 
-    - ``withheld``: members that get no grant, because the failure detector suspects them.
+    - ``suspected_members``: members that get no grant, because the failure detector suspects them.
     - ``may_grant``: False until this node has joined and caught up with the map.
     - ``has_news``: `send_news` is due at the end of this turn.
     - ``is_leaving``: this node has stopped serving, and is about to exit.
@@ -123,7 +123,7 @@ class Heartbeats:
         self._incarnations_before_move: set[str] = (
             set()
         )  # incarnations from before this node changed address
-        self._is_waiting_for_all = False
+        self._is_leading_planned_work = False
 
         # Pings outside the regular ones.
         self.has_news = False
@@ -134,7 +134,7 @@ class Heartbeats:
         self._round_trips = defaultdict[str, RoundTrip](RoundTrip)
         self._timeout_multiplier = 1.0
         self._timeout_multiplier_of: dict[str, float] = {}  # by grantor, from its last grant
-        self.withheld: frozenset[str] = frozenset()
+        self.suspected_members: frozenset[str] = frozenset()
         self.may_grant = False
 
         # What each ping reports about this node; see the fields of `Ping`.
@@ -147,7 +147,7 @@ class Heartbeats:
 
     def withhold(self, nodes: frozenset[str], *, may_grant: bool) -> None:
         """Grant no leases to these members from now on, and none at all unless ``may_grant``."""
-        self.withheld = nodes
+        self.suspected_members = nodes
         self.may_grant = may_grant
 
     def hand_over(self) -> None:
@@ -212,7 +212,7 @@ class Heartbeats:
             if member.id != own_id and _is_worth_contacting(member, view.map)
         ]
         self._neighbours = neighbours(own_id, view.others_up)
-        self._is_waiting_for_all = self._leads_planned_work()
+        self._is_leading_planned_work = self._leads_planned_work()
 
         if view.me is not None and view.me.address != self._settings.address:
             # The whole cluster may have moved, and another cluster may now use its old addresses.
@@ -231,7 +231,7 @@ class Heartbeats:
         }
 
         rejoined_ids = {member.id for member in rejoined}
-        self._renewals.keep(set(self._view.others_up) - rejoined_ids)
+        self._renewals.forget_all_except(set(self._view.others_up) - rejoined_ids)
 
     def _count_grants_needed(self) -> int:
         """Return how many other nodes must grant this node's lease before it may serve."""
@@ -272,20 +272,24 @@ class Heartbeats:
             factors.extend(self._timeout_multiplier_of.values())
         self._lease.use_timeout_multiplier(max(factors))
 
-    def reportable(self, now: float) -> frozenset[str]:
+    def reportable_members(self, now: float) -> frozenset[str]:
         """Return the suspected members that may be reported as unreachable.
 
         A member is left out if it may hold a lease unknown to the control worker. Otherwise it
         could be voted out while it still serves.
         """
-        return frozenset(node for node in self.withheld if not self._grants.is_doubted(node, now))
+        return frozenset(
+            node
+            for node in self.suspected_members
+            if not self._grants.may_have_unknown_lease(node, now)
+        )
 
     def _confirm_map_if_safe(self, now: float) -> None:
         """As a lease grantor, approve the new slot owners once no previous owner can still serve.
 
         This node's `SlotOwnership` is told at once, and the other members with the next pings.
         """
-        if self._grants.begins_to_confirm():
+        if self._grants.confirm_if_safe():
             self.has_news = True
             self._must_ping_all = True
 
@@ -325,11 +329,11 @@ class Heartbeats:
         self._grants.tick(now)
         self._confirm_map_if_safe(now)
 
-        due_members = self._renewals.due(
+        due_members = self._renewals.members_due_for_ping(
             self._members_to_watch(now),
             self._lease.timeout_multiplier,
             next_beat,
-            is_large=len(self._view.others_up) > MANY,
+            is_large=len(self._view.others_up) > MAX_SMALL_CLUSTER_PEERS,
         )
         rotation = self._choose_rotation(now)
 
@@ -341,19 +345,24 @@ class Heartbeats:
     def _members_to_watch(self, now: float) -> list[str]:
         """Return the members that this node pings regularly: the grantors, and those it awaits."""
         heartbeat_s = self._settings.detector.heartbeat_s * self._lease.timeout_multiplier
-        late_replicas = self._sender.awaited(now - heartbeat_s)
-        members = [*self._grantors, *self._out_of_sync, *late_replicas, *self._grants.awaited]
+        late_replicas = self._sender.late_replicas(now - heartbeat_s)
+        members = [
+            *self._grantors,
+            *self._out_of_sync,
+            *late_replicas,
+            *self._grants.awaited_members,
+        ]
 
         # A silent member may be starting, and must learn that the cluster is running.
-        if self.withheld:
-            members.extend(sorted(self.withheld.intersection(self._view.others_up)))
+        if self.suspected_members:
+            members.extend(sorted(self.suspected_members.intersection(self._view.others_up)))
 
         # To recognize retried writes, a replica must have heard from their owner. An owner without
         # writes sends nothing by itself.
-        unheard_owners = self._replica_state.dedup_window.closed()
-        members.extend(islice(unheard_owners, MAX_ASKED))
+        unheard_owners = self._replica_state.dedup_window.unheard_slots_by_owner()
+        members.extend(islice(unheard_owners, MAX_AWAITED_PER_BEAT))
 
-        return self._sender.contact.watched(members)
+        return self._sender.contact.update_watched_members(members)
 
     @property
     def _needs_sync_reports(self) -> bool:
@@ -365,7 +374,7 @@ class Heartbeats:
         """
         me = self._view.me
         is_backfilling = me is not None and me.is_backfilling
-        return self.hands_over or self._is_waiting_for_all or is_backfilling
+        return self.hands_over or self._is_leading_planned_work or is_backfilling
 
     def _choose_rotation(self, now: float) -> _Rotation:
         """Choose the extra members to ping at this heartbeat, so that all are pinged in time.
@@ -375,8 +384,8 @@ class Heartbeats:
         """
         # A grantor need not ask, because all members ping it anyway.
         if self._needs_sync_reports and not self._grants.is_grantor:
-            is_urgent = self.hands_over or self._is_waiting_for_all
-            count = MAX_ASKED if is_urgent else 1
+            is_urgent = self.hands_over or self._is_leading_planned_work
+            count = MAX_AWAITED_PER_BEAT if is_urgent else 1
             members = self._least_recently_pinged(count, wants_ping_back=True)
             return _Rotation(members, wants_ping_back=True)
 
@@ -416,18 +425,18 @@ class Heartbeats:
         """
         missing: list[str] = []
         if self._grants.is_grantor:
-            silent_members = sorted(self.withheld)
+            silent_members = sorted(self.suspected_members)
             missing.extend(self._absent_members + silent_members)
         if self._lease.is_missing_grantors(now):
             # No grantor may be left to do this, so we contact the grantors ourselves.
             missing.extend(node for node in self._view.grantors if node != self._settings.id)
 
-        if len(missing) > MAX_CALLED:
+        if len(missing) > MAX_MISSING_PER_BEAT:
             # Contact only some now, and continue with the next ones at the next heartbeat.
             start = self._missing_offset % len(missing)
             rotated = missing[start:] + missing[:start]
-            missing = rotated[:MAX_CALLED]
-            self._missing_offset += MAX_CALLED
+            missing = rotated[:MAX_MISSING_PER_BEAT]
+            self._missing_offset += MAX_MISSING_PER_BEAT
 
         for node in dict.fromkeys(missing):  # without duplicates
             self._send_info(node, now)
@@ -489,7 +498,7 @@ class Heartbeats:
         if not nodes:
             return
 
-        self._sender.contact.expect(nodes, now)
+        self._sender.contact.start_silence_timers(nodes, now)
         ping = self._build_ping(now, is_fully_synced, wants_ping_back)
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
@@ -507,10 +516,10 @@ class Heartbeats:
             fully_synced=is_fully_synced,
             awaits=not self._grants.confirms,
             hands_over=self.hands_over,
-            lacking=self._replica_state.missing,
+            lacking=self._replica_state.incomplete_slot_count,
             asks=wants_ping_back,
             sole_parts=self._sole_parts,
-            commit=self._sender.durable,
+            commit=self._sender.last_durable_commit,
             has_suspended=self._has_suspended,
             progress=self._progress,
             keeps_last_copies=self._keeps_last_copies,
@@ -593,13 +602,13 @@ class Heartbeats:
         if not (self.may_grant and self._grants.is_grantor):
             return 0.0
 
-        is_suspected = member.id in self.withheld
+        is_suspected = member.id in self.suspected_members
         if member.state is not NodeState.UP or is_suspected:
             return 0.0
 
         require(self._timeout_multiplier <= MAX_MULTIPLIER, "no grant exceeds the maximum lease")
         lease_s = self._settings.detector.lease_s * self._timeout_multiplier
-        self._grants.granted(member, until=now + lease_s)
+        self._grants.record_grant(member, until=now + lease_s)
         return lease_s
 
     def _note_peer_map(self, message: Ping | Pong, now: float) -> None:
@@ -607,11 +616,11 @@ class Heartbeats:
         # If the sender agrees with us on who holds which slot, it now replicates every write to us,
         # so we can recognize retries of those writes.
         is_known = self._known_sender(message) is not None
-        if is_known and self._replica_state.has_table_of(message.map_version):
-            self._replica_state.dedup_window.message_from(message.node, now)
+        if is_known and self._replica_state.has_same_holders_as(message.map_version):
+            self._replica_state.dedup_window.note_message_from(message.node, now)
 
         # If we grant leases, this may be the last member that we were waiting for.
-        self._grants.heard(message.node, message.incarnation, message.map_version, now)
+        self._grants.note_applied_map(message.node, message.incarnation, message.map_version, now)
         self._confirm_map_if_safe(now)
 
         # If the sender grants leases, it may confirm that our slots' previous owners have stopped.
@@ -619,7 +628,7 @@ class Heartbeats:
         if confirms_map and message.node in self._view.members:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
 
-    def too_far(self) -> dict[str, int]:
+    def slow_round_trips_ms(self) -> dict[str, int]:
         """Return the members whose round trip is too long for the leases, with that time in ms."""
         limit_s = MAX_ROUND_TRIP_SHARE * self._settings.detector.lease_s
         return {
@@ -661,12 +670,12 @@ class Heartbeats:
 
         is_grantor = node in self._grantors
         if is_grantor:
-            self._renewals.granted(node, lease_s)
+            self._renewals.record_grant(node, lease_s)
         else:
             # This member grants nothing. Ping it as often as if it granted our current lease.
-            self._renewals.granted(node, usual_lease_s * self._lease.timeout_multiplier)
+            self._renewals.record_grant(node, usual_lease_s * self._lease.timeout_multiplier)
 
-        is_trusted = node not in self.withheld
+        is_trusted = node not in self.suspected_members
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, is_trusted)
 
         if is_grantor and lease_s != 0:
@@ -769,7 +778,7 @@ class HeartbeatSchedule:
     those restores the usual pace.
 
     - ``due``: the time of the next heartbeat.
-    - ``hurried_at``: the time of the last data request or late heartbeat.
+    - ``last_busy_at``: the time of the last data request or late heartbeat.
     """
 
     def __init__(self, settings: DetectorSettings, now: float) -> None:
@@ -777,18 +786,18 @@ class HeartbeatSchedule:
         self._quiet_s = settings.heartbeat_s * settings.rarest_beats
         self._interval_s = self._usual_s
         self.due = 0.0
-        self.hurried_at = now
+        self.last_busy_at = now
 
     def note_request(self, now: float) -> None:
-        self.hurried_at = now
+        self.last_busy_at = now
 
     def beat(self, now: float) -> None:
         """Note a heartbeat and schedule the next one."""
         is_late = now > self.due + LATE_S
         if is_late:
-            self.hurried_at = now
+            self.last_busy_at = now
 
-        is_idle = now > self.hurried_at + QUIET_S
+        is_idle = now > self.last_busy_at + QUIET_S
         self._interval_s = self._quiet_s if is_idle else self._usual_s
         self.due = now + self._interval_s
 
@@ -819,7 +828,7 @@ class Renewals:
             str, int
         ] = {}  # each member's last grant, in multiples of lease_s
 
-    def keep(self, nodes: set[str]) -> None:
+    def forget_all_except(self, nodes: set[str]) -> None:
         """Forget the ping schedule of all members except ``nodes``.
 
         A restarted member must not be pinged at the slower pace of its previous incarnation.
@@ -832,11 +841,11 @@ class Renewals:
     def pinged(self, node: str, now: float) -> None:
         self.pinged_at[node] = now
 
-    def granted(self, node: str, lease_s: float) -> None:
+    def record_grant(self, node: str, lease_s: float) -> None:
         """Record the length of the member's last grant, which sets the interval between pings."""
         self._grant_multiples[node] = int((lease_s + ROUNDING_ERROR_S) / self._settings.lease_s)
 
-    def due(
+    def members_due_for_ping(
         self, nodes: list[str], timeout_multiplier: float, next_beat: float, is_large: bool
     ) -> list[str]:
         """Return those of ``nodes`` whose ping cannot wait until the heartbeat at ``next_beat``.
@@ -853,9 +862,11 @@ class Renewals:
         max_beats = int(timeout_multiplier * min(1.0, beats_per_quarter_timeout))
         min_beats = self._settings.rarest_beats if is_large else 1
 
-        return [node for node in nodes if next_beat > self._due_at(node, min_beats, max_beats)]
+        return [
+            node for node in nodes if next_beat > self._next_ping_at(node, min_beats, max_beats)
+        ]
 
-    def _due_at(self, node: str, min_beats: int, max_beats: int) -> float:
+    def _next_ping_at(self, node: str, min_beats: int, max_beats: int) -> float:
         """Return when the member needs its next ping; minus infinity means at every heartbeat.
 
         If its last grant was n times the usual lease, the interval is n heartbeats, limited to the

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from tiercluster.node.settings import DetectorSettings
 
-MANY = 8  # other members; with more, the work per peer alone keeps a host busy
+MAX_SMALL_CLUSTER_PEERS = 8  # other members; with more, the work per peer alone keeps a host busy
 MAX_MULTIPLIER = 8.0  # times the usual wait
 STEPS = (1.0, 1.5, 2.0, 3.0, 4.0, 6.0, MAX_MULTIPLIER)  # few, so that the shard is rarely told
 SAFETY_FACTOR = 2.2  # times the longest recent silence: how long a member may be silent

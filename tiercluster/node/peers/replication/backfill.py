@@ -55,9 +55,9 @@ MAX_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not 
 OUTAGE_S = 30.0
 # The time between two scans of this node's incomplete slots, unless it loses more entries.
 OWN_SCAN_INTERVAL_S = 0.25
-PAGE_S = 0.0005  # the work of listing a page, beside that for each key
+PAGE_OVERHEAD_S = 0.0005  # the work of listing a page, beside that for each key
 PAUSE_S = 0.05  # after a page that could not be read
-REPAIRS_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
+PAUSE_AFTER_REPAIR_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
 
 _SELF = ""  # the node of the job in which the owner backfills itself
 _READ_TIMEOUT_S = 2 * TIMEOUT_S  # for the lookup of one step's values
@@ -153,7 +153,7 @@ class Backfill(Job):
         # 1. A node asks for a slot, and gets the first half of its entries.
         # 2. It loses a tier, with some of those entries, and asks again with a newer loss number.
         # 3. The second half arrives. With the newer loss number the slot would count as complete.
-        offered_slots = job.check.offered if job.check else ()
+        offered_slots = job.check.replica_versions if job.check else ()
         for slot in set(slots).difference(job.page_slots, offered_slots):
             job.loss_numbers[slot] = loss_number
 
@@ -189,7 +189,7 @@ class Backfill(Job):
         jobs = [*self._jobs.values(), *self._repairs.values()]
         return any(self._can_take_step(job, now) for job in jobs)
 
-    def gives_up(self, now: float) -> bool:
+    def skips_failed_tiers(self, now: float) -> bool:
         """Return whether backfills should skip the entries in this node's failed tiers.
 
         They do after waiting OUTAGE_S for those tiers, or once other members hold the copies in
@@ -204,7 +204,7 @@ class Backfill(Job):
     def _can_take_step(self, job: _BackfillJob, now: float) -> bool:
         """Return whether a job's previous step has ended, and its receiver is ready for more."""
         sender = self.sender
-        if job.is_busy or now < job.next_step_at or now < sender.rests_until(job.node):
+        if job.is_busy or now < job.next_step_at or now < sender.backfill_paused_until(job.node):
             return False
 
         # Clients' writes queue behind the copies, so only one step may be in the stream at a time.
@@ -216,7 +216,7 @@ class Backfill(Job):
 
     def _competes_with_clients(self, job: _BackfillJob, now: float) -> bool:
         """Return whether this node or the job's receiver is serving clients."""
-        has_asked_to_rest = now < self.sender.rests_until(job.node) + QUIET_S
+        has_asked_to_rest = now < self.sender.backfill_paused_until(job.node) + QUIET_S
         return has_asked_to_rest or self.background.has_clients(now)
 
     def _step_limits(self, job: _BackfillJob, now: float) -> Step:
@@ -234,7 +234,7 @@ class Backfill(Job):
             self._no_outage_at = now
 
         if self._completeness.incomplete and _SELF not in self._jobs:
-            self._begin_own(now)
+            self._begin_own_backfill(now)
 
         for job in list(self._repairs.values()):
             self._advance_repair(job, now)
@@ -272,7 +272,7 @@ class Backfill(Job):
         backfill = self._jobs.get(job.node)
         if backfill is not None:
             # Pause the backfill. Afterwards it must ask again which entries the node has.
-            backfill.next_step_at = now + REPAIRS_S
+            backfill.next_step_at = now + PAUSE_AFTER_REPAIR_S
             backfill.check = None
 
         has_no_stream = job.node != _SELF and not self.sender.epoch(job.node)
@@ -309,7 +309,7 @@ class Backfill(Job):
         if self._repairs.get(job.node) is not job:
             return  # The repair has been cancelled.
 
-        unsettled_keys = self._unsettled_keys()
+        unsettled_keys = self._keys_in_flight()
         are_all_deferred = all(outcome is LATER for outcome in outcomes)
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if outcome is not LATER or are_all_deferred:
@@ -324,12 +324,12 @@ class Backfill(Job):
         self._charge_for_step(job, now)
         self.tiering.make_room(now)
 
-    def _unsettled_keys(self) -> set[bytes]:
+    def _keys_in_flight(self) -> set[bytes]:
         """Return the keys whose last change may be missing on some holder, or on its disk."""
-        keys, _clears = self.sender.unsettled()
+        keys, _clears = self.sender.changes_in_flight()
         return set(keys)
 
-    def _begin_own(self, now: float) -> None:
+    def _begin_own_backfill(self, now: float) -> None:
         """Start to fetch from the replicas what is missing in the slots that this node owns."""
         # Finding the slots takes a scan, so limit how often that happens while there are clients.
         loss_number = self._completeness.loss_number
@@ -376,7 +376,7 @@ class Backfill(Job):
             )
         elif check is None or not check.slots.issuperset(job.page_slots):
             on_offer = partial(self._on_versions_offered, job)
-            self.checks.ask(job.node, job.page_slots, job.position, on_offer, now)
+            self.checks.request_versions(job.node, job.page_slots, job.position, on_offer, now)
         elif check.position < check.end:
             self.checks.compare(check, partial(self._on_versions_compared, job, check), now)
         else:
@@ -401,10 +401,10 @@ class Backfill(Job):
             first=job.position,
             heads=False,
             most=limits.entries,
-            gives_up=self.gives_up(now),
+            gives_up=self.skips_failed_tiers(now),
             until=check.end,
             most_bytes=limits.size_bytes,
-            skips=check.kept,
+            skips=check.shared_addresses,
         )
         self.walk.keys(listing, partial(self._on_keys_listed, job, listing.fetched), now)
 
@@ -425,7 +425,7 @@ class Backfill(Job):
         if self._jobs.get(job.node) is not job:
             return  # The backfill has been cancelled.
 
-        self.checks.vouch(check, shared_entries)
+        self.checks.confirm_current_entries(check, shared_entries)
         job.unpaid_s += work_of(checks=len(shared_entries))
         self.background.progress.advance(("check", job.node), END - check.position)
         self._charge_for_step(job, now)
@@ -449,7 +449,7 @@ class Backfill(Job):
 
         keys, next_position = page
         job.position = next_position
-        job.unpaid_s += PAGE_S + work_of(checks=len(keys))
+        job.unpaid_s += PAGE_OVERHEAD_S + work_of(checks=len(keys))
         job.page_slots = [slot for slot in job.page_slots if _start_of(slot) < next_position]
         job.keys = [(key, slot_of(key)) for key in keys]
         job.prefetched = {
@@ -522,7 +522,7 @@ class Backfill(Job):
         job.keys = []
         check = job.check
         shared_entries: list[SharedEntry] = []
-        unsettled_keys = self._unsettled_keys()
+        unsettled_keys = self._keys_in_flight()
 
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if outcome is None:
@@ -530,7 +530,7 @@ class Backfill(Job):
 
             if isinstance(outcome, Unknown):
                 job.keys.append((key, slot))
-            elif check and check.has(slot, outcome.version):
+            elif check and check.replica_has(slot, outcome.version):
                 shared_entries.append((slot, outcome.version, outcome.expires))
                 job.unpaid_s += work_of(len(outcome.value))
             elif job.node != _SELF or outcome.tier_index == REMOTE:
@@ -538,7 +538,7 @@ class Backfill(Job):
                 self._copy_entry(job, key, slot, outcome, unsettled_keys, now)
 
         if check:
-            self.checks.vouch(check, shared_entries)
+            self.checks.confirm_current_entries(check, shared_entries)
 
     def _note_progress(self, job: _BackfillJob) -> None:
         """Report the progress within each slot, because finishing a slot may take minutes."""
@@ -567,7 +567,7 @@ class Backfill(Job):
         job.unpaid_s += work_of(len(entry.value), entries=1)
 
         if job.node == _SELF:
-            self.intake.take(entry.record(key), slot, entry.expires, now)
+            self.intake.store_or_decline(entry.record(key), slot, entry.expires, now)
             return
 
         # A replica with a full disk may decline an optional copy. It can judge for itself what a
@@ -602,7 +602,7 @@ class Backfill(Job):
         if job.node == _SELF:
             self._completeness.complete(finished_slots, oldest_loss_number)
         else:
-            self.sender.backfilled(job.node, finished_slots, oldest_loss_number)
+            self.sender.send_backfill_done(job.node, finished_slots, oldest_loss_number)
 
     def counters(self) -> Counters:
         return (

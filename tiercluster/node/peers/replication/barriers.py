@@ -50,13 +50,13 @@ class Barriers:
     """Delays an owner's answers while a replica lacks a change log or a commit to its disk.
 
     Attributes:
-        raised: The active barriers. The list is mostly empty, so requests test that first.
+        active: The active barriers. The list is mostly empty, so requests test that first.
     """
 
     def __init__(self, answers: HeldAnswers, change_log: ChangeLog) -> None:
         self._answers = answers
         self._change_log = change_log
-        self.raised: list[ReplicaBarrier] = []
+        self.active: list[ReplicaBarrier] = []
 
     def await_logs(self, stream: Stream, slots: frozenset[int], position: int) -> None:
         """Delay responses about logged keys until the replica has confirmed receiving the logs.
@@ -94,7 +94,7 @@ class Barriers:
         barrier.held = self._answers.hold_also(
             lambda origin: self._must_delay(barrier, origin.keys)
         )
-        self.raised.append(barrier)
+        self.active.append(barrier)
 
     def _must_delay(self, barrier: ReplicaBarrier, keys: Sequence[bytes]) -> bool:
         """Return whether the barrier must delay an answer about these keys."""
@@ -115,7 +115,7 @@ class Barriers:
 
     def count(self, stream: Stream) -> int:
         """Return how many barriers are waiting for the replica of this stream."""
-        return len([barrier for barrier in self.raised if barrier.stream is stream])
+        return len([barrier for barrier in self.active if barrier.stream is stream])
 
     def lift(self, stream: Stream, applied: float, durable: float) -> None:
         """Remove the barriers that a replica has passed, and stop delaying their answers.
@@ -125,14 +125,14 @@ class Barriers:
             applied: The number of the last message that the replica has applied.
             durable: The number of the last commit of its ledger.
         """
-        barriers = self.raised
-        self.raised = []
+        barriers = self.active
+        self.active = []
         for barrier in barriers:
             if barrier.stream is stream and barrier.seq <= applied and barrier.due <= durable:
                 self._answers.count_confirmation(barrier.held)
             else:
-                self.raised.append(barrier)
+                self.active.append(barrier)
 
-    def holding(self, origin: Origin) -> list[list[HeldAnswer]]:
+    def wait_lists_for(self, origin: Origin) -> list[list[HeldAnswer]]:
         """Return the wait lists of all barriers that must delay the response to this request."""
-        return [barrier.held for barrier in self.raised if self._must_delay(barrier, origin.keys)]
+        return [barrier.held for barrier in self.active if self._must_delay(barrier, origin.keys)]

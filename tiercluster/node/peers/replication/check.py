@@ -43,21 +43,22 @@ class Check:
     """The comparison of one page of a replica's disk with the owner's.
 
     - ``first``, ``end``: the positions in ``slots`` between which the page lies.
-    - ``offered``: by slot, the versions that the replica ``node`` has.
+    - ``replica_versions``: by slot, the versions that the replica ``node`` has.
     - ``position``: how far the owner's disk has been compared with the offer.
-    - ``kept``: the addresses, on the owner's disk, of the entries that need not be sent.
+    - ``shared_addresses``: the addresses, on the owner's disk, of the entries that need not be
+      sent.
     """
 
     node: str
     slots: frozenset[int]
     first: int
     end: int
-    offered: dict[int, set[int]]
+    replica_versions: dict[int, set[int]]
     position: int
-    kept: set[int] = field(default_factory=set)
+    shared_addresses: set[int] = field(default_factory=set)
 
-    def has(self, slot: int, version: int) -> bool:
-        return version in self.offered.get(slot, ())
+    def replica_has(self, slot: int, version: int) -> bool:
+        return version in self.replica_versions.get(slot, ())
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -84,7 +85,7 @@ class Checks:
 
     # --- the owner --------------------------------------------------------------------------------
 
-    def ask(
+    def request_versions(
         self,
         node: str,
         slots: Sequence[int],
@@ -137,7 +138,7 @@ class Checks:
             slots=frozenset(slots),
             first=first,
             end=end,
-            offered=offered,
+            replica_versions=offered,
             position=position,
         )
 
@@ -149,7 +150,7 @@ class Checks:
         ``then`` is called with the entries that both nodes have at that moment, whose values need
         not be sent. The backfill looks up all other entries by their keys.
         """
-        slots = sorted(check.offered)
+        slots = sorted(check.replica_versions)
 
         def on_versions_read(end: int, now: float) -> None:
             shared_entries: list[SharedEntry] = []
@@ -166,7 +167,7 @@ class Checks:
     ) -> list[SharedEntry]:
         """Return the live entries in part of a slot that the replica has in the same version.
 
-        Their disk addresses are also added to ``check.kept``, so that the backfill skips them.
+        Their disk addresses are added to ``check.shared_addresses``, which the backfill skips.
         """
         # Only an entry's key can show whether a prefix delete has removed it, and keys are not read
         # here. So leave out every entry whose hash is in the range of a prefix delete.
@@ -179,13 +180,13 @@ class Checks:
         shared_entries: list[SharedEntry] = []
         for key_hash, address, expires, version in self.versions.entries(slot, key_hashes):
             is_live = expires > now and not any(key_hash in hashes for hashes in cleared_ranges)
-            if is_live and check.has(slot, version):
+            if is_live and check.replica_has(slot, version):
                 shared_entries.append((slot, version, expires))
-                check.kept.add(address)
+                check.shared_addresses.add(address)
 
         return shared_entries
 
-    def vouch(self, check: Check, shared_entries: Iterable[SharedEntry]) -> None:
+    def confirm_current_entries(self, check: Check, shared_entries: Iterable[SharedEntry]) -> None:
         """Tell the replica that its copies of these entries are current, so it may use them."""
         expiries_by_slot = defaultdict[int, dict[int, float]](dict)
         for slot, version, expires in shared_entries:
@@ -195,11 +196,11 @@ class Checks:
             Keep(slot, key_hashes, expiries_by_slot[slot])
             for slot, key_hashes in spans(expiries_by_slot, check.first, check.end)
         ]
-        self.sender.keep(check.node, keeps)
+        self.sender.send_keeps(check.node, keeps)
 
     # --- the replica ------------------------------------------------------------------------------
 
-    def offer(
+    def answer_version_request(
         self,
         request: ReplicaVersions,
         version: int,
@@ -256,7 +257,7 @@ class Checks:
             key_hash=next_hash,
         )
 
-    def keep(self, keep: Keep) -> None:
+    def unhide_confirmed_entries(self, keep: Keep) -> None:
         """As a replica, unhide the entries on disk that the owner has confirmed to be current.
 
         If any of them has been evicted or lost meanwhile, mark the slot as incomplete again.

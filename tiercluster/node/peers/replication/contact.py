@@ -10,7 +10,9 @@ import math
 from collections.abc import Collection, Container, Iterable
 from typing import NamedTuple, TypeVar
 
-CATCHING_UP = 8.0  # times the usual timeout, for a replica with another map or a busy link
+CATCH_UP_TIMEOUT_FACTOR = (
+    8.0  # times the usual timeout, for a replica with another map or a busy link
+)
 
 _T = TypeVar("_T")
 
@@ -85,7 +87,7 @@ class Contact:
         self._reported_maps = _only_for(incarnations, self._reported_maps)
         self.fully_synced_in = _only_for(incarnations, self.fully_synced_in)
 
-        self.expect(newly_joined, now)
+        self.start_silence_timers(newly_joined, now)
 
     def ping_received(self, node: str, fully_synced_in: int, hands_over: bool) -> None:
         """Record whether a member is fully synced, and whether it waits to hand over its slots.
@@ -107,19 +109,16 @@ class Contact:
     def clear(self, now: float) -> None:
         """Restart all members' silence timers, because this node has just joined or rejoined."""
         self._silent_since.clear()
-        self.expect(self._incarnations, now)
+        self.start_silence_timers(self._incarnations, now)
 
-    def expect(self, nodes: Iterable[str], now: float) -> None:
-        """Start timing these members' silence, so that `silent` finds those that answer no ping.
-
-        A timer that is already running is kept.
-        """
+    def start_silence_timers(self, nodes: Iterable[str], now: float) -> None:
+        """Start timing these members' silence, for `silent_members`. Running timers are kept."""
         for node in nodes:
             if node in self._incarnations:
                 self._silent_since.setdefault(node, now)
                 self._awaiting_pong.add(node)
 
-    def watched(self, needed: Collection[str]) -> list[str]:
+    def update_watched_members(self, needed: Collection[str]) -> list[str]:
         """Return the members to ping: those ``needed``, and those whose answer is outstanding.
 
         Stop timing the silence of all others.
@@ -199,7 +198,7 @@ class Contact:
         has_recent_progress = now - last_progress_at < after_s
         is_our_map_older = replica_map.version > self._map_version
         if has_recent_progress or is_our_map_older:
-            timeout_s = after_s * CATCHING_UP
+            timeout_s = after_s * CATCH_UP_TIMEOUT_FACTOR
         else:
             timeout_s = after_s
 
@@ -209,6 +208,6 @@ class Contact:
         """Restart all silence timers: this process was paused, so it could not hear anybody."""
         self._silent_since = dict.fromkeys(self._silent_since, now)
 
-    def silent(self, now: float, after_s: float) -> set[str]:
+    def silent_members(self, now: float, after_s: float) -> set[str]:
         """Return the watched members that have answered no ping for ``after_s``."""
         return {node for node, at in self._silent_since.items() if now - at > after_s}

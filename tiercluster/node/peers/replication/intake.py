@@ -78,11 +78,11 @@ class Intake:
 
     # --- copies -----------------------------------------------------------------------------------
 
-    def takes_all(self, flags: bytes) -> bool:
+    def accepts_all(self, flags: bytes) -> bool:
         """Return whether copies with these flags may all be stored without a check for room."""
         return max(flags) < PERSISTENT and not self._log.is_crowded
 
-    def take(self, record: Record, slot: int, expires: float, now: float) -> None:
+    def store_or_decline(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy that a backfill has brought, unless the disk has no room for it."""
         store = self._store
         key = record.key
@@ -102,7 +102,7 @@ class Intake:
         has_row = store.ledger_index.worth(key, slot)
         is_accepted = (
             has_row
-            or self._admits(record, slot, hits, evicts)
+            or self._has_room_for(record, slot, hits, evicts)
             or store.tier_of(key, slot, now) != GONE
         )
         if not is_accepted:
@@ -176,13 +176,13 @@ class Intake:
         self._postponed_slots -= resumable_slots
         self._store.completeness.resume(resumable_slots)
 
-    def _admits(self, record: Record, slot: int, hits: int, evicts: Evicts) -> bool:
+    def _has_room_for(self, record: Record, slot: int, hits: int, evicts: Evicts) -> bool:
         """Return whether there is room for a copy, given what may be evicted for it."""
         if evicts > Evicts.LESSER or not self._store.is_disk_writable:
             return True
 
         if record.flags & PERSISTENT:
-            return self._admits_row(slot, worth_of(record, hits), evicts)
+            return self._has_room_for_row(slot, worth_of(record, hits), evicts)
 
         if not self._log.is_crowded:
             return True
@@ -192,7 +192,7 @@ class Intake:
         is_costly = bool(record.flags & COST)
         return evicts == Evicts.LESSER and is_costly
 
-    def _admits_row(self, slot: int, worth: int, evicts: Evicts) -> bool:
+    def _has_room_for_row(self, slot: int, worth: int, evicts: Evicts) -> bool:
         """Return whether the disk has room for a persistent entry, given what may be evicted."""
         size_bytes = bytes_in(worth)
         band = band_in(worth)
@@ -204,7 +204,7 @@ class Intake:
 
     # --- offers -----------------------------------------------------------------------------------
 
-    def without_need(self, key: bytes, slot: int, worth: int, now: float) -> RowState | None:
+    def reason_not_to_fetch(self, key: bytes, slot: int, worth: int, now: float) -> RowState | None:
         """Return the reason why an offered entry need not be fetched, or None if it should be.
 
         The reason is TOO_LARGE if the disk accepts no entry of that size. It is HELD if the entry
@@ -244,7 +244,7 @@ class Intake:
         slot: int,
         worth: int,
         offer: OfferRows,
-        put_off: Container[int],
+        postponed_slots: Container[int],
         now: float,
     ) -> RowState:
         """Decide whether to fetch one entry that another holder has offered.
@@ -254,7 +254,7 @@ class Intake:
             slot: The key's slot.
             worth: The entry's size, cost and hits, packed into one number.
             offer: The message that contains the entry.
-            put_off: The slots that this node holds only while another member restarts.
+            postponed_slots: The slots that this node holds only while another member restarts.
             now: Monotonic seconds.
 
         Returns:
@@ -265,7 +265,7 @@ class Intake:
             # The sender is leaving with the only copy. If it will return, the entry is not lost.
             evicts = Evicts.CHEAP if offer.returns else Evicts.ALWAYS
 
-        state = self._answer_offer(key, slot, worth, evicts, put_off, now)
+        state = self._answer_offer(key, slot, worth, evicts, postponed_slots, now)
 
         # A returning member restores its entries only in slots that are known to be missing some.
         stays_with_sender = offer.returns and state in NO_ROOM
@@ -276,21 +276,27 @@ class Intake:
         return state
 
     def _answer_offer(
-        self, key: bytes, slot: int, worth: int, evicts: Evicts, put_off: Container[int], now: float
+        self,
+        key: bytes,
+        slot: int,
+        worth: int,
+        evicts: Evicts,
+        postponed_slots: Container[int],
+        now: float,
     ) -> RowState:
         """Return the answer to the offer of one persistent entry, and queue a request if WANTED.
 
         LACKING means that the entry is missing here, but is not going to be requested now.
         """
         store = self._store
-        reason_not_to_fetch = self.without_need(key, slot, worth, now)
+        reason_not_to_fetch = self.reason_not_to_fetch(key, slot, worth, now)
         if reason_not_to_fetch is not None:
             return reason_not_to_fetch
 
         me = self._view.me
         is_backfilling = me is not None and me.is_backfilling
         has_hidden_row = store.ledger_index.worth(key, slot)
-        is_left_to_backfill = has_hidden_row or is_backfilling or slot in put_off
+        is_left_to_backfill = has_hidden_row or is_backfilling or slot in postponed_slots
         if slot in store.completeness.incomplete and is_left_to_backfill:
             # Save the hit count now, because the next offer may come too late:
             # 1. The backfill brings the entry without its hits, and then fills the disk.
@@ -303,7 +309,7 @@ class Intake:
 
         if not store.ledger_index.is_open or store.is_loading or not is_valuable(band_in(worth)):
             return RowState.LACKING
-        if not self._admits_row(slot, worth, evicts):
+        if not self._has_room_for_row(slot, worth, evicts):
             return RowState.FULL
 
         self._request_copy(key, _ExpectedCopy(hits_in(worth), evicts, asked_at=now))
@@ -325,7 +331,7 @@ class Intake:
         if len(self._expected_copies) > MAX_WANTED:
             self._expected_copies.popitem(last=False)
 
-    def pop_unasked(self) -> list[bytes]:
+    def pop_keys_to_request(self) -> list[bytes]:
         """Remove and return the wanted keys that have yet to be requested from their owners."""
         keys = self._keys_to_request
         self._keys_to_request = []

@@ -35,7 +35,7 @@ from tiercluster.tiermap import TierMap, has_working_disk
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
 
-LINGER_S = 10.0  # for which the logs stay after the last member is back
+LOG_RETENTION_S = 10.0  # for which the logs stay after the last member is back
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -81,43 +81,43 @@ class Peering(Job):
         self._interval_began = [0] * SLOTS
         self._last_held_version = 0  # the version of the last map in which this node held slots
         # By slot, the changes that were unsettled when this node or its predecessor stopped.
-        self._unsettled_at_stop: Mapping[int, ChangedKeys] = {}
+        self._in_flight_at_stop: Mapping[int, ChangedKeys] = {}
         # The change logs that the previous process saved, kept until the next tier map is applied.
         self._saved_logs: dict[int, SlotHistory] = {}
         # By slot, the changes that other nodes may not know of until they have received the slot's
         # log.
-        self._unshared: Mapping[int, ChangedKeys] = {}
+        self._changes_in_unconfirmed_logs: Mapping[int, ChangedKeys] = {}
         # The store's loss counter when the logs were last updated with its losses.
         self._loss_number = 0
         # When the logs may be discarded; infinite while a member is away.
         self._discard_logs_at = inf
 
-    def unsettled(self, *, only_rows: bool = False) -> defaultdict[int, ChangedKeys]:
+    def changes_in_flight(self, *, only_persistent: bool = False) -> defaultdict[int, ChangedKeys]:
         """Return, by slot, the changes that may not have reached every copy or its disk.
 
         Args:
-            only_rows: Include only the keys that have a value in this node's ledger.
+            only_persistent: Include only the keys that have a value in this node's ledger.
         """
         store = self._store
         changes_by_slot = defaultdict[int, ChangedKeys](ChangedKeys)
 
-        keys, clears = self._sender.unsettled()
+        keys, clears = self._sender.changes_in_flight()
         for key, slot in zip(keys, slots_of(keys), strict=True):
-            if not only_rows or store.ledger_index.find(key, slot):
+            if not only_persistent or store.ledger_index.find(key, slot):
                 changes_by_slot[slot].add_key(store.hashes.fingerprint_of(key))
         for clear in clears:
             for slot in clear.slots:
                 changes_by_slot[slot].add_prefix(clear.selector, clear.version)
 
-        for slot, changes in self._unsettled_at_stop.items():
+        for slot, changes in self._in_flight_at_stop.items():
             changes_by_slot[slot].update(changes)
 
         # The changes of an ended stream still count, until the replicas have the slot's log:
         # 1. We send x = 2 to B, which is frozen. C replaces B, and we leave before C has our log.
         #    So C's own log does not list x.
         # 2. We return and restore x = 2, which is read. Then B returns and restores x = 1.
-        for slot in self._unshared.keys() & self._sender.unpeered():
-            changes_by_slot[slot].update(self._unshared[slot])
+        for slot in self._changes_in_unconfirmed_logs.keys() & self._sender.slots_awaiting_logs():
+            changes_by_slot[slot].update(self._changes_in_unconfirmed_logs[slot])
 
         return changes_by_slot
 
@@ -133,16 +133,16 @@ class Peering(Job):
         """
         self._saved_logs = {log.slot: log for log in logs}
         self._last_held_version = version
-        self._unsettled_at_stop = unsettled
+        self._in_flight_at_stop = unsettled
 
     def seal(self) -> Mapping[int, ChangedKeys]:
         """Return the changes that other copies may lack as this node stops, and keep a snapshot.
 
-        Later calls of `unsettled` need the snapshot, because the replication streams from which it
-        is derived end with the next tier map.
+        Later calls of `changes_in_flight` need the snapshot, because the replication streams from
+        which it is derived end with the next tier map.
         """
-        self._unsettled_at_stop = self.unsettled()
-        return self._unsettled_at_stop
+        self._in_flight_at_stop = self.changes_in_flight()
+        return self._in_flight_at_stop
 
     # --- the map ----------------------------------------------------------------------------------
 
@@ -168,7 +168,7 @@ class Peering(Job):
         baselines = dict.fromkeys(
             logged_slots & set(hidden_slots), Baseline(self._last_held_version)
         )
-        store.suspend(baselines, self.unsettled())
+        store.suspend(baselines, self.changes_in_flight())
 
     def _slots_logged_by_others(self) -> set[int]:
         """Return the slots for which the new tier map surely makes other nodes log changes.
@@ -196,7 +196,7 @@ class Peering(Job):
         old = self._map
         new = self._view.map
         self._map = new
-        self._discard_logs_at = inf if _is_anybody_away(new) else now + LINGER_S
+        self._discard_logs_at = inf if _is_anybody_away(new) else now + LOG_RETENTION_S
         self._note_absences()
 
         saved_logs = self._saved_logs  # A previous process's logs are valid for this one map only.
@@ -215,7 +215,7 @@ class Peering(Job):
         for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].precede(saved_logs[slot])
         if not self._store.is_sealed:
-            self._unsettled_at_stop = {}
+            self._in_flight_at_stop = {}
 
         owned_slots = [slot for slot in moved_slots if self._store.owned[slot]]
         slots_with_losses = self._note_losses()
@@ -232,7 +232,7 @@ class Peering(Job):
             is_direct=self._is_one_change(old, new),
             continuing=_continuing_members(old, new),
             without_disk=self._members_without_disk(old, new),
-            unsettled=self.unsettled(),
+            unsettled=self.changes_in_flight(),
         )
 
         moved_slots = []
@@ -249,7 +249,7 @@ class Peering(Job):
                 moved_slots.append(slot)
 
         if moved_slots:
-            self._unshared = change.unsettled
+            self._changes_in_unconfirmed_logs = change.unsettled
         return moved_slots
 
     def _members_without_disk(self, old: TierMap, new: TierMap) -> set[str]:
@@ -286,7 +286,7 @@ class Peering(Job):
 
         # Only a node that has kept its copy of the slot throughout has seen every change.
         is_holder = self._view.node in self._state.table[slot]
-        is_copy_new = slot in self._state.begun
+        is_copy_new = slot in self._state.reset_slots
         if not is_holder or is_copy_new:
             self._logs.pop(slot, None)
 
@@ -350,8 +350,8 @@ class Peering(Job):
         If a slot that this node owns has just lost entries, its log is sent to the replicas, which
         then restore any unchanged values that they have set aside.
         """
-        if self._unshared and not self._sender.unpeered():
-            self._unshared = {}  # All replicas have confirmed the logs.
+        if self._changes_in_unconfirmed_logs and not self._sender.slots_awaiting_logs():
+            self._changes_in_unconfirmed_logs = {}  # All replicas have confirmed the logs.
 
         if self._logs:
             self._note_absences()
@@ -398,7 +398,7 @@ class Peering(Job):
         table = self._state.table
         return [self._logs[slot].history(slot) for slot in slots if len(table[slot]) > 1]
 
-    def follow(self, owner: str, histories: Sequence[SlotHistory]) -> None:
+    def adopt_owner_logs(self, owner: str, histories: Sequence[SlotHistory]) -> None:
         """As a replica, adopt an owner's logs of changed keys, and restore unchanged values.
 
         These are persistent values that this node hid as possibly stale, because it was away. They

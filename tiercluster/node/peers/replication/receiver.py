@@ -9,7 +9,7 @@ replaces a restarting member (`TemporaryReplicas`). Packed entries from before a
 *unchecked* until that backfill, which may `check` them:
 
     unchecked --the owner says that it is current--> visible
-        '--its slot is complete, or is not to be held, or nothing comes for UNCHECKED_S--> removed
+        '--its slot is complete, or is not to be held, or UNCHECKED_TIMEOUT_S passes--> removed
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ from .visits import Visits
 REQUEST_AGAIN_S = 1.0  # for slots that are still incomplete
 REQUEST_SOON_S = 0.1  # while no messages arrive
 RESTART_S = 90.0  # how long a member is expected back after a clean stop
-BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfilling
-UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
+EXPECTED_BACKFILL_S = 900.0  # the same, for a member that has rejoined and is backfilling
+UNCHECKED_TIMEOUT_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
 _CHANGING_KINDS = OP_PUT, OP_DROP, OP_TOUCH, OP_RESENT
 _BEHIND = "this node has not applied that map yet"
@@ -105,8 +105,8 @@ class _Source:
 class ReplicationReceiver(Job):
     """The replica's side of replication: applies owners' changes, and requests missing entries.
 
-    - ``is_put_off``: some incomplete slots are not being copied, because the member that usually
-      stores them is only restarting.
+    - ``is_backfill_postponed``: some incomplete slots are not being copied, because the member that
+      usually stores them is only restarting.
     """
 
     view: MapView
@@ -138,7 +138,7 @@ class ReplicationReceiver(Job):
         # When backfills may next be requested.
         self._request_at = 0.0
         self._is_requesting_backfill = False
-        self.is_put_off = False
+        self.is_backfill_postponed = False
         self._messages_at_last_request = 0  # `_applied_messages` at the last request for a backfill
         self._applied_messages = 0
         self._applied_ops = 0
@@ -195,13 +195,13 @@ class ReplicationReceiver(Job):
         are marked as divergent, so that the backfill overwrites or removes them.
         """
         state = self.replica_state
-        have_holders_changed = state.since_version == self.view.version
+        have_holders_changed = state.holders_changed_in == self.view.version
         if have_holders_changed:
             self._commit_awaited_at_holder_change = self.store.ledger_index.awaited
 
         divergent_slots = self.uncommitted.mark_divergent(self._owner_incarnation_lookup())
         if divergent_slots:
-            state.doubt(divergent_slots, now)
+            state.mark_slots_divergent(divergent_slots, now)
             self.store.set_min_epochs(state.min_epochs, state.epoch)
 
     def release_unchecked(self, now: float) -> None:
@@ -214,11 +214,11 @@ class ReplicationReceiver(Job):
             self._unchecked_deadline = math.inf
             return
 
-        self._unchecked_deadline = min(self._unchecked_deadline, now + UNCHECKED_S)
+        self._unchecked_deadline = min(self._unchecked_deadline, now + UNCHECKED_TIMEOUT_S)
         is_overdue = now > self._unchecked_deadline
 
         slots_not_held = {slot for slot in store.unchecked if store.min_epochs[slot] == NOBODYS}
-        slots_to_keep = self._keep_for_later(slots_not_held, is_overdue=is_overdue)
+        slots_to_keep = self._reserve_slots_for_later(slots_not_held, is_overdue=is_overdue)
         store.forget_packed(slots_not_held - slots_to_keep)
 
         if not is_overdue:
@@ -229,7 +229,7 @@ class ReplicationReceiver(Job):
         if is_overdue:
             self._unchecked_deadline = math.inf
 
-    def _keep_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
+    def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
         """Choose the slots whose hidden entries are worth keeping, as they may be needed again.
 
         Args:
@@ -244,11 +244,11 @@ class ReplicationReceiver(Job):
         # A change log can validate persistent entries after any absence, so they have no deadline.
         # That includes the entries that were still waiting when the cluster stopped.
         if expects_slots_back or self.view.previous.is_stopped:
-            self.visits.bring(self.store.ledger_index.suspended)
+            self.visits.add_slots_to_share(self.store.ledger_index.suspended)
 
         if expects_slots_back and not is_overdue:
             return slots
-        return slots & self.visits.brought
+        return slots & self.visits.slots_to_share
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -353,7 +353,7 @@ class ReplicationReceiver(Job):
 
         Return for how many milliseconds the owner should pause before it copies more.
         """
-        self._unchecked_deadline = now + UNCHECKED_S
+        self._unchecked_deadline = now + UNCHECKED_TIMEOUT_S
         ops = zip(message.kinds, message.sizes, strict=True)
         sizes = [size for kind, size in ops if kind == OP_COPY]
         return self._throttle.spend_for_peer(work_of(sum(sizes), len(sizes)), now)
@@ -376,7 +376,7 @@ class ReplicationReceiver(Job):
         state = self.replica_state
         # The first holder of a slot is its owner, and the others are its replicas.
         replicates_all = all(self._node in state.table[slot][1:] for slot in slots)
-        return replicates_all and state.has_table_of(version)
+        return replicates_all and state.has_same_holders_as(version)
 
     def _refusal(self, message: Replicate, map_version: int, own_incarnation: str) -> str:
         """Return the reason to refuse a replication message, or "" if it may be applied.
@@ -402,8 +402,8 @@ class ReplicationReceiver(Job):
         # 1. A sends a write, which is delayed. A map moves the key to B, who writes it, too.
         # 2. Another map moves the key back to A, and the delayed message arrives.
         # 3. The message would replace B's acknowledged value with an older one.
-        # Since `since_version`, no slot has changed its holders, so the slots need no check.
-        if map_version < self.replica_state.since_version:
+        # Since `holders_changed_in`, no slot has changed its holders, so the slots need no check.
+        if map_version < self.replica_state.holders_changed_in:
             return _OLD_MAP
 
         return ""
@@ -425,7 +425,7 @@ class ReplicationReceiver(Job):
 
         if message.durable:
             self.contact.note_commit(message.node, message.durable)
-        self.replica_state.dedup_window.message_from(message.node, now)
+        self.replica_state.dedup_window.note_message_from(message.node, now)
 
         # Only a client's write has an idempotency key; those of a backfill are all zeros.
         has_client_write = message.idempotency_keys != bytes(len(message.idempotency_keys))
@@ -438,12 +438,12 @@ class ReplicationReceiver(Job):
         sent_at = min(message.sent_ms / 1000, now) if message.sent_ms else now
 
         if message.logs:
-            self.peering.follow(message.node, message.logs)
+            self.peering.adopt_owner_logs(message.node, message.logs)
         batch = self._apply_ops(message, body, sent_at, now)
         if message.kept:
             self._apply_keeps(message, sent_at)
         if message.kept or message.backfilled:
-            self._unchecked_deadline = now + UNCHECKED_S
+            self._unchecked_deadline = now + UNCHECKED_TIMEOUT_S
         clear = None
         if message.cleared and message.prefix:
             clear = self._apply_clear(message, now)
@@ -484,7 +484,7 @@ class ReplicationReceiver(Job):
 
     def _finish_backfill(self, message: Replicate) -> None:
         """Record that the owner has sent all entries of some slots, and delete the leftovers."""
-        self.replica_state.backfilled(message.node, message.backfilled, message.ticket)
+        self.replica_state.note_backfilled(message.node, message.backfilled, message.ticket)
         self.store.end_checks(message.backfilled)
 
         complete_slots = set(message.backfilled) - self.store.completeness.incomplete
@@ -494,7 +494,7 @@ class ReplicationReceiver(Job):
         """Make visible the entries on this disk that their owner has declared current."""
         for keep in keeps_in(message, sent_at):
             if 0 <= keep.slot < SLOTS and self.replica_state.owner_of(keep.slot) == message.node:
-                self.checks.keep(keep)
+                self.checks.unhide_confirmed_entries(keep)
 
     def _note_lag(self, lag: OwnLag, message: Replicate) -> None:
         """Record which commit of this node's ledger will put a message's changes on disk.
@@ -558,7 +558,7 @@ class ReplicationReceiver(Job):
         kinds = message.kinds
         if self.store.change_log.slots:
             self._log_changed_keys(kinds, batch)
-        if OP_COPY in kinds and self.intake.takes_all(message.flags):
+        if OP_COPY in kinds and self.intake.accepts_all(message.flags):
             # No copy will be declined, so the copies can be stored like ordinary writes.
             kinds = kinds.replace(bytes((OP_COPY,)), bytes((OP_PUT,)))
 
@@ -592,7 +592,7 @@ class ReplicationReceiver(Job):
             if kind == OP_PUT:
                 tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
             elif kind == OP_COPY:
-                self.intake.take(Record(key, version, flags, value), slot, expires, now)
+                self.intake.store_or_decline(Record(key, version, flags, value), slot, expires, now)
             elif kind == OP_RESENT:
                 self.intake.place(Record(key, version, flags, value), slot, expires, now)
             elif kind == OP_DROP:
@@ -658,7 +658,7 @@ class ReplicationReceiver(Job):
 
         if self.replica_state.is_fully_synced or me is None:
             self._is_requesting_backfill = False
-            self.is_put_off = False
+            self.is_backfill_postponed = False
             return
         if now < self._request_at:
             return
@@ -670,19 +670,21 @@ class ReplicationReceiver(Job):
         self._messages_at_last_request = self._applied_messages
 
         self._is_requesting_backfill = False
-        self.is_put_off = False
+        self.is_backfill_postponed = False
         is_out_of_room = self.tiering.pressure & Pressure.NO_ROOM
         if not is_out_of_room:
             self._request_backfills(me, now)
 
     def _request_backfills(self, me: Member, now: float) -> None:
         """Ask each owner to copy its slots that are incomplete here, except the postponed ones."""
-        postponed_slots = self.put_off(now)
+        postponed_slots = self.postponed_slots(now)
 
-        for owner_id, incomplete_slots in self.replica_state.wanted(now).items():
+        for owner_id, incomplete_slots in self.replica_state.slots_to_backfill_by_owner(
+            now
+        ).items():
             slots = tuple(slot for slot in incomplete_slots if slot not in postponed_slots)
             if len(slots) < len(incomplete_slots):
-                self.is_put_off = True
+                self.is_backfill_postponed = True
 
             owner = self.view.map.member(owner_id)
             if owner is None or not slots:
@@ -698,7 +700,7 @@ class ReplicationReceiver(Job):
             )
             self.outbox.append(ToPeer(owner_id, Kind.BACKFILL, request, b"", 0))
 
-    def put_off(self, now: float) -> set[int]:
+    def postponed_slots(self, now: float) -> set[int]:
         """Return the slots not worth copying here, as their usual node is only restarting."""
         return self.temporary_replicas.slots(self.view.map, self.contact.handing_over, now)
 
@@ -737,11 +739,11 @@ class ReplicationReceiver(Job):
         return (
             ("copies_taken", self._applied_ops),
             ("copies_not_taken", self._refused),
-            ("slots_kept", self.replica_state.kept),
+            ("slots_kept", self.replica_state.held_slot_count),
             ("slots_lost", self.replica_state.slots_lost),
-            ("slots_to_backfill", self.replica_state.missing),
+            ("slots_to_backfill", self.replica_state.incomplete_slot_count),
             ("backfill_waits_for_room", int(self.waits_for_room)),
-            ("backfill_waits_for_restart", int(self.is_put_off)),
+            ("backfill_waits_for_restart", int(self.is_backfill_postponed)),
         )
 
 
@@ -842,7 +844,7 @@ def _is_expected(member: Member, away_s: float) -> bool:
         return away_s < RESTART_S
 
     can_receive_copies = not member.out_of_sync and member.tier(Tier.COLD).is_usable
-    return can_receive_copies and away_s < BACKFILLED_S
+    return can_receive_copies and away_s < EXPECTED_BACKFILL_S
 
 
 def _has_stopped(member: Member) -> bool:

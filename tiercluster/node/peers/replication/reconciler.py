@@ -66,20 +66,20 @@ from .replica_state import ReplicaState
 from .sender import ReplicationSender
 
 # After examining this many rows, a pass finishes the current slot and waits for the next tick.
-TURN_ROWS = 8192
-OFFERED_BYTES = 16 * 2**20  # of the values in one offer
-OFFERED_STEPS = 4  # an offer has the rows for so many steps of a repair
+ROWS_PER_TICK = 8192
+MAX_OFFER_BYTES = 16 * 2**20  # of the values in one offer
+STEPS_PER_OFFER = 4  # an offer has the rows for so many steps of a repair
 POLL_S = 0.05  # between two offers of rows that are on their way
 # How long to keep offering a batch if none of its rows arrives at the other holders.
-PATIENCE_S = 2.0
+OFFER_TIMEOUT_S = 2.0
 MIN_PAUSE_S = 0.5  # between two passes
 MAX_PAUSE_S = 300.0
 # The pause after a pass is this many times as long as the time wasted on refused rows.
 PAUSE_FACTOR = 10
-YOUNG_S = 0.5  # for which a row may be newer than the one that another holder has evicted
+RECENT_WRITE_S = 0.5  # for which a row may be newer than the one that another holder has evicted
 # The most recently written values that await `evict_if_refused`. Further ones are kept, and count
 # as lacking a copy.
-MAX_UNDECIDED = 8192
+MAX_EVICTION_CANDIDATES = 8192
 
 _LACKING = bytes((RowState.LACKING,))
 
@@ -127,8 +127,8 @@ class Reconciler(Job):
     """Shares read counts and evictions with a slot's other holders, and restores lost copies.
 
     A *row* is a persistent entry in the ledger. It is *valuable* if it was costly to compute or is
-    often read. The argument ``put_off`` takes the time, and returns the slots that this node holds
-    only while another member restarts.
+    often read. The argument ``postponed_slots`` takes the time, and returns the slots that this
+    node holds only while another member restarts.
     """
 
     view: MapView
@@ -143,7 +143,7 @@ class Reconciler(Job):
     peers: PeerRequests
     outbox: Outbox
     background: BackgroundBudget
-    put_off: Callable[[float], Container[int]]
+    postponed_slots: Callable[[float], Container[int]]
 
     def __post_init__(self) -> None:
         self._ledger_index = self.store.ledger_index
@@ -157,19 +157,20 @@ class Reconciler(Job):
             background=self.background,
         )
 
-        # Rows with a higher number than `_newest_old_row` were written recently. Every YOUNG_S it
-        # advances to `_last_row`, which was the ledger's newest row one period earlier.
+        # Rows with a higher number than `_newest_old_row` were written recently. Every
+        # RECENT_WRITE_S it advances to `_last_row`, which was the ledger's newest row one period
+        # earlier.
         self._newest_old_row = 0
         self._last_row = 0
         self._rows_aged_at = -inf
 
     @property
-    def lacking(self) -> int:
+    def rows_to_copy(self) -> int:
         """The number of costly or often-read persistent values that may be missing a copy.
 
         If this node or its disk is leaving, only values that may be on no remaining member count.
         """
-        return self._offers.lacking
+        return self._offers.rows_to_copy
 
     @property
     def is_busy(self) -> bool:
@@ -178,8 +179,8 @@ class Reconciler(Job):
     def counters(self) -> Counters:
         offers = self._offers
         return (
-            ("rows_to_copy", self.lacking if offers.copies is _Copies.CHECKING else 0),
-            ("rows_too_large", min(offers.too_large, self.lacking)),
+            ("rows_to_copy", self.rows_to_copy if offers.copies is _Copies.CHECKING else 0),
+            ("rows_too_large", min(offers.too_large, self.rows_to_copy)),
             ("copies_declined", self.intake.declined),
         )
 
@@ -188,7 +189,7 @@ class Reconciler(Job):
         """The number of costly or often-read persistent values known to have too few copies."""
         offers = self._offers
         return self._amount_in(
-            offers.short_slots, with_lacking=offers.copies is _Copies.LACKING
+            offers.under_replicated_slots, with_lacking=offers.copies is _Copies.LACKING
         ).values
 
     @property
@@ -196,7 +197,7 @@ class Reconciler(Job):
         """The count and size of costly or often-read persistent values that may be only here."""
         offers = self._offers
         rows = self._amount_in(
-            offers.sole_slots, with_lacking=offers.copies is not _Copies.COMPLETE
+            offers.slots_without_other_disk, with_lacking=offers.copies is not _Copies.COMPLETE
         )
         return Amount(rows.values, self.store.budget.room_of_rows(rows.size_bytes))
 
@@ -211,7 +212,7 @@ class Reconciler(Job):
         """
         worths = self._ledger_index.worths
         in_slots = worths.valuable.of(slots)
-        if not with_lacking or not self.lacking:
+        if not with_lacking or not self.rows_to_copy:
             return in_slots
 
         elsewhere = worths.lacking.of(set(range(SLOTS)) - slots)
@@ -221,11 +222,11 @@ class Reconciler(Job):
 
     def use_map(self) -> None:
         self.store.completeness.use_larger_disks(self.second_copies.filled_first(self.view.node))
-        self._offers.use_holders(self.replica_state.residents)
+        self._offers.use_holders(self.replica_state.regular_holders)
 
     def tick(self, now: float) -> None:
         """Share recent reads, report oversized values, and go on offering values to other nodes."""
-        if now >= self._rows_aged_at + YOUNG_S:
+        if now >= self._rows_aged_at + RECENT_WRITE_S:
             # The rows that existed one period ago no longer count as recently written.
             self._newest_old_row = self._last_row
             self._last_row = self._ledger_index.last_row
@@ -290,7 +291,9 @@ class Reconciler(Job):
         Only the owner sees reads, so replicas would otherwise evict popular values.
         """
         ledger = self._ledger_index
-        read_counts = self.recent_reads.pop(now, is_wanted=ledger.is_used or self.sender.is_on)
+        read_counts = self.recent_reads.pop(
+            now, is_wanted=ledger.is_used or self.sender.has_replicas
+        )
         keys_and_slots = list(zip(read_counts, slots_of(list(read_counts)), strict=True))
 
         # A value's "worth" packs its size, cost and hits into one number; 0 if it is not on disk.
@@ -324,7 +327,7 @@ class Reconciler(Job):
 
             is_slot_ready = store.ledger_index.is_open and slot not in store.completeness.incomplete
             should_be_here = is_slot_ready and is_valuable(band_in(worth))
-            if should_be_here and self.intake.without_need(key, slot, worth, now) is None:
+            if should_be_here and self.intake.reason_not_to_fetch(key, slot, worth, now) is None:
                 missing_keys.append(key)
 
         if note.node in self.view.others_up:
@@ -461,7 +464,7 @@ class Reconciler(Job):
 
         Return the reply to the offer: a `RowState` byte for each key, such as HELD, WANTED or FULL.
         """
-        temporary_slots = self.put_off(now)
+        temporary_slots = self.postponed_slots(now)
         states = bytearray()
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
             is_holder = self.view.node in self.replica_state.table[slot]
@@ -477,7 +480,7 @@ class Reconciler(Job):
     def _request_wanted_keys(self) -> None:
         """Request the offered values that this node wants. They always come through their owner."""
         keys_by_owner = defaultdict[str, list[bytes]](list)
-        for key in self.intake.pop_unasked():
+        for key in self.intake.pop_keys_to_request():
             owner = self.replica_state.table[slot_of(key)][0]
             keys_by_owner[owner].append(key)
 
@@ -496,8 +499,9 @@ class _Offers:
     another node has evicted.
 
     Attributes:
-        short_slots: The slots of this node that have too few working disks for their copies.
-        sole_slots: The slots whose rows no other member can have.
+        under_replicated_slots: The slots of this node that have too few working disks for their
+            copies.
+        slots_without_other_disk: The slots whose rows no other member can have.
         too_large: How many rows were too large for another holder in the last pass.
         keeps_last_copies: Whether this node is stopping with a costly or often-read value for which
             no other node had room.
@@ -522,10 +526,10 @@ class _Offers:
         self._other_disks: list[tuple[_Disk, ...]] = [()] * SLOTS
         self.is_leaving = False
         # Whether a row must reach all of those disks. Otherwise one is enough.
-        self._needs_all = True
+        self._needs_all_disks = True
         self.copies = _Copies.COMPLETE
-        self.short_slots: set[int] = set()
-        self.sole_slots: set[int] = set()
+        self.under_replicated_slots: set[int] = set()
+        self.slots_without_other_disk: set[int] = set()
         self.too_large = 0
         self.keeps_last_copies = False
         # The slots with a new holder, whose rows have yet to be marked as missing a copy.
@@ -547,7 +551,7 @@ class _Offers:
         return self._ledger_index.row_count > 0 and is_readable and not store.is_sealed
 
     @property
-    def lacking(self) -> int:
+    def rows_to_copy(self) -> int:
         """The number of persistent values that may lack a copy, plus one per unexamined slot."""
         if not self._can_offer:
             return 0
@@ -568,8 +572,8 @@ class _Offers:
         # 1. The replica evicts x = 1, while x = 2 is on its way there.
         # 2. It is offered x, which it lacks and has no room for.
         # 3. This node would evict x = 2, which was just written.
-        if len(self._eviction_candidates) < MAX_UNDECIDED:
-            self._eviction_candidates[row_id] = self._now + YOUNG_S
+        if len(self._eviction_candidates) < MAX_EVICTION_CANDIDATES:
+            self._eviction_candidates[row_id] = self._now + RECENT_WRITE_S
 
     def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
         """Update which other disks should store each slot, and start over if that has changed."""
@@ -582,17 +586,17 @@ class _Offers:
         self._other_disks = self._other_disks_by_slot(table)
         self._find_slots_short_of_disks(table)
 
-        is_same_role = is_leaving == self.is_leaving and needs_all == self._needs_all
+        is_same_role = is_leaving == self.is_leaving and needs_all == self._needs_all_disks
         if is_same_role and previous_disks == self._other_disks:
             return
 
-        if needs_all and not self._needs_all:
+        if needs_all and not self._needs_all_disks:
             # So far only one of the disks had to confirm each row, so treat all of them as new.
             previous_disks = [()] * SLOTS
         self._recheck_changed_slots(previous_disks)
 
         self.is_leaving = is_leaving
-        self._needs_all = needs_all
+        self._needs_all_disks = needs_all
         self.copies = _Copies.CHECKING
         self._eviction_candidates.clear()  # A new holder that has no room has evicted nothing.
         self._pass.cancel()
@@ -624,7 +628,7 @@ class _Offers:
             # If every disk had to have each row, only a new disk can be missing any. If one copy
             # was enough, that copy may have been on a disk that has gone.
             has_new_disk = not set(previous).issuperset(current)
-            if has_new_disk or not self._needs_all:
+            if has_new_disk or not self._needs_all_disks:
                 self._slots_to_recheck.add(slot)
 
     def _find_slots_short_of_disks(self, table: Sequence[tuple[str, ...]]) -> None:
@@ -633,13 +637,13 @@ class _Offers:
         held_slots = [slot for slot, holders in enumerate(table) if view.node in holders]
 
         needed_disks = others_needed(view.me, view.map)
-        self.short_slots = {
+        self.under_replicated_slots = {
             slot for slot in held_slots if len(self._other_disks[slot]) < needed_disks
         }
 
         # Without replicas, the members that stand in for a failed disk have got nothing from it.
         has_only_copies = view.map.copies == 1 and not self.store.is_disk_readable
-        self.sole_slots = {
+        self.slots_without_other_disk = {
             slot for slot in held_slots if has_only_copies or not self._other_disks[slot]
         }
 
@@ -660,7 +664,7 @@ class _Offers:
             self._pass.cancel()
         elif not self._pass.is_idle:
             self._pass.tick(now)
-        elif self.lacking:
+        elif self.rows_to_copy:
             # Start early if an absent member is no longer expected, as peers then accept more.
             expected_back = self.second_copies.expected(now)
             if now >= self._next_pass_at or expected_back != self._members_expected_back:
@@ -701,7 +705,7 @@ class _Offers:
     def _find_rows_to_offer(self) -> Steps[Iterator[int]]:
         """Return the ids of the rows that may be missing a copy, the most valuable ones first.
 
-        The scan pauses until the next tick after about TURN_ROWS rows, to let requests through.
+        The scan pauses until the next tick after about ROWS_PER_TICK rows, to let requests through.
         """
         worths = self._ledger_index.worths
         # A band is a worth on a logarithmic scale. Arrays keep the many ids compact.
@@ -718,7 +722,7 @@ class _Offers:
                 ids_by_band[band].append(row_id)
 
             rows_since_pause += examined_count
-            if rows_since_pause >= TURN_ROWS:
+            if rows_since_pause >= ROWS_PER_TICK:
                 rows_since_pause = 0
                 yield [self._pass.next_tick]
 
@@ -753,7 +757,7 @@ class _Offers:
         The value has all its copies, needs none, or cannot get any.
         """
         self._ledger_index.worths.note_copies(row_id, is_lacking=False)
-        self.background.progress.advance("rows", self.lacking)
+        self.background.progress.advance("rows", self.rows_to_copy)
 
     def _split_into_batches(self, row_ids: Iterable[int]) -> Iterator[list[int]]:
         """Group rows into batches whose number and total size are small enough for one offer."""
@@ -765,8 +769,8 @@ class _Offers:
 
             # The size of a step depends on the load, which may change between two batches.
             rows_per_step = self._throttle.step(self._now).entries
-            max_rows = min(OFFERED_STEPS * rows_per_step, MAX_OFFERED_ROWS)
-            if len(batch) >= max_rows or size_bytes >= OFFERED_BYTES:
+            max_rows = min(STEPS_PER_OFFER * rows_per_step, MAX_OFFERED_ROWS)
+            if len(batch) >= max_rows or size_bytes >= MAX_OFFER_BYTES:
                 yield batch
                 batch = []
                 size_bytes = 0
@@ -919,7 +923,7 @@ class _Offers:
             By key, the peers' reply (a `RowState`) for each value that is still missing a copy.
         """
         failures: dict[bytes, int] = {}
-        give_up_at = self._now + PATIENCE_S
+        give_up_at = self._now + OFFER_TIMEOUT_S
 
         while rows and self._now < give_up_at:
             replies = yield from self._offer_once(rows, is_last)
@@ -930,7 +934,7 @@ class _Offers:
             }
             has_made_progress = len(rows_in_transit) < len(rows)
             if has_made_progress:
-                give_up_at = self._now + PATIENCE_S
+                give_up_at = self._now + OFFER_TIMEOUT_S
             rows = rows_in_transit
 
             # Give the peers time to fetch. This also keeps the next batch from starting too early.
@@ -956,7 +960,7 @@ class _Offers:
             other_states = replies[key] - {RowState.HELD}
             is_held_by_all = is_held_by_any and not other_states
 
-            has_enough_copies = is_held_by_all if self._needs_all else is_held_by_any
+            has_enough_copies = is_held_by_all if self._needs_all_disks else is_held_by_any
             if has_enough_copies:
                 self._stop_offering(row_id)
                 self._resolved_count += 1
@@ -972,7 +976,7 @@ class _Offers:
         worths = self._ledger_index.worths
         size_bytes = sum(bytes_in(worths.get(row_id)) for row_id in rows.values())
         transfer_s = self._throttle.rest_s(work_of(size_bytes, len(rows)), self._now)
-        return max(min(transfer_s, PATIENCE_S) / 2, POLL_S)
+        return max(min(transfer_s, OFFER_TIMEOUT_S) / 2, POLL_S)
 
     def _offer_once(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
         """Offer persistent values to the peers once, and return their replies (`RowState`) by key.

@@ -56,7 +56,7 @@ from .replica_state import ReplicaState
 from .sender import ReplicationSender
 from .uncommitted_suffix import UncommittedSuffix
 
-ASKED_KEYS = 1000  # in one message
+MAX_KEYS_PER_REQUEST = 1000  # in one message
 
 _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
 
@@ -138,7 +138,7 @@ class ReplicaReads:
 
         def on_reply(node: str, batch: list[bytes], reply: Reply | None, now: float) -> None:
             nonlocal pending_replies
-            outcomes = self._outcomes_of(node, reply, len(batch), sent_at=sent_at, now=now)
+            outcomes = self._process_reply(node, reply, len(batch), sent_at=sent_at, now=now)
             self._record_outcomes(query.from_replicas, batch, outcomes, now)
 
             pending_replies -= 1
@@ -164,8 +164,8 @@ class ReplicaReads:
 
         batches = []
         for node, node_keys in keys_by_node.items():
-            for start in range(0, len(node_keys), ASKED_KEYS):
-                batches.append((node, node_keys[start : start + ASKED_KEYS]))
+            for start in range(0, len(node_keys), MAX_KEYS_PER_REQUEST):
+                batches.append((node, node_keys[start : start + MAX_KEYS_PER_REQUEST]))
         return batches
 
     def _request_values(
@@ -193,7 +193,7 @@ class ReplicaReads:
         if not is_sent:
             on_reply(None, now)
 
-    def _outcomes_of(
+    def _process_reply(
         self, node: str, reply: Reply | None, key_count: int, *, sent_at: float, now: float
     ) -> list[Outcome]:
         """Return an outcome for each key that was requested from a replica, given its reply.
@@ -207,8 +207,8 @@ class ReplicaReads:
 
         if reply is None:
             contact = self.sender.contact
-            contact.expect((node,), now)  # Start timing the replica's silence.
-            if node in contact.silent(now, self.silent_s * self.timeout_multiplier):
+            contact.start_silence_timers((node,), now)  # Start timing the replica's silence.
+            if node in contact.silent_members(now, self.silent_s * self.timeout_multiplier):
                 return [FAILED] * key_count
 
         return [LATER] * key_count
@@ -245,7 +245,7 @@ class ReplicaReads:
         # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
         # 2. We cannot read our own copy of the counter, and adopt that replica's.
         # 3. The retry of the INCR finds its idempotency key unknown here, and would count again.
-        self.replica_state.adopted(slot, now)
+        self.replica_state.note_adopted_write(slot, now)
 
     def keys(
         self,
@@ -266,7 +266,7 @@ class ReplicaReads:
             now: Monotonic seconds.
             most: The page size for each replica; 0 for the default.
         """
-        if not self.sender.unpeered().isdisjoint(slots):
+        if not self.sender.slots_awaiting_logs().isdisjoint(slots):
             then(None, now)  # A replica may be about to restore more keys from its disk.
             return
 
@@ -353,7 +353,7 @@ class ReplicaReads:
         """Record which slots are complete on some replica, and which are incomplete on all."""
         replica_counts = listing.replica_count_by_slot
         incomplete_counts = Counter(slot for page in listing.pages for slot in page.lacking)
-        self.replica_state.lacked_by_all(
+        self.replica_state.note_lost_on_all_replicas(
             slot for slot, count in incomplete_counts.items() if count == replica_counts[slot]
         )
 
@@ -431,8 +431,8 @@ class ReplicaAnswers:
     """The replica's side: answers an owner's requests for entries and for lists of keys.
 
     ``may_answer``: whether this node replicates the slots, in its own map and in the owner's
-    (`ReplicationReceiver.may_answer`). ``gives_up``: whether backfills have stopped waiting for
-    this node's failed tiers (`Backfill.gives_up`).
+    (`ReplicationReceiver.may_answer`). ``skips_failed_tiers``: whether backfills have stopped
+    waiting for this node's failed tiers (`Backfill.skips_failed_tiers`).
     """
 
     lookup: Lookup
@@ -442,7 +442,7 @@ class ReplicaAnswers:
     outbox: Outbox
     background: BackgroundBudget
     may_answer: Callable[[Sequence[int], int], bool]
-    gives_up: Callable[[float], bool]
+    skips_failed_tiers: Callable[[float], bool]
 
     def __post_init__(self) -> None:
         self._throttle = self.background.throttle()
@@ -480,7 +480,8 @@ class ReplicaAnswers:
             until=now + TIMEOUT_S / 2,
             heads=request.heads and not any(is_divergent),
             max_bytes=max_bytes,
-            shows_out=request.must_be_sure or (request.is_backfill and not self.gives_up(now)),
+            shows_out=request.must_be_sure
+            or (request.is_backfill and not self.skips_failed_tiers(now)),
         )
         return self.lookup.run(query, now)
 
@@ -536,7 +537,7 @@ class ReplicaAnswers:
             slots=slots,
             first=join_position(request.slot, request.key_hash),
             most=min(request.most, PAGE) if request.most else PAGE,
-            gives_up=not is_backfill or self.gives_up(now),
+            gives_up=not is_backfill or self.skips_failed_tiers(now),
         )
         self.walk.keys(listing, on_listed, now)
         return None

@@ -42,8 +42,8 @@ from tiercluster.node.store.entries.completeness import Completeness
 from tiercluster.node.store.entries.entry_store import NOBODYS
 from tiercluster.tiermap import Member, TierMap
 
-NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
-WATCH_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
+RETRY_PERIOD_S = PRIOR_S + 2.0  # older calls are no longer retried
+OBSERVE_WRITES_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
 
 
 class CopyState(StrEnum):
@@ -123,15 +123,15 @@ class ReplicaState:
     slot's minimum epoch therefore hides all its older entries at once.
 
     - ``table``: by slot, its holders: the owner, and then the replicas.
-    - ``residents``: like ``table``, but without the returning members that are temporary extra
-      replicas (see `visits`).
+    - ``regular_holders``: like ``table``, but without the returning members that are temporary
+      extra replicas (see `visits`).
     - ``states``: by slot, its `CopyState`.
     - ``epoch``: the current epoch, which only rises.
     - ``min_epochs``: by slot, the epoch below which entries are invisible; NOBODYS if it is not
       kept.
     - ``since``: by slot, the epoch of its last event other than RELEASED. A write that was seen in
       an earlier epoch may no longer be in the copy.
-    - ``begun``: the slots whose copies have started from scratch with the last map.
+    - ``reset_slots``: the slots whose copies have started from scratch with the last map.
     - ``slots_lost``: how often the last node that may have had all entries of a slot has gone.
     """
 
@@ -145,8 +145,8 @@ class ReplicaState:
         self.incarnation = ""
         self._holders_signature: object = None
         self.table: Choices = ((),) * SLOTS
-        self.residents: Choices = self.table
-        self.since_version = 0  # of the map that last changed the table
+        self.regular_holders: Choices = self.table
+        self.holders_changed_in = 0  # of the map that last changed the table
         self.min_epochs = [NOBODYS] * SLOTS
         self.states = [CopyState.NEVER_KEPT] * SLOTS
         self.epoch = 1
@@ -156,7 +156,7 @@ class ReplicaState:
         self._last_timed_epoch = 0
         self.dedup_window = DeduplicationWindow(node)
         self.slots_lost = 0
-        self.begun: set[int] = set()
+        self.reset_slots: set[int] = set()
 
     @property
     def is_fully_synced(self) -> bool:
@@ -164,12 +164,12 @@ class ReplicaState:
         return not self._completeness.incomplete
 
     @property
-    def missing(self) -> int:
+    def incomplete_slot_count(self) -> int:
         """The number of slots that are incomplete."""
         return len(self._completeness.incomplete)
 
     @property
-    def kept(self) -> int:
+    def held_slot_count(self) -> int:
         """The number of slots that this node owns or replicates, complete or not."""
         return SLOTS - self.min_epochs.count(NOBODYS)
 
@@ -178,7 +178,7 @@ class ReplicaState:
         slot_holders = self.table[slot]
         return slot_holders[0] if slot_holders else ""
 
-    def wanted(self, now: float = math.inf) -> dict[str, list[int]]:
+    def slots_to_backfill_by_owner(self, now: float = math.inf) -> dict[str, list[int]]:
         """Return the incomplete slots whose backfill should be requested now, by their owner."""
         slots_by_owner: dict[str, list[int]] = {}
         for slot in self._completeness.due(now):
@@ -196,7 +196,7 @@ class ReplicaState:
         """
         old = self._map
         self._map = new
-        self.begun = set()
+        self.reset_slots = set()
 
         me = new.member(self._node)
         if me is None or me.process != self._process_id or not (me.serves or me.is_backfilling):
@@ -233,7 +233,7 @@ class ReplicaState:
         """
         new = self._map
         self._holders_signature = new.holders_signature
-        self.since_version = new.version
+        self.holders_changed_in = new.version
 
         departed = {member.incarnation for member in old.up} - {
             member.incarnation for member in new.up
@@ -251,11 +251,11 @@ class ReplicaState:
         else:
             lost_slots = self._find_lost_slots(old_table, old, has_gap=has_gap)
 
-        self._compare(old_table, has_gap, old)
+        self._update_local_copies(old_table, has_gap, old)
         self.count_lost(lost_slots)
-        self._write_off_partly_stored(old_table)
+        self._record_losses_on_departed_nodes(old_table)
 
-    def _write_off_partly_stored(self, old_table: Choices) -> None:
+    def _record_losses_on_departed_nodes(self, old_table: Choices) -> None:
         """Record data loss where a departed node had values that did not fit on this node's disk.
 
         ``old_table`` lists the nodes that stored each slot under the previous tier map.
@@ -277,9 +277,9 @@ class ReplicaState:
     def _use_holders(self, tier_map: TierMap, visits: Iterable[int]) -> None:
         """Take each slot's holders from a map. ``visits`` are the slots that this node visits."""
         self.table = holders_and_guests(tier_map)
-        self.residents = holders(tier_map)
+        self.regular_holders = holders(tier_map)
         self._completeness.use_visits(
-            slot for slot in visits if self._node not in self.residents[slot]
+            slot for slot in visits if self._node not in self.regular_holders[slot]
         )
 
     def resume(
@@ -319,7 +319,7 @@ class ReplicaState:
         """Add these slots to ``slots_lost``, because no node can supply their missing entries."""
         self.slots_lost += self._completeness.write_off(slots)
 
-    def lacked_by_all(self, slots: Iterable[int]) -> None:
+    def note_lost_on_all_replicas(self, slots: Iterable[int]) -> None:
         """Handle slots whose replicas have all reported that they have permanently lost entries.
 
         Count such a slot as lost if this node has permanently lost entries of it, too.
@@ -331,7 +331,7 @@ class ReplicaState:
         if self._map.copies == 1:
             # Without replicas, losses are expected and not counted. So skip the slots whose extra
             # holder is only a guest: a returning member that is handing its values over.
-            slots = [slot for slot in slots if self.table[slot] == self.residents[slot]]
+            slots = [slot for slot in slots if self.table[slot] == self.regular_holders[slot]]
 
         self.count_lost(slot for slot in slots if self._completeness.lacks_for_good(slot))
 
@@ -403,7 +403,7 @@ class ReplicaState:
         self._completeness.release(range(SLOTS))
         return True
 
-    def _compare(self, old_table: Choices, has_gap: bool, old: TierMap) -> None:
+    def _update_local_copies(self, old_table: Choices, has_gap: bool, old: TierMap) -> None:
         """Compare each slot's old and new holders, and update this node's copy of the slot.
 
         Args:
@@ -435,7 +435,7 @@ class ReplicaState:
                 # The entries stay, but the writes seen so far no longer help to recognize retries.
                 self._forget_writes(slot, event)
             else:
-                self._begin(slot, event)  # The copy starts from scratch.
+                self._reset_copy(slot, event)  # The copy starts from scratch.
 
     def _event_for(
         self,
@@ -552,7 +552,7 @@ class ReplicaState:
         self._enter_epoch(slot, event)
         self.dedup_window.begin(slot)
 
-    def _begin(self, slot: int, event: CopyEvent) -> None:
+    def _reset_copy(self, slot: int, event: CopyEvent) -> None:
         """Start this node's copy of a slot from scratch, after a GAINED event or WRITES_MISSED.
 
         Hide the entries that may be stale, and mark the slot for a backfill if other
@@ -568,7 +568,7 @@ class ReplicaState:
             self.min_epochs[slot] = self.epoch
 
         self._forget_writes(slot, event)
-        self.begun.add(slot)
+        self.reset_slots.add(slot)
 
         self._completeness.note_unknown((slot,))
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
@@ -594,22 +594,22 @@ class ReplicaState:
         # Forget the epochs that began so long ago that clients no longer retry writes from then.
         while True:
             oldest_began_at = next(iter(self._epoch_began_at.values()))
-            if now - oldest_began_at < NEW_S:
+            if now - oldest_began_at < RETRY_PERIOD_S:
                 break
             self._epoch_began_at.popitem(last=False)
 
-    def has_table_of(self, version: int) -> bool:
+    def has_same_holders_as(self, version: int) -> bool:
         """Return whether that tier map version surely has the same owners and replicas as ours."""
-        return self.since_version <= version <= self._map.version
+        return self.holders_changed_in <= version <= self._map.version
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
         """Return whether a client may still retry a write to these slots that this node never saw.
 
-        That is possible for NEW_S after a `CopyEvent`, such as a change of owner.
+        That is possible for RETRY_PERIOD_S after a `CopyEvent`, such as a change of owner.
         """
         for slot in slots:
             last_event_at = self._epoch_began_at.get(self.since[slot], -math.inf)
-            if now - last_event_at < NEW_S:
+            if now - last_event_at < RETRY_PERIOD_S:
                 return True
         return False
 
@@ -623,7 +623,7 @@ class ReplicaState:
 
     # --- the writes of the owners ---------------------------------------------------------------
 
-    def backfilled(
+    def note_backfilled(
         self, owner: str, slots: tuple[int, ...], loss_number: int | None = None
     ) -> None:
         """Mark slots as complete, because their owner has sent all its entries.
@@ -634,7 +634,7 @@ class ReplicaState:
         owned = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
         self._completeness.complete(owned, loss_number)
 
-    def doubt(self, slots: Iterable[int], now: float) -> None:
+    def mark_slots_divergent(self, slots: Iterable[int], now: float) -> None:
         """Request a backfill for slots in which this node has writes that the new owner may lack.
 
         The entries stay visible until the backfill replaces or removes them.
@@ -645,7 +645,7 @@ class ReplicaState:
             self._forget_writes(slot, CopyEvent.DIVERGED)
             self._completeness.lose((slot,), DIVERGENT)
 
-    def adopted(self, slot: int, now: float) -> None:
+    def note_adopted_write(self, slot: int, now: float) -> None:
         """Record that this node has taken over a write from a replica without its idempotency key.
 
         The node therefore cannot recognize a retry of that write. One reply may bring a thousand
@@ -717,33 +717,35 @@ class DeduplicationWindow:
         self.since = [math.inf] * SLOTS
         self._table: Choices = ((),) * SLOTS
         self._owner_changed_at = [-math.inf] * SLOTS  # by slot
-        self._closed_slots: dict[str, list[int]] | None = None  # see `closed`; None if stale
+        self._unheard_slots: dict[str, list[int]] | None = (
+            None  # see `unheard_slots_by_owner`; None if stale
+        )
         # Since when only the present owner can serve.
         self._sole_owner_since = [math.inf] * SLOTS
         # Since when only the previous owner could serve, and this node had its stream.
         self._saw_last_owner_since = [math.inf] * SLOTS
-        self._are_owners_agreed = False  # no slot has changed owner since `owners_agreed`
+        self._are_owners_agreed = False  # no slot has changed owner since `note_owners_agreed`
         self.written_at = -math.inf  # when a client's write last came in a stream
 
     def ready_at(self, agreed_at: float) -> float:
         """Return when a syncing member may take over its slots without making retries fail.
 
         The earliest time is ``agreed_at``, since which no previous owner can be serving. If clients
-        are writing, the member first observes the replicated writes for up to WATCH_S more, so that
-        it can recognize their retries.
+        are writing, the member first observes the replicated writes for up to OBSERVE_WRITES_S
+        more, so that it can recognize their retries.
         """
         # With few entries, a backfill is quicker than a slow call:
         # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
         # 2. We backfill, get the value without its idempotency key, and take the slot over.
         # 3. The owner answers MOVED. We cannot tell whether the retry was applied, so it fails.
-        observe_until = min(agreed_at, self.written_at) + WATCH_S
+        observe_until = min(agreed_at, self.written_at) + OBSERVE_WRITES_S
         return max(agreed_at, observe_until)
 
     def note_write(self, now: float) -> None:
         """Record that a client's write has come in a stream."""
         self.written_at = now
 
-    def owners_agreed(self, now: float) -> None:
+    def note_owners_agreed(self, now: float) -> None:
         """Record that every previous owner has applied the current map or lost its lease.
 
         From now on, only the owners in the current table can serve.
@@ -752,7 +754,7 @@ class DeduplicationWindow:
             self._are_owners_agreed = True
             self._sole_owner_since = [min(since, now) for since in self._sole_owner_since]
 
-    def is_sure(self, slots: Iterable[int], began: float) -> bool:
+    def would_have_seen(self, slots: Iterable[int], began: float) -> bool:
         """Return whether this node would have seen a write first sent at ``began``, if applied.
 
         That requires that only the last owner of these slots can have applied the write, and that
@@ -772,7 +774,7 @@ class DeduplicationWindow:
         slot's owner starts a new period in which all writes are seen.
         """
         self.since[slot] = math.inf
-        self._closed_slots = None
+        self._unheard_slots = None
 
     def use_table(self, table: Choices, now: float) -> None:
         """Adjust the slots' deduplication windows to a new table of holders.
@@ -786,10 +788,10 @@ class DeduplicationWindow:
                     self._note_new_owner(slot, now)
 
             self._table = table
-            self._closed_slots = None
+            self._unheard_slots = None
 
         # The windows of this node's own slots open without a message from another node.
-        self.message_from(self._node, now)
+        self.note_message_from(self._node, now)
 
     def _note_new_owner(self, slot: int, now: float) -> None:
         """Shorten a slot's window, so that it covers only the latest change of owner."""
@@ -797,29 +799,29 @@ class DeduplicationWindow:
         self._owner_changed_at[slot] = now
         self._saw_last_owner_since[slot] = max(self.since[slot], self._sole_owner_since[slot])
 
-        # The previous owner may still be serving, until `owners_agreed` is called.
+        # The previous owner may still be serving, until `note_owners_agreed` is called.
         self._sole_owner_since[slot] = math.inf
         self._are_owners_agreed = False
 
-    def closed(self) -> dict[str, list[int]]:
+    def unheard_slots_by_owner(self) -> dict[str, list[int]]:
         """Return the slots stored here whose writes may not all reach this node yet, by owner.
 
-        A message from the owner ends that uncertainty (see `message_from`).
+        A message from the owner ends that uncertainty (see `note_message_from`).
         """
-        if self._closed_slots is None:
-            self._closed_slots = {}
+        if self._unheard_slots is None:
+            self._unheard_slots = {}
             for slot, slot_holders in enumerate(self._table):
                 if self.since[slot] == math.inf and self._node in slot_holders:
                     owner = slot_holders[0]
-                    self._closed_slots.setdefault(owner, []).append(slot)
+                    self._unheard_slots.setdefault(owner, []).append(slot)
 
-        return self._closed_slots
+        return self._unheard_slots
 
-    def message_from(self, owner: str, now: float) -> None:
+    def note_message_from(self, owner: str, now: float) -> None:
         """Record that this node sees every write to this owner's slots from ``now`` on.
 
         Slots for which that was already known keep their earlier time. Call this only for a message
         which proves that the owner agrees with this node on who the replicas are.
         """
-        for slot in self.closed().pop(owner, ()):
+        for slot in self.unheard_slots_by_owner().pop(owner, ()):
             self.since[slot] = now

@@ -28,7 +28,7 @@ from tiercluster.node.store.tables.packed_index import PackedIndex
 
 from .replica_state import ReplicaState
 
-AGAIN_S = 0.5  # between two attempts
+NOTICE_INTERVAL_S = 0.5  # between two attempts
 
 
 def _count_entries(index: PackedIndex, slots: set[int]) -> int:
@@ -61,7 +61,7 @@ class Returns(Job):
         self._skipped_in_rebalance: set[int] = set()
 
     @property
-    def has_passed_over(self) -> bool:
+    def has_skipped_entries(self) -> bool:
         """Whether slots could move to a node that lacks some of their entries."""
         return bool(self._completeness.passed_over or self._skipped_in_rebalance)
 
@@ -70,9 +70,9 @@ class Returns(Job):
         moved = self._skipped_in_rebalance.difference(self._store.kept)
         if not self._view.map.old_ring:
             self._skipped_in_rebalance.clear()
-        return moved | self._write_off_unreadable()
+        return moved | self._count_unreadable_as_lost()
 
-    def _write_off_unreadable(self) -> set[int]:
+    def _count_unreadable_as_lost(self) -> set[int]:
         """Count as lost the entries that are stuck in a failed tier when their slot moves away.
 
         Returns:
@@ -109,7 +109,7 @@ class Returns(Job):
                 self._completeness.end_passed_over(tuple(skipped_slots))
 
         if self._slots_to_announce and now >= self._next_notice_at and self._state.incarnation:
-            self._next_notice_at = now + AGAIN_S
+            self._next_notice_at = now + NOTICE_INTERVAL_S
             self._announce_slots(now)
 
     def _announce_slots(self, now: float) -> None:
@@ -123,7 +123,7 @@ class Returns(Job):
         for node, slots in slots_by_node.items():
             self._send_notice(node, tuple(slots), now)
 
-    def has_told(self, slots: set[int]) -> bool:
+    def are_notices_acknowledged(self, slots: set[int]) -> bool:
         """Return whether all notices of recovered entries in these slots have been acknowledged."""
         if not slots.isdisjoint(self._slots_to_announce):
             return False
@@ -180,7 +180,7 @@ class Returns(Job):
         if reply is None or not isinstance(reply.fields, Ack):
             self._slots_to_announce.update(slots)
 
-    def heard(self, notice: StartBackfill, version: int) -> Answer:
+    def handle_notice(self, notice: StartBackfill, version: int) -> Answer:
         """Handle another holder's notice that it has entries which this node was never sent.
 
         Args:
@@ -194,7 +194,7 @@ class Returns(Job):
         this_node = self._view.node
 
         holds_all = all(0 <= slot < SLOTS and this_node in table[slot] for slot in notice.slots)
-        agrees_on_holders = holds_all and self._state.has_table_of(version)
+        agrees_on_holders = holds_all and self._state.has_same_holders_as(version)
         if not agrees_on_holders or notice.to != self._state.incarnation:
             return NOT_NOW
 

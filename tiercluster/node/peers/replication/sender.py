@@ -66,7 +66,7 @@ from .uncommitted_suffix import Change, UncommittedSuffix
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
 # After this much idle time, an empty message updates both ends on what is replicated and on disk.
-SETTLE_S = 0.1
+STATUS_UPDATE_DELAY_S = 0.1
 # How much one replica may have and another lack. Above it, writes are shed.
 MAX_UNREPLICATED_BYTES = 64 * 2**20
 # The same for the messages that await one replica's ledger. Without a quorum, nobody can void it.
@@ -97,11 +97,11 @@ class OwnedSlots:
         }
         self.peers = dict.fromkeys(peer for peers in self.replicas.values() for peer in peers)
 
-    def has_all(self, keys: Sequence[bytes]) -> bool:
+    def owns_all(self, keys: Sequence[bytes]) -> bool:
         """Whether the node owns all of these keys."""
         return all(slot in self.replicas for slot in slots_of(keys))
 
-    def is_kept_by(self, peer: str, slot: int) -> bool:
+    def is_replicated_by(self, peer: str, slot: int) -> bool:
         """Whether the node owns the slot and the peer replicates it."""
         return peer in self.replicas.get(slot, ())
 
@@ -109,7 +109,7 @@ class OwnedSlots:
 class ReplicationSender(Job):
     """Sends this node's writes to its replicas, and delays responses until they confirm.
 
-    - ``is_pressed``: some replica has reported that it is behind with storing entries.
+    - ``is_any_replica_behind``: some replica has reported that it is behind with storing entries.
     - ``uncommitted``: the changes that this node has, and another holder of their slot may lack.
     """
 
@@ -134,7 +134,7 @@ class ReplicationSender(Job):
         self._pressure: dict[str, int] = {}
         # The members whose cold tier is readable.
         self._members_with_disk: set[str] = set()
-        self.is_pressed = False
+        self.is_any_replica_behind = False
         self.contact = Contact()
         self._answers = HeldAnswers(outbox)
         self._barriers = Barriers(self._answers, change_log)
@@ -178,7 +178,7 @@ class ReplicationSender(Job):
         # 2. A map makes B the owner. B has applied the map first, and refuses the write.
         # 3. Our stream to B ends. If that released the answer, the client would be told of a write
         #    that the owner does not have.
-        self._give_up_moved(is_same_ring)
+        self._fail_answers_for_moved_keys(is_same_ring)
 
         peer_incarnations = {
             member.id: member.incarnation
@@ -194,7 +194,7 @@ class ReplicationSender(Job):
         self._answers.fail_all()
         self._invalidate_watches(_ALL_KEYS)
         self._streams.clear()
-        self._barriers.raised.clear()
+        self._barriers.active.clear()
         self._replicated_position = self._position
         self.contact.clear(now)
         self._incarnation = incarnation
@@ -227,14 +227,14 @@ class ReplicationSender(Job):
 
         for node in self.owned.peers:
             if node not in self._streams:
-                self._begin(node, peer_incarnations[node], now)
+                self._begin_stream(node, peer_incarnations[node], now)
 
         # Queue the logs first, because ending a stream releases the answers that waited for it:
         # 1. We send a delete to B, which is frozen. C replaces B, and we acknowledge the delete.
         # 2. We die, and B returns with the value. C's own log would not list the key.
         self.send_logs(logs)
         for stream in obsolete_streams:
-            self._end(stream)
+            self._end_stream(stream)
 
         self._drop_changes_of_moved_slots()
         for former_replica in self._pressure.keys() - self._streams.keys():
@@ -248,8 +248,8 @@ class ReplicationSender(Job):
         """
         require(self._streams.keys() == self.owned.peers.keys(), "each replica has a stream")
 
-        answers_wait_for_messages = len(self._answers) > 0 and not self._barriers.raised
-        if self._answers.has_dirty or answers_wait_for_messages:
+        answers_wait_for_messages = len(self._answers) > 0 and not self._barriers.active
+        if self._answers.has_unconfirmed_keys or answers_wait_for_messages:
             has_unconfirmed = any(stream.unconfirmed for stream in self._streams.values())
             require(has_unconfirmed, "keys and answers wait only for unconfirmed messages")
 
@@ -298,14 +298,14 @@ class ReplicationSender(Job):
 
             self.uncommitted.add(self._incarnation, position=0, ops=ops, clear=clear)
 
-    def _begin(self, node: str, to: str, now: float) -> None:
+    def _begin_stream(self, node: str, to: str, now: float) -> None:
         """Start a stream to incarnation ``to`` of a replica."""
         require(node not in self._streams, "a stream ends before the next one to its peer begins")
         self._set_pressure(node, 0)
         self._epoch += 1
         self._streams[node] = Stream(node, to, self._epoch, now, self._position)
 
-    def _end(self, stream: Stream) -> None:
+    def _end_stream(self, stream: Stream) -> None:
         """End the stream to a node, and stop waiting for its confirmations.
 
         That is safe because the node is gone, has restarted, or no longer replicates our slots.
@@ -313,7 +313,7 @@ class ReplicationSender(Job):
         self._barriers.lift(stream, applied=inf, durable=inf)
         self._mark_replicated(stream.abandon())
 
-    def _give_up_moved(self, is_same_ring: bool) -> None:
+    def _fail_answers_for_moved_keys(self, is_same_ring: bool) -> None:
         """Fail the responses that wait for replication of keys that this node no longer owns.
 
         If the hash ring has changed, also fail those that cover all keys, such as listings: they
@@ -323,10 +323,10 @@ class ReplicationSender(Job):
         def has_moved(answer: HeldAnswer) -> bool:
             keys = answer.origin.keys
             if keys:
-                return not self.owned.has_all(keys)
+                return not self.owned.owns_all(keys)
             return not is_same_ring
 
-        self._answers.give_up(has_moved)
+        self._answers.fail_matching(has_moved)
 
     def _drop_changes_of_moved_slots(self) -> None:
         """Drop the queued changes of slots that have moved away from this node or from the replica.
@@ -335,14 +335,14 @@ class ReplicationSender(Job):
         keep their numbers, so the streams have no holes.
         """
         for node, stream in self._streams.items():
-            is_replicated = partial(self.owned.is_kept_by, node)
-            dropped_ops = stream.forget(is_replicated)
+            is_replicated = partial(self.owned.is_replicated_by, node)
+            dropped_ops = stream.drop_moved_slots(is_replicated)
             self._answers.confirmed(op.key for op in dropped_ops)
 
     # --- what the replicas have -----------------------------------------------------------------
 
     @property
-    def is_on(self) -> bool:
+    def has_replicas(self) -> bool:
         """Whether changes are replicated to any node now."""
         return bool(self._streams)
 
@@ -371,12 +371,12 @@ class ReplicationSender(Job):
         for exactly the keys that are still in ``entries`` when it arrives.
         """
         pending_clears = self.unconfirmed_clears()
-        slots_awaiting_logs = self.unpeered()
+        slots_awaiting_logs = self.slots_awaiting_logs()
         if slots_awaiting_logs:
             keys = [key for key in keys if slot_of(key) not in slots_awaiting_logs]
 
         for key in keys:
-            has_unconfirmed_change = self._answers.is_dirty((key,))
+            has_unconfirmed_change = self._answers.is_any_unconfirmed((key,))
             if not has_unconfirmed_change and not any_selects(pending_clears, key):
                 entries[key] = None
 
@@ -430,11 +430,11 @@ class ReplicationSender(Job):
     # --- peering --------------------------------------------------------------------------------
 
     @property
-    def durable(self) -> int:
+    def last_durable_commit(self) -> int:
         """The number of the last completed commit of this node's ledger."""
         return self._ledger_index.durable
 
-    def unsettled(self) -> tuple[list[bytes], list[Clear]]:
+    def changes_in_flight(self) -> tuple[list[bytes], list[Clear]]:
         """Return the changed keys and prefix deletes that may not be safe on every holder yet."""
         keys: list[bytes] = []
         clears: list[Clear] = []
@@ -450,7 +450,7 @@ class ReplicationSender(Job):
                 clears.append(batch.clear)
 
         # Changes that a replica has received, but has not yet committed to its disk.
-        for barrier in self._barriers.raised:
+        for barrier in self._barriers.active:
             keys.extend(barrier.keys)
             if barrier.clear:
                 clears.append(barrier.clear)
@@ -463,7 +463,7 @@ class ReplicationSender(Job):
         Responses to clients about those keys wait until the replica has confirmed the logs.
         """
         for node, stream in self._streams.items():
-            replica_logs = [log for log in logs if self.owned.is_kept_by(node, log.slot)]
+            replica_logs = [log for log in logs if self.owned.is_replicated_by(node, log.slot)]
             if not replica_logs:
                 continue
 
@@ -471,13 +471,13 @@ class ReplicationSender(Job):
             slots = frozenset(log.slot for log in replica_logs)
             self._barriers.await_logs(stream, slots, self._position)
 
-    def unpeered(self) -> set[int]:
+    def slots_awaiting_logs(self) -> set[int]:
         """Return the slots whose log of changed keys some replica has not confirmed yet.
 
         With that log the replica may restore values that it has hidden, so until then a miss there
         does not prove that a key is absent.
         """
-        return set[int]().union(*[barrier.slots for barrier in self._barriers.raised])
+        return set[int]().union(*[barrier.slots for barrier in self._barriers.active])
 
     def _update_barriers(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
         """Make answers wait for the messages that a replica has applied, but not put on disk yet.
@@ -512,7 +512,7 @@ class ReplicationSender(Job):
         """Return the union of the `Pressure` flags that the replicas of these slots report."""
         flags = 0
         for node, reported in self._pressure.items():
-            if any(self.owned.is_kept_by(node, slot) for slot in slots):
+            if any(self.owned.is_replicated_by(node, slot) for slot in slots):
                 flags |= reported
         return flags
 
@@ -527,15 +527,19 @@ class ReplicationSender(Job):
         """Record the `Pressure` flags that a replica has reported; 0 forgets the replica."""
         self._pressure[node] = flags
         self._pressure = {node: flags for node, flags in self._pressure.items() if flags}
-        self.is_pressed = any(flags & Pressure.BEHIND for flags in self._pressure.values())
+        self.is_any_replica_behind = any(
+            flags & Pressure.BEHIND for flags in self._pressure.values()
+        )
 
     def is_full(self, slots: Sequence[int]) -> bool:
         """Return whether a replica of one of these slots is too far behind to take more writes."""
         barriers = self._barriers
         for stream in self._streams.values():
-            is_disk_behind = barriers.raised and barriers.count(stream) >= MAX_BARRIERS
+            is_disk_behind = barriers.active and barriers.count(stream) >= MAX_BARRIERS
             is_overloaded = stream.is_full or is_disk_behind
-            if is_overloaded and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
+            if is_overloaded and any(
+                self.owned.is_replicated_by(stream.node, slot) for slot in slots
+            ):
                 return True
 
         # Also limit how far the replicas of one slot can differ from each other.
@@ -650,7 +654,7 @@ class ReplicationSender(Job):
             self._position += OP_BYTES
 
         for node, stream in self._streams.items():
-            replica_slots = tuple(slot for slot in slots if self.owned.is_kept_by(node, slot))
+            replica_slots = tuple(slot for slot in slots if self.owned.is_replicated_by(node, slot))
             stream.put_clear(Clear(selector, replica_slots, version), self.now)
 
     def send_backfill(
@@ -669,7 +673,7 @@ class ReplicationSender(Job):
         If ``is_optional`` is true, a replica with a full disk may decline the entry. Otherwise it
         treats the entry as a write.
         """
-        if not self.owned.is_kept_by(node, slot):
+        if not self.owned.is_replicated_by(node, slot):
             return
 
         kind = OP_COPY if is_optional else OP_PUT
@@ -681,24 +685,24 @@ class ReplicationSender(Job):
     def has_copies_ahead(self, node: str) -> bool:
         """Return whether a new write to this replica would queue behind background copies."""
         stream = self._streams.get(node)
-        return stream is not None and stream.copied_in > stream.seq - len(stream.unconfirmed)
+        return stream is not None and stream.last_copy_seq > stream.seq - len(stream.unconfirmed)
 
-    def rests_until(self, node: str) -> float:
+    def backfill_paused_until(self, node: str) -> float:
         """Return the time until which this replica has asked its backfill to pause."""
         stream = self._streams.get(node)
-        return stream.rests_until if stream is not None else -NEVER
+        return stream.backfill_paused_until if stream is not None else -NEVER
 
-    def keep(self, node: str, keeps: Sequence[Keep]) -> None:
+    def send_keeps(self, node: str, keeps: Sequence[Keep]) -> None:
         """Tell one replica, as part of its backfill, which entries on its disk are current."""
         stream = self._streams.get(node)
-        replica_keeps = [keep for keep in keeps if self.owned.is_kept_by(node, keep.slot)]
+        replica_keeps = [keep for keep in keeps if self.owned.is_replicated_by(node, keep.slot)]
         if stream is not None and replica_keeps:
-            stream.keep(replica_keeps, self.now)
+            stream.put_keeps(replica_keeps, self.now)
 
-    def backfilled(self, node: str, slots: tuple[int, ...], loss_number: int = 0) -> None:
+    def send_backfill_done(self, node: str, slots: tuple[int, ...], loss_number: int = 0) -> None:
         """Tell the node that it has been sent all entries of these slots."""
         stream = self._streams.get(node)
-        replica_slots = tuple(slot for slot in slots if self.owned.is_kept_by(node, slot))
+        replica_slots = tuple(slot for slot in slots if self.owned.is_replicated_by(node, slot))
         if stream is not None and replica_slots:
             stream.put_backfilled(replica_slots, loss_number, self.now)
 
@@ -726,19 +730,19 @@ class ReplicationSender(Job):
     @property
     def waits_for_disk(self) -> bool:
         """Whether answers are held, or writes refused, because a replica's disk is behind."""
-        return self.is_pressed or any(barrier.due for barrier in self._barriers.raised)
+        return self.is_any_replica_behind or any(barrier.due for barrier in self._barriers.active)
 
     def must_wait(self, origin: Origin) -> bool:
         """Return whether the answer to a request could show a change that is not replicated yet."""
         if origin.kind in _REQUESTS_FROM_OWNERS:
             return False  # This node is answering as a replica, so its own streams do not matter.
 
-        if self._barriers.raised and self._barriers.holding(origin):
+        if self._barriers.active and self._barriers.wait_lists_for(origin):
             return True
 
         if not origin.keys:  # A request without keys, such as a listing, may concern any key.
             return any(stream.unconfirmed for stream in self._streams.values())
-        return self._answers.is_dirty(origin.keys)
+        return self._answers.is_any_unconfirmed(origin.keys)
 
     @property
     def is_busy(self) -> bool:
@@ -746,7 +750,7 @@ class ReplicationSender(Job):
 
         The shard then ticks more often, so that lost messages are resent promptly.
         """
-        if self._answers.has_dirty or self._barriers.raised:
+        if self._answers.has_unconfirmed_keys or self._barriers.active:
             return True
 
         # Hot path: this runs for each request, and a loop is quicker than `any`.
@@ -764,8 +768,8 @@ class ReplicationSender(Job):
         wait_lists = [
             stream.unconfirmed[-1].held for stream in self._streams.values() if stream.unconfirmed
         ]
-        if self._barriers.raised:
-            wait_lists += self._barriers.holding(origin)
+        if self._barriers.active:
+            wait_lists += self._barriers.wait_lists_for(origin)
 
         self._answers.hold(origin, answer, wait_lists)
 
@@ -780,7 +784,7 @@ class ReplicationSender(Job):
             if not stream.unconfirmed:
                 continue
 
-            for message in stream.to_send():
+            for message in stream.take_messages_to_send():
                 if message.sent_at:  # It has been sent before.
                     self.resent += 1
                 stream.sent(message, now)
@@ -832,7 +836,7 @@ class ReplicationSender(Job):
             self.refused += 1
         if reply.pressure or node in self._pressure:
             self._set_pressure(node, reply.pressure)
-        if reply.lag or self._barriers.raised:
+        if reply.lag or self._barriers.active:
             self._update_barriers(stream, reply, confirmed_messages)
 
         self._mark_replicated(confirmed_messages)
@@ -853,7 +857,7 @@ class ReplicationSender(Job):
                 for stream in self._streams.values()
                 if stream.unconfirmed
             ]
-            pending_positions += [barrier.position for barrier in self._barriers.raised]
+            pending_positions += [barrier.position for barrier in self._barriers.active]
             self._replicated_position = min(pending_positions, default=self._position)
 
     def tick(self, now: float) -> None:
@@ -883,8 +887,8 @@ class ReplicationSender(Job):
             return POLL_S
 
         # A barrier waits for the replica's report of its commit, and that report may be lost.
-        if stream.is_unsettled or self._barriers.count(stream):
-            return SETTLE_S
+        if stream.needs_status_update or self._barriers.count(stream):
+            return STATUS_UPDATE_DELAY_S
 
         return inf
 
@@ -896,7 +900,7 @@ class ReplicationSender(Job):
         for stream in self._streams.values():
             stream.restart_timeout(now)
 
-    def awaited(self, since: float) -> list[str]:
+    def late_replicas(self, since: float) -> list[str]:
         """Return the replicas that owe a confirmation and have sent none since ``since``."""
         return [
             stream.node
@@ -909,7 +913,7 @@ class ReplicationSender(Job):
 
         Writes would wait for such a replica until the replica is marked out of sync.
         """
-        silent_members = self.contact.silent(now, after_s)
+        silent_members = self.contact.silent_members(now, after_s)
         overdue_replicas = {
             stream.node
             for stream in self._streams.values()

@@ -42,18 +42,18 @@ from tiercluster.node.store.tiers.entry import NEVER
 
 from .lag import OwnLag
 
-MESSAGE_OPS = 1000
+MAX_MESSAGE_OPS = 1000
 MESSAGE_BYTES = 2**20  # of values; a larger value goes alone
 MAX_BYTES = 32 * 2**20  # unconfirmed, per stream; above it writes are shed
 MAX_OPS = 200_000
 QUERY_S = 0.1  # of silence before a query
 MAX_QUERY_S = 0.8  # between unanswered queries; the pause doubles up to this
 REFUSED_PAUSE_S = 0.01  # before a peer that has not applied our map yet is asked again
-REFUSED_SHARE = 0.25  # of the time refused so far, if that is longer; at most QUERY_S
+REFUSED_PAUSE_FRACTION = 0.25  # of the time refused so far, if that is longer; at most QUERY_S
 WINDOW = 100  # messages sent but not confirmed: fewer than the link's queue takes
 OP_BYTES = 64  # counted for each op in addition to its key and value
-MESSAGE_LOGS = 32  # slots' logs in one message; full ones must fit its header
-KEPT_BYTES = 17  # counted for each entry that a replica is to keep
+MAX_LOGS_PER_MESSAGE = 32  # slots' logs in one message; full ones must fit its header
+BYTES_PER_KEPT_ENTRY = 17  # counted for each entry that a replica is to keep
 
 _NUMBERS_PER_SPAN = 4  # in `Replicate.kept_spans`
 
@@ -169,7 +169,7 @@ class Message:
         keep. A replica applies those after the message's changes, so a later change in the same
         message would overtake them.
         """
-        is_full = len(self.ops) >= MESSAGE_OPS or self.size >= MESSAGE_BYTES
+        is_full = len(self.ops) >= MAX_MESSAGE_OPS or self.size >= MESSAGE_BYTES
         return is_full or self.clear is not None or bool(self.keeps)
 
 
@@ -191,11 +191,13 @@ class Stream:
 
     - ``seq``: the number of the newest message.
     - ``position``: the sender's count of queued bytes, as of its last flush.
-    - ``copied_in``: the number of the newest message with copies of a backfill.
-    - ``rests_until``: until when the replica has asked its backfill to pause, for its clients.
+    - ``last_copy_seq``: the number of the newest message with copies of a backfill.
+    - ``backfill_paused_until``: until when the replica has asked its backfill to pause, for its
+      clients.
     - ``own_lag``: what this node's ledger lacks of the messages (`lag`).
-    - ``is_unsettled``: since the last poll, the replica was sent changes that were not yet on all
-      replicas or on the owner's disk. It keeps them until a later message says that they are.
+    - ``needs_status_update``: since the last poll, the replica was sent changes that were not yet
+      on all replicas or on the owner's disk. It keeps them until a later message says that they
+      are.
     """
 
     def __init__(self, node: str, to: str, epoch: int, now: float, position: int = 0) -> None:
@@ -205,9 +207,9 @@ class Stream:
         self.seq = 0
         self.position = position
         self.open: Message | None = None
-        self.copied_in = 0
-        self.rests_until = -NEVER
-        self.is_unsettled = False
+        self.last_copy_seq = 0
+        self.backfill_paused_until = -NEVER
+        self.needs_status_update = False
         self.own_lag = OwnLag()
         self.unconfirmed: deque[Message] = deque()
         self.size = 0  # bytes in the unconfirmed messages
@@ -257,7 +259,10 @@ class Stream:
         message = self.message(now)
         size_bytes = cost_of(ops)
 
-        if message.size + size_bytes > MESSAGE_BYTES or len(message.ops) + len(ops) > MESSAGE_OPS:
+        if (
+            message.size + size_bytes > MESSAGE_BYTES
+            or len(message.ops) + len(ops) > MAX_MESSAGE_OPS
+        ):
             for op in ops:
                 self.put(op, now)  # This opens a new message whenever the current one is full.
             return
@@ -273,7 +278,7 @@ class Stream:
 
     def note_copy(self) -> None:
         """Record that the change queued last is a copy of a backfill."""
-        self.copied_in = self.seq
+        self.last_copy_seq = self.seq
 
     def put_backfilled(self, slots: tuple[int, ...], loss_number: int, now: float) -> None:
         """Tell the replica, after the changes queued so far, that these slots are fully copied."""
@@ -284,25 +289,25 @@ class Stream:
 
     def poll(self, now: float) -> None:
         """Queue an empty message, so that the owner and the replica exchange their status."""
-        self.is_unsettled = False
+        self.needs_status_update = False
         self.message(now)
 
-    def keep(self, keeps: Sequence[Keep], now: float) -> None:
+    def put_keeps(self, keeps: Sequence[Keep], now: float) -> None:
         """Queue the statement that these entries on the replica's disk are current."""
         message = self.message(now)
-        cost = KEPT_BYTES * sum([len(keep.expiries) for keep in keeps])
+        cost = BYTES_PER_KEPT_ENTRY * sum([len(keep.expiries) for keep in keeps])
         message.keeps = keeps
         message.size += cost
         self.size += cost
 
     def put_logs(self, logs: Sequence[SlotHistory], now: float) -> None:
         """Queue these logs of changed keys in messages of their own, because they can be large."""
-        for at in range(0, len(logs), MESSAGE_LOGS):
+        for at in range(0, len(logs), MAX_LOGS_PER_MESSAGE):
             self.open = None
-            self.message(now).logs = tuple(logs[at : at + MESSAGE_LOGS])
+            self.message(now).logs = tuple(logs[at : at + MAX_LOGS_PER_MESSAGE])
         self.open = None
 
-    def forget(self, is_replicated: Callable[[int], bool]) -> list[Op]:
+    def drop_moved_slots(self, is_replicated: Callable[[int], bool]) -> list[Op]:
         """Remove everything that is queued for slots that the replica no longer holds.
 
         Args:
@@ -337,7 +342,7 @@ class Stream:
     def restart_timeout(self, now: float) -> None:
         self.waiting_since = now
 
-    def to_send(self) -> list[Message]:
+    def take_messages_to_send(self) -> list[Message]:
         """Close the open message, and return the messages to send now: at most WINDOW of them."""
         self.open = None
 
@@ -418,7 +423,7 @@ class Stream:
         """
         if lag or replicated < position:
             # The replica keeps these changes until a later message says that they are safe.
-            self.is_unsettled = True
+            self.needs_status_update = True
 
         # On the wire, the changes are stored as one column for each field of `Op`.
         columns = zip(*message.ops, strict=True) if message.ops else _EMPTY_COLUMNS
@@ -488,14 +493,14 @@ class Stream:
         if confirmed_messages:
             self.waiting_since = now
         if reply.rest_ms:  # The replica asks for a pause in background copying.
-            self.rests_until = end_of_rest(reply.rest_ms, now)
+            self.backfill_paused_until = end_of_rest(reply.rest_ms, now)
 
         refusal_reason = reply.why
         if not self.unconfirmed:
             self._phase = _SENDING
         elif refusal_reason:
             # The longer the replica has been refusing, the longer we wait before asking again.
-            delay_s = min((now - self.waiting_since) * REFUSED_SHARE, QUERY_S)
+            delay_s = min((now - self.waiting_since) * REFUSED_PAUSE_FRACTION, QUERY_S)
             self._schedule_query(max(delay_s, REFUSED_PAUSE_S), now)
         elif reply.is_of_query and self._phase is Phase.QUERYING:
             # Messages arrive in order, so those that were sent before the query have been lost.
@@ -589,10 +594,10 @@ class HeldAnswers:
         return len(self._held)
 
     @property
-    def has_dirty(self) -> bool:
+    def has_unconfirmed_keys(self) -> bool:
         return bool(self._unconfirmed_counts)
 
-    def is_dirty(self, keys: Sequence[bytes]) -> bool:
+    def is_any_unconfirmed(self, keys: Sequence[bytes]) -> bool:
         """Whether any of these keys has unconfirmed changes."""
         return (
             not self._unconfirmed_counts.keys().isdisjoint(keys)
@@ -662,14 +667,14 @@ class HeldAnswers:
             if held_answer.waits < 0:
                 raise InvariantError("each message counts once for an answer that waits for it")
 
-            # An answer that is missing from `_held` has already been failed by `give_up`.
+            # An answer that is missing from `_held` has already been failed by `fail_matching`.
             if not held_answer.waits and held_answer in self._held:
                 del self._held[held_answer]
                 # Hot path: True is `is_good`. A keyword would slow down every replicated write.
                 release = Release(held_answer.origin, held_answer.answer, True)  # noqa: FBT003
                 self._outbox.append(release)
 
-    def give_up(self, is_lost: Callable[[HeldAnswer], bool]) -> None:
+    def fail_matching(self, is_lost: Callable[[HeldAnswer], bool]) -> None:
         """Stop holding the answers that match ``is_lost``, since no valid confirmation can come.
 
         They are released with an unknown outcome, never as acknowledgments.
@@ -681,5 +686,5 @@ class HeldAnswers:
 
     def fail_all(self) -> None:
         """Fail all delayed responses with an unknown outcome, and forget unconfirmed changes."""
-        self.give_up(lambda held: True)
+        self.fail_matching(lambda held: True)
         self._unconfirmed_counts.clear()

@@ -44,8 +44,8 @@ class Visits(Job):
     chooses the slots to visit, and answers the guests of this node's own slots.
 
     Attributes:
-        brought: The slots whose persistent values this node has kept through an absence, and which
-            other nodes may lack.
+        slots_to_share: The slots whose persistent values this node has kept through an absence, and
+            which other nodes may lack.
     """
 
     view: MapView
@@ -56,9 +56,9 @@ class Visits(Job):
     peers: PeerRequests
 
     def __post_init__(self) -> None:
-        self.brought: set[int] = set()
+        self.slots_to_share: set[int] = set()
         # The owner of each slot of which this node is a temporary replica.
-        self._visited_owners: dict[int, str] = {}
+        self._owner_by_guest_slot: dict[int, str] = {}
         # The questions still to ask; None until the other nodes have been told of the restored
         # values.
         self._questions: _Questions | None = None
@@ -66,22 +66,24 @@ class Visits(Job):
         self._ask_at = 0.0
 
     @property
-    def wanted(self) -> tuple[int, ...]:
+    def slots_to_visit(self) -> tuple[int, ...]:
         """The slots that this node wants to join as a temporary extra replica.
 
         They moved away while this node or its disk was absent, so their new nodes may lack values.
         """
-        if not self.brought or self.store.has_entries_out:
+        if not self.slots_to_share or self.store.has_entries_out:
             return ()
 
-        regular_holders = self.replica_state.residents
+        regular_holders = self.replica_state.regular_holders
         return tuple(
-            sorted(slot for slot in self.brought if self.view.node not in regular_holders[slot])
+            sorted(
+                slot for slot in self.slots_to_share if self.view.node not in regular_holders[slot]
+            )
         )
 
-    def bring(self, slots: Iterable[int]) -> None:
+    def add_slots_to_share(self, slots: Iterable[int]) -> None:
         """Record that this node has persistent values of these slots which others may lack."""
-        self.brought.update(slots)
+        self.slots_to_share.update(slots)
 
     def use_holders(self) -> None:
         """Start asking anew who has fetched our values, because owners or replicas have changed.
@@ -89,15 +91,15 @@ class Visits(Job):
         A new owner may not have been told of the values that this node has restored from its disk.
         """
         completeness = self.store.completeness
-        previous_owners = self._visited_owners
-        self._visited_owners = {
+        previous_owners = self._owner_by_guest_slot
+        self._owner_by_guest_slot = {
             slot: self.replica_state.owner_of(slot) for slot in completeness.visited
         }
         self._questions = None
 
-        with_new_owner = self._visited_owners.items() - previous_owners.items()
+        with_new_owner = self._owner_by_guest_slot.items() - previous_owners.items()
         for slot, _owner in with_new_owner:
-            self.brought.add(slot)
+            self.slots_to_share.add(slot)
             if slot not in self.store.ledger_index.suspended:
                 completeness.pass_over((slot,))  # This makes `Returns` notify the new owner.
 
@@ -106,19 +108,21 @@ class Visits(Job):
 
         Once all holders have, this node stops being a guest (a temporary replica) of those slots.
         """
-        if not self.brought:
+        if not self.slots_to_share:
             return
 
         store = self.store
-        self.brought &= store.ledger_index.suspended.keys() | self._visited_owners.keys()
-        visited_slots = self.brought.intersection(self._visited_owners)
+        self.slots_to_share &= (
+            store.ledger_index.suspended.keys() | self._owner_by_guest_slot.keys()
+        )
+        visited_slots = self.slots_to_share.intersection(self._owner_by_guest_slot)
         if not visited_slots:
             return
 
         # The values must first be restored here, and the holders must have been told of them.
         unfinished_slots = (*store.ledger_index.restoring, *store.completeness.passed_over)
         are_values_available = visited_slots.isdisjoint(unfinished_slots)
-        if not are_values_available or not self.returns.has_told(visited_slots):
+        if not are_values_available or not self.returns.are_notices_acknowledged(visited_slots):
             self._questions = None
             return
 
@@ -144,7 +148,7 @@ class Visits(Job):
         slots_with_uncounted_losses = store.missing.slots.keys() - store.completeness.incomplete
 
         store.completeness.use_visits(store.completeness.visited - unrestorable_slots)
-        self.brought -= slots - unrestorable_slots - slots_with_uncounted_losses
+        self.slots_to_share -= slots - unrestorable_slots - slots_with_uncounted_losses
 
     def _build_questions(self, slots: set[int]) -> _Questions:
         """Build the queue of requests that ask each node whether it has fetched these slots.
@@ -157,7 +161,7 @@ class Visits(Job):
         slots_by_owner = defaultdict[str, list[int]](list)
         slots_by_replica = defaultdict[str, list[int]](list)
         for slot in sorted(slots):
-            owner, *replicas = self.replica_state.residents[slot]
+            owner, *replicas = self.replica_state.regular_holders[slot]
             slots_by_owner[owner].append(slot)
             for replica in required_nodes.intersection(replicas):
                 slots_by_replica[replica].append(slot)
@@ -198,11 +202,13 @@ class Visits(Job):
             An acknowledgment if the guest may leave, and otherwise a request to ask again.
         """
         slots = set(question.slots)
-        if not self.replica_state.has_table_of(version):
+        if not self.replica_state.has_same_holders_as(version):
             return NOT_NOW
 
         # The replicas must have received the slots' change logs, and the notices of new entries.
-        if not slots.isdisjoint(self.sender.unpeered()) or not self.returns.has_told(slots):
+        if not slots.isdisjoint(
+            self.sender.slots_awaiting_logs()
+        ) or not self.returns.are_notices_acknowledged(slots):
             return NOT_NOW
 
         is_relied_on = self.view.me in relied_on(self.view.map.serving)

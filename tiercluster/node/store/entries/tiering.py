@@ -375,7 +375,7 @@ class Tiering(Job):
         disk is short of space demotes instead, so that healthy replicas do not lose the entry.
         """
         store = self.store
-        is_disk_short = self.sender.is_on and store.budget.is_short
+        is_disk_short = self.sender.has_replicas and store.budget.is_short
         may_evict = store.owned[slot] and not (is_disk_short or entry.flags & PERSISTENT)
         if not (may_evict and store.is_visible(entry.key, slot, now)):
             self.demote(entry, slot, now)
@@ -383,7 +383,7 @@ class Tiering(Job):
 
         self.store.directory.remove(entry.key, slot)
         self.store.left["not_admitted"] += 1
-        if self.sender.is_on:
+        if self.sender.has_replicas:
             self.sender.drop(slot, entry.key)
 
     def move(

@@ -469,7 +469,7 @@ class Verbs:
         replication = self.sender
         if self.store.ledger_index.deferred and self.store.refuses_changes(slots):
             return True
-        if not (tiering.was_full or replication.is_pressed):
+        if not (tiering.was_full or replication.is_any_replica_behind):
             return False
 
         pressure = tiering.pressure | replication.pressure(slots)
@@ -564,7 +564,7 @@ class Verbs:
         replication = self.sender
         tier_indexes = []
         is_full = False
-        idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
+        idempotency_key = idempotency_key_of(origin, now) if replication.has_replicas else None
 
         # A large batch is stored in steps, so that the tiers stay close to their size limits.
         if len(batch.keys) > KEYS_PER_ROOM_CHECK:
@@ -574,7 +574,12 @@ class Verbs:
                 tier_indexes += self._put(subset, idempotency_key, now)
                 is_full = self.tiering.make_room(now)
 
-        if is_full or replication.is_pressed or GONE in tier_indexes or COLD in tier_indexes:
+        if (
+            is_full
+            or replication.is_any_replica_behind
+            or GONE in tier_indexes
+            or COLD in tier_indexes
+        ):
             return self._answer_after_disks(batch, tier_indexes, build_answer, origin, now)
         return build_answer(batch.versions)
 
@@ -608,7 +613,7 @@ class Verbs:
 
     def _put_one(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
         """Store and replicate one entry without an idempotency key, and return its tier."""
-        idempotency_key = NO_IDEMPOTENCY_KEY if self.sender.is_on else None
+        idempotency_key = NO_IDEMPOTENCY_KEY if self.sender.has_replicas else None
         return self._put(Batch.of(record, slot, expires), idempotency_key, now)[0]
 
     def _answer_after_disks(
@@ -725,7 +730,7 @@ class Verbs:
         self.store.forget(key, slot)
         if self._change_log.slots:
             self._change_log.note_keys((key,), (slot,))
-        if self.sender.is_on:
+        if self.sender.has_replicas:
             self.sender.drop(slot, key, was_there, idempotency_key)
 
     # --- DELETE, TOUCH, RETIRE --------------------------------------------------------------------
@@ -736,7 +741,7 @@ class Verbs:
         """Delete the keys, and answer which existed. With a version, delete only that version."""
         keys = list(zip(args.keys, slots, strict=True))
         idempotency_key = (
-            idempotency_key_of(origin, now) if self.sender.is_on else NO_IDEMPOTENCY_KEY
+            idempotency_key_of(origin, now) if self.sender.has_replicas else NO_IDEMPOTENCY_KEY
         )
 
         def delete_entries(entries: list[Found | None], now: float) -> Answer:
@@ -773,7 +778,7 @@ class Verbs:
         """Change the expiry of an entry, here and on the replicas."""
         self.store.retime(key, slot, expires)
         self._change_log.note_keys((key,), (slot,))
-        if self.sender.is_on:
+        if self.sender.has_replicas:
             self.sender.touch(slot, key, version, expires)
 
     def retire(

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.node.common.map_view import MapView
-from tiercluster.node.peers.membership.grants import ETCD_BLIND_S, Grants
+from tiercluster.node.peers.membership.grants import ETCD_LOSS_DETECTION_S, Grants
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import MapState, Member, NodeState, ReasonCode, TierMap
 
@@ -29,11 +29,11 @@ class Grantor:
         self.grants.use_map(now)
         for member in members:
             if member.id in heard:
-                self.grants.heard(member.id, member.incarnation, version, now)
+                self.grants.note_applied_map(member.id, member.incarnation, version, now)
 
     def confirms(self, now: float) -> bool:
         self.grants.tick(now)
-        self.grants.begins_to_confirm()
+        self.grants.confirm_if_safe()
         return self.grants.confirms
 
 
@@ -42,22 +42,22 @@ def granting(member: Member = NON_VOTER) -> Grantor:
     grantor = Grantor()
     grantor.use(0.0, N1, N2, N3, member, heard="n2 n3 n4")
     assert grantor.confirms(0.0)
-    grantor.grants.granted(member, 13.0)
+    grantor.grants.record_grant(member, 13.0)
     return grantor
 
 
 def test_a_member_that_is_up_must_apply_the_map_even_if_its_lease_is_over() -> None:
     grantor = granting()
     grantor.use(20.0, N1, N2, N3, NON_VOTER)
-    assert (grantor.confirms(99.0), grantor.grants.awaited) == (False, ["n4"])
-    grantor.grants.heard("n4", "n4#1", 2, 99.0)
+    assert (grantor.confirms(99.0), grantor.grants.awaited_members) == (False, ["n4"])
+    grantor.grants.note_applied_map("n4", "n4#1", 2, 99.0)
     assert grantor.confirms(99.0)
 
 
 def test_a_members_newer_map_counts_only_once_the_grantor_has_it() -> None:
     grantor = granting()
     grantor.use(10.0, N1, N2, N3, NON_VOTER)
-    grantor.grants.heard("n4", "n4#1", 3, 10.0)
+    grantor.grants.note_applied_map("n4", "n4#1", 3, 10.0)
     assert not grantor.confirms(10.0)
     grantor.use(10.0, N1, N2, N3, NON_VOTER)
     assert grantor.confirms(10.0)
@@ -100,19 +100,19 @@ def test_a_member_that_is_out_and_has_that_map_is_not_waited_for() -> None:
 def test_a_new_process_doubts_a_member_until_it_hears_of_it_or_any_lease_has_ended() -> None:
     grantor = Grantor()
     grantor.use(0.0, N1, N2, N3, NON_VOTER)
-    assert not grantor.grants.is_doubted("n2", 1.0)
-    assert grantor.grants.is_doubted("n4", ETCD_BLIND_S - 0.1)
-    assert not grantor.grants.is_doubted("n4", ETCD_BLIND_S)
+    assert not grantor.grants.may_have_unknown_lease("n2", 1.0)
+    assert grantor.grants.may_have_unknown_lease("n4", ETCD_LOSS_DETECTION_S - 0.1)
+    assert not grantor.grants.may_have_unknown_lease("n4", ETCD_LOSS_DETECTION_S)
     grantor.use(2.0, N1, N2, N3, DOWN)
-    assert not grantor.confirms(ETCD_BLIND_S - 0.1)
-    assert grantor.confirms(ETCD_BLIND_S)
+    assert not grantor.confirms(ETCD_LOSS_DETECTION_S - 0.1)
+    assert grantor.confirms(ETCD_LOSS_DETECTION_S)
 
 
 def test_after_a_change_of_the_grantors_each_member_is_doubted_again() -> None:
     grantor = granting()
     grantor.use(20.0, N1, N2, replace(N3, raft=""), NON_VOTER)
-    grantor.grants.heard("n4", "n4#1", 1, 20.0)
-    assert grantor.grants.is_doubted("n4", 19.9 + ETCD_BLIND_S)
+    grantor.grants.note_applied_map("n4", "n4#1", 1, 20.0)
+    assert grantor.grants.may_have_unknown_lease("n4", 19.9 + ETCD_LOSS_DETECTION_S)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_after_a_change_of_the_grantors_each_member_is_doubted_again() -> None:
     [
         (replace(NON_VOTER, state=NodeState.LEFT), 11.0, True),
         (replace(NON_VOTER, address="10.0.0.9:1", incarnation="next#1"), 11.0, True),
-        (replace(NON_VOTER, state=NodeState.LEFT), 10.0 + ETCD_BLIND_S, False),
+        (replace(NON_VOTER, state=NodeState.LEFT), 10.0 + ETCD_LOSS_DETECTION_S, False),
         (DOWN, 11.0, False),
     ],
     ids=["removed", "replaced", "removed long ago", "voted out"],
@@ -133,8 +133,8 @@ def test_a_process_ousted_just_before_the_grantors_change_may_have_the_grants_of
     heard = "n2 n3" + " n4" * (after.process == "next")
     grantor.use(10.0, N1, N2, N3, after, heard=heard)
     grantor.use(changed_at, N1, N2, replace(N3, raft=""), after, heard=heard)
-    assert grantor.confirms(changed_at + ETCD_BLIND_S - 0.1) is not waits
-    assert grantor.confirms(changed_at + ETCD_BLIND_S)
+    assert grantor.confirms(changed_at + ETCD_LOSS_DETECTION_S - 0.1) is not waits
+    assert grantor.confirms(changed_at + ETCD_LOSS_DETECTION_S)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,10 @@ from tiercluster.node.peers.membership.heartbeats import (
     HeartbeatSchedule,
     Renewals,
 )
-from tiercluster.node.peers.membership.timeout_multiplier import MANY, TimeoutMultiplier
+from tiercluster.node.peers.membership.timeout_multiplier import (
+    MAX_SMALL_CLUSTER_PEERS,
+    TimeoutMultiplier,
+)
 from tiercluster.node.settings import DetectorSettings
 
 RULES = DetectorSettings()
@@ -41,7 +44,7 @@ def test_a_quiet_node_pings_half_as_often() -> None:
 
 def test_a_data_request_or_a_late_turn_ends_the_quiet_pace() -> None:
     asked = quiet()
-    asked.hurried_at = asked.due
+    asked.last_busy_at = asked.due
     assert pause_s(asked) == pytest.approx(USUAL_S)
     assert pause_s(quiet(), late_s=2 * LATE_S) == pytest.approx(USUAL_S)
 
@@ -82,10 +85,10 @@ def test_a_hurried_node_is_not_hurried_further_by_the_pings_of_others() -> None:
         (2, 1, 8, 24),
         (2, 8, 2, 12),
         (2, 0, 8, 24),
-        (MANY, 1, 1, 24),
-        (MANY + 1, 1, 1, 12),
-        (MANY + 1, 4, 4, 6),
-        (MANY + 1, 0, 1, 24),
+        (MAX_SMALL_CLUSTER_PEERS, 1, 1, 24),
+        (MAX_SMALL_CLUSTER_PEERS + 1, 1, 1, 12),
+        (MAX_SMALL_CLUSTER_PEERS + 1, 4, 4, 6),
+        (MAX_SMALL_CLUSTER_PEERS + 1, 0, 1, 24),
     ],
 )
 def test_long_leases_and_many_members_make_pings_rarer(
@@ -93,9 +96,11 @@ def test_long_leases_and_many_members_make_pings_rarer(
 ) -> None:
     renewals, nodes, count = Renewals(RULES), [f"n{i}" for i in range(others)], 0
     for beat in range(24):
-        for node in renewals.due(nodes, timeout_multiplier, (beat + 1) * USUAL_S, others > MANY):
+        for node in renewals.members_due_for_ping(
+            nodes, timeout_multiplier, (beat + 1) * USUAL_S, others > MAX_SMALL_CLUSTER_PEERS
+        ):
             renewals.pinged(node, beat * USUAL_S)
-            renewals.granted(node, int(leases * RULES.lease_s * 1000) / 1000)
+            renewals.record_grant(node, int(leases * RULES.lease_s * 1000) / 1000)
             count += 1
     assert count == pings * others
 
@@ -104,9 +109,9 @@ def test_a_member_that_has_restarted_is_pinged_at_once() -> None:
     renewals = Renewals(RULES)
     for node in "ab":
         renewals.pinged(node, 0.0)
-        renewals.granted(node, 8 * RULES.lease_s)
-    renewals.keep({"a"})
-    assert renewals.due(["a", "b"], 8.0, 2 * USUAL_S, False) == ["b"]
+        renewals.record_grant(node, 8 * RULES.lease_s)
+    renewals.forget_all_except({"a"})
+    assert renewals.members_due_for_ping(["a", "b"], 8.0, 2 * USUAL_S, False) == ["b"]
 
 
 @pytest.mark.parametrize("heartbeat_s", [0.05, 0.1, 0.2])
@@ -118,8 +123,10 @@ def test_rare_pings_do_not_keep_the_timeout_multiplier_that_made_them_rare(
     for _ in range(8):
         timeout_multiplier.silence_ended(3.0, 0.0)
     for now in (beat * heartbeat_s for beat in range(int(90 / heartbeat_s))):
-        if renewals.due(["a"], timeout_multiplier.factor(now), now + heartbeat_s, False):
+        if renewals.members_due_for_ping(
+            ["a"], timeout_multiplier.factor(now), now + heartbeat_s, False
+        ):
             timeout_multiplier.silence_ended(now - pinged_at, now)
             renewals.pinged("a", pinged_at := now)
-            renewals.granted("a", timeout_multiplier.factor(now) * rules.lease_s)
+            renewals.record_grant("a", timeout_multiplier.factor(now) * rules.lease_s)
     assert timeout_multiplier.factor(90.0) == 1.0

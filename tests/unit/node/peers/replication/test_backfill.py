@@ -14,7 +14,7 @@ from tiercluster.node import memory_budget
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.messages import DrainDone
 from tiercluster.node.peers.replication.backfill import MAX_AHEAD_BYTES, OUTAGE_S
-from tiercluster.node.peers.replication.receiver import BACKFILLED_S, RESTART_S
+from tiercluster.node.peers.replication.receiver import EXPECTED_BACKFILL_S, RESTART_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
@@ -395,7 +395,7 @@ def test_the_others_copy_if_the_node_is_back_but_cannot_be_backfilled(why: str) 
     if why == "its disk is out":
         cluster.fail("n1", Tier.COLD)
     else:
-        cluster.tick(BACKFILLED_S)
+        cluster.tick(EXPECTED_BACKFILL_S)
     cluster.run_until_stable()
     assert {node for node, _ in cluster.lacking(values)} <= {"n1"}
     assert set(cluster.incomplete) <= {"n1"}

@@ -26,7 +26,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdRead
 from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.membership.slots import SlotOwnership
-from tiercluster.node.peers.replication.receiver import UNCHECKED_S
+from tiercluster.node.peers.replication.receiver import UNCHECKED_TIMEOUT_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.entries.versions import REMEMBERED_S
@@ -353,7 +353,7 @@ def test_entries_that_nobody_checks_are_given_up() -> None:
     cluster.holds = lambda message: message.kind is Kind.BACKFILL
     cluster.start()
     cluster.tick()
-    cluster.tick(UNCHECKED_S - 10)
+    cluster.tick(UNCHECKED_TIMEOUT_S - 10)
     cluster.run_until_stable()
     assert cluster["n1"].counter("entries") == len(cluster.mine)
     cluster.tick(10)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.peers.replication.contact import CATCHING_UP, Contact
+from tiercluster.node.peers.replication.contact import CATCH_UP_TIMEOUT_FACTOR, Contact
 
 AFTER_S = 0.5
 
 
 @pytest.mark.parametrize(
     ("ours", "theirs", "factor"),
-    [(9, 5, 1.0), (9, 6, CATCHING_UP), (10, 5, CATCHING_UP)],
+    [(9, 5, 1.0), (9, 6, CATCH_UP_TIMEOUT_FACTOR), (10, 5, CATCH_UP_TIMEOUT_FACTOR)],
     ids=["it stays behind", "it catches up", "we have a new map"],
 )
 def test_it_has_more_time_while_maps_change(ours: int, theirs: int, factor: float) -> None:
@@ -27,9 +27,9 @@ def test_a_transfer_gives_it_more_time_up_to_a_limit_and_only_while_it_moves() -
     contact = Contact()
     contact.use_members({"n2": "x"}, 5, 0.0)
     contact.note_transfer("n2", 10.0)
-    assert not contact.silent(10.0, AFTER_S)
+    assert not contact.silent_members(10.0, AFTER_S)
     assert not contact.is_overdue("n2", 9.0, 10.0, AFTER_S)
-    assert contact.is_overdue("n2", 9.99 - CATCHING_UP * AFTER_S, 10.0, AFTER_S)
+    assert contact.is_overdue("n2", 9.99 - CATCH_UP_TIMEOUT_FACTOR * AFTER_S, 10.0, AFTER_S)
     assert contact.is_overdue("n2", 9.0, 10.01 + AFTER_S, AFTER_S)
 
 

@@ -23,8 +23,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of
 from tiercluster.node.peers.replication import sender
-from tiercluster.node.peers.replication.sender import SETTLE_S
-from tiercluster.node.peers.replication.stream import MESSAGE_LOGS, MESSAGE_OPS, Op
+from tiercluster.node.peers.replication.sender import STATUS_UPDATE_DELAY_S
+from tiercluster.node.peers.replication.stream import MAX_LOGS_PER_MESSAGE, MAX_MESSAGE_OPS, Op
 from tiercluster.node.peers.replication.uncommitted_suffix import UncommittedSuffix
 from tiercluster.node.store.entries.change_log import MAX_CHANGES, MAX_EVENTS
 from tiercluster.node.store.ledger.suspended import ANY_VERSION, MAX_PREFIXES
@@ -75,8 +75,8 @@ def test_answers_wait_for_the_commit_of_a_replicas_ledger() -> None:
     assert not world.released()
     assert world.must_wait(name)
     assert not world.must_wait(world.key_to("n2", number=1))
-    assert world.streams.unsettled() == ([name], [])
-    world.confirm(world.tick(SETTLE_S)[0])
+    assert world.streams.changes_in_flight() == ([name], [])
+    world.confirm(world.tick(STATUS_UPDATE_DELAY_S)[0])
     assert world.released() == [(1, True)]
 
 
@@ -138,7 +138,7 @@ def test_writes_are_shed_while_too_many_messages_await_a_replicas_ledger(
         confirm_lagging(world, world.flush()[0])
     assert world.streams.is_full(slots)
     assert not world.streams.is_full([slot_of(world.key_to("n3"))])
-    world.confirm(world.tick(SETTLE_S)[0])
+    world.confirm(world.tick(STATUS_UPDATE_DELAY_S)[0])
     assert not world.streams.is_full(slots)
 
 
@@ -157,9 +157,9 @@ def test_an_eviction_awaits_no_replicas_ledger_but_a_later_delete_does() -> None
     owner = cluster["n1"].shard.sender
     owner.evict(slot_of(name), name)
     cluster.run()
-    assert owner.unsettled() == ([], [])
+    assert owner.changes_in_flight() == ([], [])
     cluster.send("n1", Delete((name,)))
-    assert owner.unsettled() == ([name], [])
+    assert owner.changes_in_flight() == ([name], [])
 
 
 @pytest.mark.slow
@@ -195,11 +195,13 @@ def test_full_logs_and_the_writes_after_them_fit_the_wire(intervals: int) -> Non
     prefixes = ((selector, ANY_VERSION),) * (MAX_PREFIXES // intervals)
     departures = (Departure("n" * 64, 2**40, 2**62),) * (MAX_EVENTS - intervals)
     log = SlotHistory(slot, 1, ((2**40, keys, prefixes),) * intervals, departures, True, True)
-    world.streams.send_logs([replace(log, since=since) for since in range(2 * MESSAGE_LOGS)])
-    for _ in range(MESSAGE_OPS):
+    world.streams.send_logs(
+        [replace(log, since=since) for since in range(2 * MAX_LOGS_PER_MESSAGE)]
+    )
+    for _ in range(MAX_MESSAGE_OPS):
         world.streams.drop(slot, longest)
     messages = [message for _, message in world.flush()]
-    assert [len(message.logs) for message in messages if message.logs] == [MESSAGE_LOGS] * 2
+    assert [len(message.logs) for message in messages if message.logs] == [MAX_LOGS_PER_MESSAGE] * 2
     for message in messages:
         request = Request(Kind.REPLICATE, 1, 1, 0, CLIENT, False, message)
         assert decode_request(encode_request(request)).fields == message
@@ -211,7 +213,7 @@ def test_what_the_logs_of_a_message_have_in_common_is_sent_once() -> None:
     prefixes = ((b"\0cleared", 7),)
     logs = [
         SlotHistory(slot, 1, ((2, (slot,), prefixes), (3, (-slot,), ())), (), slot % 2 == 0, False)
-        for slot in slots[:MESSAGE_LOGS]
+        for slot in slots[:MAX_LOGS_PER_MESSAGE]
     ]
     world.streams.send_logs(logs)
     message = dict(world.flush())["n2"]

@@ -14,7 +14,7 @@ from tiercluster.cluster.protocol.messages import Confirmed, Replicate
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import ToPeer
-from tiercluster.node.peers.replication.peering import LINGER_S
+from tiercluster.node.peers.replication.peering import LOG_RETENTION_S
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.node.store.tiers.entry import NEVER, UNCHECKED
@@ -129,8 +129,8 @@ def test_a_new_holder_that_has_skipped_maps_vouches_for_no_absence() -> None:
 def test_the_logs_are_closed_some_time_after_the_last_member_is_back() -> None:
     node = Node("n1", "n2")
     node.use(2, N1, down(N2, 2), N3)
-    node.engine.jobs.tick(NOW + LINGER_S)
+    node.engine.jobs.tick(NOW + LOG_RETENTION_S)
     assert node.store.change_log.slots
     node.use(3, N1, N2, N3)
-    node.engine.jobs.tick(NOW + LINGER_S)
+    node.engine.jobs.tick(NOW + LOG_RETENTION_S)
     assert not node.store.change_log.slots

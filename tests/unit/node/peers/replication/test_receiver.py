@@ -292,7 +292,7 @@ def test_an_incr_with_an_invalid_value_is_stored_but_not_remembered(value: bytes
 def test_owners_are_asked_for_incomplete_slots_until_they_have_sent_them() -> None:
     world = World()
     replica_state = world.shard.replica_state
-    wanted = replica_state.wanted()
+    wanted = replica_state.slots_to_backfill_by_owner()
     is_backfilling = world.tick(0.0)
     assert {s for f in is_backfilling for s in f.slots} == {
         s for slots in wanted.values() for s in slots

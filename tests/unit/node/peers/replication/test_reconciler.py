@@ -184,7 +184,7 @@ def test_a_value_that_is_read_gets_its_second_copy_though_its_owner_has_no_disk(
 def test_the_eviction_of_a_young_row_is_followed_once_its_lack_is_confirmed(
     monkeypatch: pytest.MonkeyPatch, max_undecided: int, single: range
 ) -> None:
-    monkeypatch.setattr(reconciler, "MAX_UNDECIDED", max_undecided)
+    monkeypatch.setattr(reconciler, "MAX_EVICTION_CANDIDATES", max_undecided)
     cluster = Cluster(cold=MiB, n1=MiB + 2 * SIZE)
     names = cluster.keys_of("n1", "n2", count=20)
     for number, name in enumerate(names):
@@ -404,7 +404,7 @@ def test_a_value_too_large_for_its_replica_is_counted_and_holds_up_no_stop() -> 
     assert (lacking(cluster), cluster["n1"].counter("rows_too_large")) == (1, 1)
     cluster.change("n1", stopping=True)
     cluster.run_until_stable()
-    assert cluster["n1"].shard.reconciler.lacking == 0
+    assert cluster["n1"].shard.reconciler.rows_to_copy == 0
 
 
 def test_without_replicas_each_valuable_row_is_a_last_copy_but_none_is_at_risk() -> None:

@@ -171,7 +171,7 @@ def test_a_read_gives_up_on_a_stalled_replica_later_on_a_busy_host(
 ) -> None:
     cluster, name = lost()
     cluster.holds, shard = lambda message: True, cluster["n1"].shard
-    shard.sender.contact.silent = lambda now, after_s: {"n2"} if after_s < 1.0 else set()
+    shard.sender.contact.silent_members = lambda now, after_s: {"n2"} if after_s < 1.0 else set()
     shard.replica_reads.timeout_multiplier = multiplier
     rid = cluster.send("n1", Get((name,)))
     cluster.tick(0.25, 10)

@@ -10,8 +10,8 @@ from tests.unit.node.maps import down, map_of
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of
 from tiercluster.node.common.invariants import InvariantError
 from tiercluster.node.peers.replication.replica_state import (
-    NEW_S,
-    WATCH_S,
+    OBSERVE_WRITES_S,
+    RETRY_PERIOD_S,
     CopyEvent,
     CopyState,
     DeduplicationWindow,
@@ -93,8 +93,8 @@ def test_a_replica_that_becomes_the_owner_is_complete_at_once() -> None:
     replica_state = state_after(map_of(1, *ALL))
     copies = slots_where(replica_state, "n1", "n3")
     epoch = replica_state.epoch
-    assert replica_state.missing
-    replica_state.backfilled("n1", tuple(copies))
+    assert replica_state.incomplete_slot_count
+    replica_state.note_backfilled("n1", tuple(copies))
     replica_state.use_map(map_of(2, down(N1, 2), N2, N3, N4))
     assert all(replica_state.owner_of(s) == "n3" for s in copies)
     assert not hidden(replica_state, copies, epoch)
@@ -181,9 +181,9 @@ def test_a_map_with_the_same_holders_changes_no_min_epoch() -> None:
     before = replica_state.epoch, list(replica_state.min_epochs)
     assert not replica_state.use_map(map_of(2, *ALL))
     assert (replica_state.epoch, replica_state.min_epochs) == before
-    assert replica_state.since_version == 1
+    assert replica_state.holders_changed_in == 1
     assert replica_state.use_map(map_of(3, N1, N2, N3, down(N4, 3)))
-    assert replica_state.since_version == 3
+    assert replica_state.holders_changed_in == 3
 
 
 # --- the writes of the owners ---------------------------------------------------------------------
@@ -191,14 +191,14 @@ def test_a_map_with_the_same_holders_changes_no_min_epoch() -> None:
 
 def test_a_node_is_fully_synced_once_every_owner_has_backfilled_its_slots() -> None:
     replica_state = state_after(map_of(1, *ALL))
-    wanted = replica_state.wanted()
+    wanted = replica_state.slots_to_backfill_by_owner()
     assert set(wanted) == {"n1", "n2", "n4"}
     for owner, slots in wanted.items():
         assert not replica_state.is_fully_synced
         others = next(o for o in wanted if o != owner)
-        replica_state.backfilled(others, tuple(slots))  # not its slots
-        assert replica_state.wanted()[owner] == slots
-        replica_state.backfilled(owner, tuple(slots))
+        replica_state.note_backfilled(others, tuple(slots))  # not its slots
+        assert replica_state.slots_to_backfill_by_owner()[owner] == slots
+        replica_state.note_backfilled(owner, tuple(slots))
     assert replica_state.is_fully_synced
 
 
@@ -209,8 +209,8 @@ def test_a_slot_is_new_for_as_long_as_an_earlier_call_may_be_retried() -> None:
     replica_state = state_after(map_of(1, *ALL))
     replica_state.note_time(100.0)
     slot = slots_where(replica_state, "n1", "n3")[0]
-    assert replica_state.is_new([slot], 100.0 + NEW_S - 0.1)
-    assert not replica_state.is_new([slot], 100.0 + NEW_S)
+    assert replica_state.is_new([slot], 100.0 + RETRY_PERIOD_S - 0.1)
+    assert not replica_state.is_new([slot], 100.0 + RETRY_PERIOD_S)
 
 
 # --- losses ---------------------------------------------------------------------------------------
@@ -221,7 +221,7 @@ def test_a_slot_is_new_for_as_long_as_an_earlier_call_may_be_retried() -> None:
 def test_a_slot_is_lost_with_its_only_complete_holder(n1: Member, is_complete: bool) -> None:
     replica_state = state_after(map_of(1, *ALL))
     shared = slots_where(replica_state, "n1", "n3")
-    replica_state.backfilled("n1", tuple(shared if is_complete else shared[7:]))
+    replica_state.note_backfilled("n1", tuple(shared if is_complete else shared[7:]))
     replica_state.use_map(map_of(2, n1, N2, N3, N4))
     assert replica_state.slots_lost == (0 if is_complete else 7)
 
@@ -233,10 +233,10 @@ def test_entries_that_another_holder_has_got_back_are_lost_only_if_a_member_goes
     shared = slots_where(replica_state, "n3", "n1")
     completeness.complete(range(SLOTS))
     completeness.expect(shared)
-    replica_state.lacked_by_all(shared)
+    replica_state.note_lost_on_all_replicas(shared)
     assert (completeness.due(0), replica_state.slots_lost) == (shared, 0)
     replica_state.use_map(map_of(2, N1, down(N2, 2), N3, N4))
-    replica_state.lacked_by_all(shared)
+    replica_state.note_lost_on_all_replicas(shared)
     assert replica_state.slots_lost == len(shared)
 
 
@@ -244,7 +244,7 @@ def test_the_new_owner_counts_the_slots_that_lost_both_holders_at_once() -> None
     replica_state = state_after(map_of(1, N1, N2, N3))
     both = slots_where(replica_state, "n1", "n2") + slots_where(replica_state, "n2", "n1")
     for owner in ("n1", "n2"):
-        replica_state.backfilled(owner, tuple(range(SLOTS)))
+        replica_state.note_backfilled(owner, tuple(range(SLOTS)))
     replica_state.use_map(map_of(2, down(N1, 2), down(N2, 2), N3))
     assert replica_state.slots_lost == len(both)
 
@@ -276,18 +276,18 @@ def test_an_unseen_write_was_not_applied_if_we_had_the_only_owners_stream(
     dedup_window = DeduplicationWindow("n1")
     dedup_window.use_table((("n2", "n1"),) * SLOTS, 0.5)
     if heard_at:
-        dedup_window.message_from("n2", heard_at)
+        dedup_window.note_message_from("n2", heard_at)
     if agreed_at:
-        dedup_window.owners_agreed(agreed_at)
+        dedup_window.note_owners_agreed(agreed_at)
     dedup_window.use_table((("n1", "n2"),) * SLOTS, 3.0)
-    assert dedup_window.is_sure([0], began=2.0) is is_sure
+    assert dedup_window.would_have_seen([0], began=2.0) is is_sure
 
 
 def test_a_member_watches_the_writes_before_it_takes_over_unless_there_are_none() -> None:
     dedup_window = DeduplicationWindow("n1")
     assert dedup_window.ready_at(5.0) == 5.0
     dedup_window.written_at = 5.2
-    assert dedup_window.ready_at(5.0) == 5.0 + WATCH_S
+    assert dedup_window.ready_at(5.0) == 5.0 + OBSERVE_WRITES_S
 
 
 def test_a_new_owner_without_entries_relies_on_a_replica_outside_the_lost_host() -> None:
@@ -344,4 +344,4 @@ def test_an_epoch_that_falls_is_noticed() -> None:
     replica_state = state_after(map_of(1, *ALL))
     replica_state.epoch -= 1
     with pytest.raises(InvariantError, match="higher epoch"):
-        replica_state.doubt(slots_where(replica_state, "n1", "n3"), 0.0)
+        replica_state.mark_slots_divergent(slots_where(replica_state, "n1", "n3"), 0.0)

@@ -9,8 +9,8 @@ from tiercluster.cluster.protocol.messages import QUERY_SEQ, Confirmed, OpKind, 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of, slots_of
 from tiercluster.node.peers.replication.stream import (
     MAX_BYTES,
+    MAX_MESSAGE_OPS,
     MAX_QUERY_S,
-    MESSAGE_OPS,
     QUERY_S,
     REFUSED_PAUSE_S,
     WINDOW,
@@ -33,7 +33,7 @@ def test_a_slot_that_has_moved_away_is_not_backfilled() -> None:
     world.use(map_of(2, N1, N2, backfilling_members[1]))
     world.streams.send_backfill("n3", slot, b"theirs", 1, 0, NEVER, b"v")
     world.streams.send_backfill("n3", mine, b"ours", 1, 0, NEVER, b"v")
-    world.streams.backfilled("n3", (slot, mine))
+    world.streams.send_backfill_done("n3", (slot, mine))
     ((node, message),) = world.flush()
     assert (node, message.keys, message.backfilled) == ("n3", (b"ours",), (mine,))
 
@@ -53,9 +53,9 @@ def test_the_writes_of_a_turn_go_in_one_message_to_each_replica() -> None:
 def test_a_message_is_closed_at_its_limits() -> None:
     world = World()
     name = world.key_to("n2")
-    for _ in range(MESSAGE_OPS + 1):
+    for _ in range(MAX_MESSAGE_OPS + 1):
         world.put(name)
-    assert [len(m.keys) for _, m in world.flush()] == [MESSAGE_OPS, 1]
+    assert [len(m.keys) for _, m in world.flush()] == [MAX_MESSAGE_OPS, 1]
 
 
 def test_a_clear_closes_its_message_and_the_end_of_a_backfill_does_not() -> None:
@@ -64,7 +64,7 @@ def test_a_clear_closes_its_message_and_the_end_of_a_backfill_does_not() -> None
     world.put(name)
     world.streams.clear(b"\0k", (slot_of(name), slot_of(world.key_to("n3"))), 7)
     world.put(name)
-    world.streams.backfilled("n2", (slot_of(name),))
+    world.streams.send_backfill_done("n2", (slot_of(name),))
     world.put(name)
     told = [
         (m.seq, len(m.keys), m.prefix, m.cleared, m.backfilled)

@@ -116,7 +116,7 @@ def test_an_owner_that_is_new_to_a_slot_gets_the_last_writes_from_its_replica() 
     shard = cluster["n2"].shard
     shard.replica_state.epoch += 1
     # No short history of maps makes an owner of a node that has just begun its copy anew.
-    shard.replica_state._begin(slot_of(pair[0]), CopyEvent.GAINED)  # noqa: SLF001
+    shard.replica_state._reset_copy(slot_of(pair[0]), CopyEvent.GAINED)  # noqa: SLF001
     shard.store.set_min_epochs(shard.replica_state.min_epochs, shard.replica_state.epoch)
     dies_and_nobody_backfills(cluster)
     change(cluster, pair[0], "set", at="n2")
@@ -341,4 +341,4 @@ def test_a_backfills_copy_is_unsettled_only_if_another_holder_may_lack_its_write
         if not (entry(cluster, "n3", old) and entry(cluster, "n3", changed)):
             cluster.tick()
     assert entry(cluster, "n3", old)
-    assert cluster["n3"].shard.sender.unsettled() == ([changed], [])
+    assert cluster["n3"].shard.sender.changes_in_flight() == ([changed], [])

@@ -477,7 +477,7 @@ def test_a_stop_evicts_no_costly_value_even_for_much_costlier_ones(make: Make, s
     stop(two, "n1")
     two.wait(10)
     assert (two.count("evicted"), two.count("large_values_evicted")) == evicted
-    assert sole_parts(two, "n1") == two.cluster["n1"].core.engine.reconciler.lacking == 0
+    assert sole_parts(two, "n1") == two.cluster["n1"].core.engine.reconciler.rows_to_copy == 0
     assert two.cluster["n1"].core.engine.keeps_last_copies
 
 
