@@ -39,9 +39,9 @@ def _in_memory_only(original: Any) -> Any:
     """Apply a change to the index, but hide it from the disk and from the answers."""
 
     def change(self: Any, *asked: Any) -> Any:
-        before = dict(self.expiries), dict(self.dirty), dict(self.cleared), self.hidden_in
+        before = dict(self.expiries), dict(self.dirty), dict(self.cleared), self.last_hiding_commit
         result = original(self, *asked)
-        self.expiries, self.dirty, self.cleared, self.hidden_in = before
+        self.expiries, self.dirty, self.cleared, self.last_hiding_commit = before
         return result
 
     return change

@@ -586,7 +586,7 @@ class EntryStore(Job):
         self.owned = owned
 
         # A new owner may be missing a manifest that we have seen. Its writer then stores it again.
-        self.parts.committed.clear()
+        self.parts.with_stored_manifest.clear()
 
         # New versions are above those that any owner gave out under an earlier ring.
         self.raise_version(ring_version << VERSION_SHIFT)

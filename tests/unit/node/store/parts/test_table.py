@@ -199,7 +199,9 @@ def test_a_restart_keeps_the_order_of_eviction() -> None:
     for key in Random(0).choices(range(15), k=60):
         disk.use(key, key)
     restored.restore(SavedParts(disk.table.saved()))
-    before, after = ([one.id for one in its.victims(2**60, 0)] for its in (disk.table, restored))
+    before, after = (
+        [one.id for one in its.choose_victims(2**60, 0)] for its in (disk.table, restored)
+    )
     assert (after, len(after)) == (before, 10)
 
 
