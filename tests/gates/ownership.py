@@ -27,11 +27,18 @@ GUARDED = (
 # By class, the fields of rule 2; docs/internals/protocol.md#the-state-of-a-slot explains them.
 SLOT_STATE = {
     "Completeness": (
-        *("incomplete", "postponed", "backfillable", "partly_stored", "known", "unaccounted"),
-        *("passed_over", "filled_first", "visited"),
+        *(
+            "incomplete",
+            "postponed",
+            "backfillable",
+            "partly_stored",
+            "with_known_rows",
+            "unaccounted",
+        ),
+        *("with_unshared_entries", "kept_by_larger_disk", "guest_slots"),
     ),
     "LedgerTable": ("unloaded", "wanted", "deferred", "suspended", "restoring", "gaps"),
-    "EntryStore": ("unchecked", "min_epochs", "kept"),
+    "EntryStore": ("unchecked", "min_epochs", "kept_slots"),
     "Missing": ("slots",),
     "ReplicaState": ("min_epochs", "reset_slots"),
     "Visits": ("slots_to_share",),

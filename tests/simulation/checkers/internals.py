@@ -36,7 +36,7 @@ Judge = Callable[[int], None]  # receives the place (`node/store/tiers/entry.py`
 def counters(node: SimNode) -> dict[str, int]:
     """Return the node's counters of lost entries and of replicas."""
     engine = _engine(node)
-    return dict(engine.receiver.counters(), **engine.store.left)
+    return dict(engine.receiver.counters(), **engine.store.removed_counts)
 
 
 def parts(node: SimNode) -> Collection[Part]:
@@ -207,7 +207,7 @@ def _record(
     if address < 0 and not serial:
         return store.ledger_index.pending_record(address)
     if not serial:
-        found = (store.warm.blocks if place == WARM else store.packed.leaving).read(address)
+        found = (store.warm.blocks if place == WARM else store.packed.disk_bound).read(address)
         return None if isinstance(found, Failure) else found
     block = node.disk.block(serial)
     return _record_in(block, address % MAX_ENTRIES) if block else None

@@ -31,7 +31,7 @@ from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.common.tier_index import REMOTE
 from tiercluster.node.peers.membership.slots import SlotState
 from tiercluster.node.shard.requests import DATA
-from tiercluster.node.store.entries.entry_store import NOBODYS
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT
 from tiercluster.operations.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
@@ -285,7 +285,7 @@ class Checkers:
         min_epochs = core.engine.replica_state.min_epochs
         if old.recovered_in != new.recovered_in:
             return
-        kept = [slot for slot in self._slots if before[slot] == min_epochs[slot] != NOBODYS]
+        kept = [slot for slot in self._slots if before[slot] == min_epochs[slot] != EPOCH_NOT_KEPT]
         if not kept:
             return
         for version in range(old.version + 1, new.version):

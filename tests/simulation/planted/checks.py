@@ -15,7 +15,7 @@ from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.requests import PASS, RequestGate
 from tiercluster.node.store.entries import verbs
-from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.entries.verbs import Gathering, Verbs
 from tiercluster.tiermap import apply, decode_command
 
@@ -29,7 +29,9 @@ def _no_min_epochs(original: Any) -> Any:
     def set_min_epochs(self: EntryStore, min_epochs: Any, epoch: int) -> None:
         original(self, [0] * len(min_epochs), epoch)
         if not self.is_sealed:
-            self.kept = [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS]
+            self.kept_slots = [
+                slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != EPOCH_NOT_KEPT
+            ]
 
     return set_min_epochs
 

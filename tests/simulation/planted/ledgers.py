@@ -81,8 +81,8 @@ def _any_ping(self: Any, tier_map: Any, incarnation: str) -> bool:
 
 def _gives_up_hidden(original: Any) -> Any:
     def own_keys(self: Any, listing: Any, *more: Any) -> Any:
-        if listing.gives_up and not listing.prefix:
-            for slot, address in listing.below:
+        if listing.may_skip_failed_tiers and not listing.prefix:
+            for slot, address in listing.lower_tiers:
                 if listing.fetched[address] is OUT:
                     self._store.discard(slot, address)
         return original(self, listing, *more)

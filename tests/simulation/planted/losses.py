@@ -87,7 +87,7 @@ def _unknown_is_absent(original: Any) -> Any:
 def _lists_only_hot(original: Any) -> Any:
     def own_keys(self: Walk, listing: Any, *more: Any) -> Any:
         if listing.prefix:
-            listing.below = []
+            listing.lower_tiers = []
         return original(self, listing, *more)
 
     return own_keys

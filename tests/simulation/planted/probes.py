@@ -40,7 +40,7 @@ PROBE_BUGS = {
         set_to(disk_activity, "HUNG_S", 0.1), 0, only(STAYS_UP), has_busy_disks=True
     ),
     "a full disk keeps its blocks": Bug(
-        set_to(BlockWriter, "give_way", lambda self, now: None),
+        set_to(BlockWriter, "shrink_log_to_fit", lambda self, now: None),
         8,
         only(BACK),
         is_idle=True,

@@ -35,7 +35,7 @@ def _keeps_the_rest(original: Any) -> Any:
 
 def _keeps_old_expiries(stack: ExitStack) -> None:
     old = WeakKeyDictionary[PackedIndex, dict[int, float]]()
-    doubt = PackedIndex.doubt
+    doubt = PackedIndex.hide_until_checked
     confirm = PackedIndex.confirm
 
     def noting(self: PackedIndex, slot: int) -> None:
@@ -47,7 +47,7 @@ def _keeps_old_expiries(stack: ExitStack) -> None:
         before = old.get(self, {})
         confirm(self, slot, key_hashes, {at: before.pop(at, ends) for at, ends in expiries.items()})
 
-    set_to(PackedIndex, "doubt", noting)(stack)
+    set_to(PackedIndex, "hide_until_checked", noting)(stack)
     set_to(PackedIndex, "confirm", restoring)(stack)
 
 
@@ -61,14 +61,14 @@ def _also_if_unchecked(original: Any) -> Any:
 
 
 def _spares_all(original: Any) -> Any:
-    return lambda *told: original(*told[:-1], spares_unchecked=True)
+    return lambda *told: original(*told[:-1], keeps_unchecked=True)
 
 
 def _returning(plant: Any, seed: int, found: str, *mute: str) -> Bug:
     return Bug(plant, seed, only(found), mute=mute, has_returns=True)
 
 
-_SERVED = set_to(PackedIndex, "doubt", lambda self, slot: None)
+_SERVED = set_to(PackedIndex, "hide_until_checked", lambda self, slot: None)
 
 RETURN_BUGS: dict[str, Bug] = {
     "unchecked entries are visible": _returning(_SERVED, 0, OLDER),

@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, LONGEST_S
-from tiercluster.node.store.entries.cold_queue import SYNC_S
+from tiercluster.node.store.entries.cold_queue import SYNC_ALLOWANCE_S
 
 from .staged_cluster import LARGE, SMALL, Cluster, Make
 
@@ -32,11 +32,11 @@ def test_one_late_commit_does_not_take_the_disk_out(make: Make) -> None:
     cluster.fill()
     cluster.nodes[0].disk.commit_s = inf
     cluster.store("late", 1, SMALL)
-    cluster.wait(2 * SYNC_S)
+    cluster.wait(2 * SYNC_ALLOWANCE_S)
     cluster.store("meanwhile", 1, LARGE)
-    cluster.loop.after(2 * SYNC_S, cluster.heal_disks, "1")
+    cluster.loop.after(2 * SYNC_ALLOWANCE_S, cluster.heal_disks, "1")
     cluster.delete("small0")  # waits for the disk
-    cluster.wait(2 * SYNC_S)
+    cluster.wait(2 * SYNC_ALLOWANCE_S)
     assert not has_failed(cluster)
     cluster.crash("1")
     cluster.get_well()

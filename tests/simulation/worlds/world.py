@@ -99,9 +99,8 @@ def small_ring(seed: int) -> Iterator[None]:
     changed.append((replica_state, "RETRY_PERIOD_S", replica_state.RETRY_PERIOD_S))
     replica_state.RETRY_PERIOD_S = max(TIMEOUTS_S) + 0.5
     changed.append((replica_state, "OBSERVE_WRITES_S", replica_state.OBSERVE_WRITES_S))
-    replica_state.OBSERVE_WRITES_S = (
-        0.0  # it only avoids doubts, and those are what the worlds should meet
-    )
+    # It only avoids doubts, and those are what the worlds should meet.
+    replica_state.OBSERVE_WRITES_S = 0.0
     session: Any = tiercluster.cluster.session.session
     changed.append((session, "chance", session.chance))
     session.chance = Random(f"jitter {seed}")
@@ -272,7 +271,7 @@ class World:
             stack.enter_context(patch.object(disk_placement, "UNPLACE_AFTER_S", UNPLACE_AFTER_S))
             stack.enter_context(patch.object(replica_health, "MAX_IN_SYNC_AFTER_S", IN_SYNC_S))
             stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
-            stack.enter_context(patch.object(entry_store, "SHRUNK_S", OVERRUN_S))
+            stack.enter_context(patch.object(entry_store, "SHRUNK_DISK_DELAY_S", OVERRUN_S))
             if self.plan.has_users:
                 stack.enter_context(small_caps(self.checkers.reached))
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
@@ -289,9 +288,9 @@ class World:
             stack.enter_context(patch.object(claims, "chance", self.loop.random))
             if self.plan.has_parts:
                 stack.enter_context(scaled_down(self.loop))
-                stack.enter_context(patch.object(entry_store, "NO_ROOM_S", OVERRUN_S))
+                stack.enter_context(patch.object(entry_store, "NO_ROOM_DELAY_S", OVERRUN_S))
             if self.plan.has_surges and not self.plan.is_spacious:
-                stack.enter_context(patch.object(entry_store, "NO_ROOM_S", OVERRUN_S))
+                stack.enter_context(patch.object(entry_store, "NO_ROOM_DELAY_S", OVERRUN_S))
             yield
 
     def _users(self) -> Users | None:

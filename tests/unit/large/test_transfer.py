@@ -320,7 +320,7 @@ def test_a_value_is_written_and_read_beside_a_disk_that_is_out(three: Nodes) -> 
 def test_a_node_without_a_disk_is_backfilled_with_the_small_values_once(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(entry_store, "NO_ROOM_S", 0.1)
+    monkeypatch.setattr(entry_store, "NO_ROOM_DELAY_S", 0.1)
     monkeypatch.setattr("tiercluster.node.store.background.PORTION", 8)
     small = {f"small{number}": number for number in range(150)}
     three.run(three.api.set_many(small, None))

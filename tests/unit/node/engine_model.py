@@ -262,7 +262,7 @@ class ShardAgainstHistories(KeyHistories):
         assert packed.warm.size_bytes <= packed.warm.capacity + lent
         for entry in entries:
             assert packed.index.find(entry.key, slot_of(entry.key)) is None, entry
-        if packed.unreleased or any(mark.cut for mark in store.clears):
+        if packed.leaves_to_release or any(mark.cut for mark in store.clears):
             return
         rows = [
             row
@@ -273,7 +273,7 @@ class ShardAgainstHistories(KeyHistories):
         places = [packed.locate(address)[0] for _, address, _ in rows]
         assert [places.count(WARM), places.count(COLD)] == [store.count(WARM), store.count(COLD)]
         log = store.log
-        assert log.ahead_bytes == sum(log.stored[log.clock_hand - log.first :])
+        assert log.ahead_bytes == sum(log.disk_bytes[log.clock_hand - log.first :])
 
     # --- stop and start -------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from tiercluster.cluster.protocol.routing import Choices, holders
 from tiercluster.node.peers.replication.replica_state import ReplicaState
-from tiercluster.node.store.entries.entry_store import NOBODYS
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT
 from tiercluster.tiermap import TierMap
 
 from .copy_maps import STEPS, Step, begun
@@ -61,12 +61,14 @@ def check(maps: list[TierMap], seen: list[int]) -> None:
         snapshots.append((index, replica_state.epoch, copy(replica_state.min_epochs)))
         for slot in SLOTS:
             assert replica_state.table[slot] == (tables[index][slot] if ours(maps[index]) else ())
-            assert (replica_state.min_epochs[slot] != NOBODYS) == (ME in replica_state.table[slot])
+            assert (replica_state.min_epochs[slot] != EPOCH_NOT_KEPT) == (
+                ME in replica_state.table[slot]
+            )
     for at, (early, epoch, min_epochs) in enumerate(snapshots):
         for late, _, min_epochs_then in snapshots[at + 1 :]:
             for slot in SLOTS:
                 # Entries stored then are visible now.
-                if min_epochs[slot] != NOBODYS and min_epochs_then[slot] <= epoch:
+                if min_epochs[slot] != EPOCH_NOT_KEPT and min_epochs_then[slot] <= epoch:
                     stretch = [i for i in seen if early <= i <= late]
                     check_kept(maps, tables, stretch, slot, since)
 
@@ -81,7 +83,8 @@ def check_kept(
 ) -> None:
     for first, last in pairwise(stretch):
         before, after = tables[first][slot], tables[last][slot]
-        assert maps[first].member(ME).incarnation == maps[last].member(ME).incarnation  # type: ignore[union-attr]
+        # Type: ignore[union-attr].
+        assert maps[first].member(ME).incarnation == maps[last].member(ME).incarnation
         if before[0] == after[0] == ME:
             continue  # nobody else served before this node had confirmed it
         between = [tables[i][slot] for i in range(first, last + 1)]

@@ -164,7 +164,7 @@ class Drains(Job):
         Values that other members have evicted to make room for this node's copies count, too. Any
         increase during a drain is reported to the operator as left behind.
         """
-        removal_counts = self.store.left
+        removal_counts = self.store.removed_counts
         lost_entries = removal_counts["unreadable"] + removal_counts["tier_lost"]
         lost_rows = self.store.ledger_index.counts["lost_in_handover"]
 
@@ -382,7 +382,7 @@ class Drains(Job):
             drain.tier_index == COLD
             and self.sender.has_replicas
             and are_entries_safe
-            and not self.store.completeness.passed_over
+            and not self.store.completeness.with_unshared_entries
         )
         drain.result = self._count_result(drain, has_other_copies=is_handed_over or is_replicated)
         self._close_tier(drain.tier_index, partial(self._report, drain), now)
@@ -543,7 +543,7 @@ class HotEvacuation:
                 continue  # It has left the hot tier since the snapshot was taken.
 
             max_bytes -= entry.cost
-            was_removed = self._store.clean(entry.key, slot, now)
+            was_removed = self._store.remove_if_invalid(entry.key, slot, now)
             if not was_removed:
                 self.moved += self._tiering.demote(entry, slot, now)
 

@@ -69,11 +69,11 @@ from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import (
     SERVICE_DEADLINE_S,
-    SYNC_S,
+    SYNC_ALLOWANCE_S,
     ColdQueue,
     ColdResult,
 )
-from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.ledger.batches import FoundLedger
@@ -224,7 +224,9 @@ class Shutdown(Job):
             unsettled: The keys of those changes, by slot.
         """
         store = self.store
-        slots = frozenset(slot for slot, epoch in enumerate(store.min_epochs) if epoch != NOBODYS)
+        slots = frozenset(
+            slot for slot, epoch in enumerate(store.min_epochs) if epoch != EPOCH_NOT_KEPT
+        )
         owned_slots = frozenset(slot for slot in slots if store.owned[slot])
         self.snapshot = SlotSnapshot(
             map=tier_map,
@@ -239,14 +241,14 @@ class Shutdown(Job):
         self._change_logs = [change_logs[slot].history(slot) for slot in logged_slots]
         self._unreplicated = unreplicated
         self._changes_in_flight = unsettled
-        self._removed_before_seal = store.left.total()
+        self._removed_before_seal = store.removed_counts.total()
 
         store.seal()
 
     def _incomplete_slots(self) -> frozenset[int]:
         """Return the slots in which this node may be missing entries."""
         completeness = self.store.completeness
-        return frozenset(slot for slot in range(SLOTS) if completeness.may_lack(slot))
+        return frozenset(slot for slot in range(SLOTS) if completeness.may_be_missing_entries(slot))
 
     def unseal(self) -> None:
         """Unfreeze the store, because the cluster resumes while this process is still running.
@@ -366,8 +368,8 @@ class Shutdown(Job):
             return
 
         # Wait until the space of removed entries is released, or live ones could be evicted for it.
-        if not self.store.packed.unreleased:
-            self.block_writer.make_way_for_files(now)
+        if not self.store.packed.leaves_to_release:
+            self.block_writer.shrink_log_for_other_data(now)
 
     def _close(self, now: float) -> None:
         """Close the disk store, saving its index and a clean-shutdown marker if possible."""
@@ -385,7 +387,7 @@ class Shutdown(Job):
         last_progress_at = self._deadline - self._grace_s
         stalled_s = now - last_progress_at
         index_write_s = len(clean_stop.index) / SLOWEST_BYTES_PER_S
-        timeout_s = max(SYNC_S, SERVICE_DEADLINE_S - stalled_s) + index_write_s
+        timeout_s = max(SYNC_ALLOWANCE_S, SERVICE_DEADLINE_S - stalled_s) + index_write_s
 
         make_request = partial(ColdClose, marker=clean_stop.marker, index=clean_stop.index)
         self.cold_queue.submit(make_request, on_closed, now, timeout_s)
@@ -402,7 +404,7 @@ class Shutdown(Job):
 
     def _count_entries_to_save(self) -> int:
         """Return how many entries a stop without any loss would save."""
-        removed_since_seal = self.store.left.total() - self._removed_before_seal
+        removed_since_seal = self.store.removed_counts.total() - self._removed_before_seal
         return self.store.held + removed_since_seal + self.startup.saved_entry_count
 
     def _report_closed(
@@ -1111,7 +1113,7 @@ class Startup(Job):
                 store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed_keys)})
             store.suspend(self._find_baselines(disk.snapshot, slots), header.changes_in_flight)
 
-        store.doubt(slots)
+        store.hide_until_checked(slots)
 
     def _find_baselines(self, snapshot: SlotSnapshot, slots: Sequence[int]) -> dict[int, Baseline]:
         """Return, by slot, the tier map version and commit up to which this disk is current.
@@ -1171,9 +1173,9 @@ class Startup(Job):
         is_ledger_missing = bool(header.ledger_commits) and not self._is_ledger_current(header)
 
         # Load the entries. If any are lost on the way, they could be from any slot.
-        removed_before = store.left.total()
+        removed_before = store.removed_counts.total()
         self.adopt(disk.opened, range(SLOTS), now)
-        if is_ledger_missing or store.left.total() > removed_before:
+        if is_ledger_missing or store.removed_counts.total() > removed_before:
             snapshot = replace(snapshot, incomplete=snapshot.slots)
 
         self._hide_until_checked(disk, [slot for slot in range(SLOTS) if slot not in valid_slots])
@@ -1191,7 +1193,7 @@ class Startup(Job):
         unreplicated = read_unreplicated(disk.opened.index, self.wall, now)
         self._resume_replication(snapshot, unreplicated, min_epochs=[0] * SLOTS)
         if is_ledger_missing:
-            store.completeness.note_unknown(valid_slots)
+            store.completeness.mark_rows_unknown(valid_slots)
 
     def _inherit_change_logs(self, disk: _OpenedDisk, owned_slots: frozenset[int]) -> None:
         """Continue the previous process's logs of changed keys, for the slots that we still own.
@@ -1335,13 +1337,13 @@ class Startup(Job):
         valid_slots = min_epoch_by_slot.keys()
 
         incomplete_replica_slots = snapshot.incomplete - snapshot.owned
-        store.completeness.note_known(valid_slots - incomplete_replica_slots)
+        store.completeness.mark_rows_known(valid_slots - incomplete_replica_slots)
         replica_state.resume(resumed_map, min_epoch_by_slot, snapshot.incomplete)
         self.peering.suspend()
 
         store.set_min_epochs(replica_state.min_epochs, replica_state.epoch)
         if not store.is_disk_readable:
-            store.completeness.lose(store.kept, COLD)
+            store.completeness.lose(store.kept_slots, COLD)
         self.receiver.use_min_epochs()
 
         self._resend_changes(unreplicated, new_incarnations)

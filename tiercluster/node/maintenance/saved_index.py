@@ -33,7 +33,16 @@ from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.tiermap import TierMap, decode_map, encode_map
 
 _LENGTH = struct.Struct("<Q")  # of a section
-_BLOCK_COLUMNS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
+_BLOCK_COLUMNS = (
+    "live",
+    "read",
+    "disk_bytes",
+    "unpacked_kib",
+    "counts",
+    "large",
+    "large_shares",
+    "versions",
+)
 _COLUMNS = *_BLOCK_COLUMNS, "run_numbers", "run_serials", "run_sizes"  # attributes of the log
 
 Unreplicated = list[Change]  # see `ReplicationSender.unreplicated`
@@ -190,7 +199,7 @@ class Header(NamedTuple):
 def plain_log(log: SlotHistory) -> Sequence[Any]:
     """Convert a slot's log of changed keys to plain tuples, to be saved in `Header.logs`."""
     departures = [astuple(departure) for departure in log.departures]
-    return log.slot, log.since, log.intervals, departures, log.lacks, log.is_partial
+    return log.slot, log.since, log.intervals, departures, log.was_owner_incomplete, log.is_partial
 
 
 class _LogTable(NamedTuple):
@@ -241,7 +250,7 @@ class DecodedIndex(NamedTuple):
 def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) -> bytes:
     """Serialize the index of the entries on disk at a clean stop, for the next process to load."""
     live_leaves = store.packed.index.leaves
-    dead_leaves = list(store.packed.unreleased)
+    dead_leaves = list(store.packed.leaves_to_release)
     for tombstone in store.clears:
         dead_leaves.extend(tombstone.cut)
 

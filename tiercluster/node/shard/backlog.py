@@ -90,7 +90,7 @@ class Backlog:
         self._bulk_bytes += size_bytes
         return True
 
-    def hold_if_clogged(self, identity: bytes, request: Request) -> bool:
+    def defer_if_client_is_behind(self, identity: bytes, request: Request) -> bool:
         """Defer a read whose client has too many unread answers, or refuse it if too many wait.
 
         Return False if the request is not such a read, and so is left to the caller.
@@ -137,7 +137,7 @@ class Backlog:
         request_id, request = self.bulk_requests.popitem(last=False)
         self._bulk_bytes -= _memory_of(request)
 
-        if not self.hold_if_clogged(request_id.identity, request):
+        if not self.defer_if_client_is_behind(request_id.identity, request):
             self._serve(request_id.identity, request, self._clock())
 
     def _serve_oldest_held_read(self, identity: bytes) -> bool:

@@ -96,7 +96,7 @@ from .subscribers import Subscribers
 STATS_PERIOD_S = 1.0
 TICK_S = 0.01  # between two ticks while the shard has work under way
 # The interval for expiring old state, which also applies while the shard is idle.
-TIDY_S = 0.25
+TIDY_INTERVAL_S = 0.25
 # The interval for other background work while a node with clients needs only brief ticks.
 FULL_TICK_S = 0.1
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
@@ -305,7 +305,7 @@ class ShardCore:
 
         is_tidy_due = now >= self._next_tidy_at
         if is_tidy_due:
-            self._next_tidy_at = now + TIDY_S
+            self._next_tidy_at = now + TIDY_INTERVAL_S
             self._requests.expire(now)
             self._subscribers.expire(now)
             self._pending_admin.expire(now)

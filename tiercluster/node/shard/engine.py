@@ -756,7 +756,7 @@ class ShardEngine:
         incomplete_slots = store.completeness.incomplete
         complete_slots = []
         if incomplete_slots or self.backfill.is_busy:
-            complete_slots = [slot for slot in store.kept if slot not in incomplete_slots]
+            complete_slots = [slot for slot in store.kept_slots if slot not in incomplete_slots]
 
         return (
             ("complete_slot_bytes", bytes_in_slots(store, complete_slots)),

@@ -354,7 +354,7 @@ class ShardLoop:
         """
         backlog = self._backlog
         may_have_slow_clients = self._unread_answers.size_bytes or backlog.held_reads
-        if may_have_slow_clients and backlog.hold_if_clogged(identity, request):
+        if may_have_slow_clients and backlog.defer_if_client_is_behind(identity, request):
             return True
         return is_out_of_time and backlog.queue_if_bulk(identity, request)
 

@@ -22,7 +22,7 @@ from math import inf
 from typing import NamedTuple
 
 from tiercluster.node.common.rates import RecentRate
-from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.node.store.entries.block_reads import PORTION_BYTES, PORTION_ENTRIES
 from tiercluster.node.store.progress import Progress
 from tiercluster.tiermap import TierMap
 
@@ -70,8 +70,8 @@ class Step(NamedTuple):
 def step_of(*, is_small: bool) -> Step:
     """Return the limits for one batch of background work. Small batches delay clients less."""
     if is_small:
-        return Step(min(SMALL_STEP_ENTRIES, PORTION), min(SMALL_STEP_BYTES, PORTION_BYTES))
-    return Step(PORTION, PORTION_BYTES)
+        return Step(min(SMALL_STEP_ENTRIES, PORTION_ENTRIES), min(SMALL_STEP_BYTES, PORTION_BYTES))
+    return Step(PORTION_ENTRIES, PORTION_BYTES)
 
 
 class BackgroundBudget:

@@ -165,12 +165,12 @@ class Losses(Job):
         """
         ledger = self.store.ledger_index
         slots = self._completeness.unaccounted.difference(ledger.restoring)
-        self._completeness.account_for(slots)
+        self._completeness.clear_unaccounted(slots)
         if not (slots and self._may_have_rows):
             return
 
         # These slots have moved away while this node's own disk was out of service.
-        slots_on_own_disk = slots.intersection(ledger.suspended) - set(self.store.kept)
+        slots_on_own_disk = slots.intersection(ledger.suspended) - set(self.store.kept_slots)
         if slots_on_own_disk:
             own_id = self.view.node
             self._absence_reports[own_id] = self._make_report(own_id, Whereabouts.AWAY)

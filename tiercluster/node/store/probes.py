@@ -22,7 +22,12 @@ from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.recovery_table import TRIPS_AT_ONCE, Strategy
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.entries.block_writer import trim
-from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdResult, Finish
+from tiercluster.node.store.entries.cold_queue import (
+    SYNC_ALLOWANCE_S,
+    ColdQueue,
+    ColdResult,
+    Finish,
+)
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.slow_disk import SlowDisk
@@ -98,7 +103,7 @@ class Probes:
         self.before_probe()
         command = partial(ColdProbe, commits=self.ledger_writer.commits_on_disk)
         on_result = partial(self._handle_cold_result, probe_id)
-        self.cold_queue.submit(command, on_result, now, self._deadline_s + SYNC_S)
+        self.cold_queue.submit(command, on_result, now, self._deadline_s + SYNC_ALLOWANCE_S)
 
     def _handle_cold_result(self, probe_id: int | None, outcome: ColdResult, now: float) -> None:
         """Finish a probe of the disk with the answer of the disk process."""

@@ -100,7 +100,7 @@ class Reclaimer(Job):
         yield from wait_until(lambda: self.parts.are_removed(dead_values))
 
         # Shrink the log of ordinary entries.
-        yield from wait_until(lambda: not store.packed.unreleased)
+        yield from wait_until(lambda: not store.packed.leaves_to_release)
         yield from self._compact_log()
 
         # Shrink the database of persistent entries.

@@ -33,9 +33,8 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.tiermap import AdminState, Member, NodeState, Tier, TierMap, has_working_disk
 
 SHORT_OUTAGE_S = 30.0
-MIN_OVERLOAD_RATIO = (
-    1.2  # times the slots per weight of a larger member; the ring itself varies by less
-)
+# Times the slots per weight of a larger member; the ring itself varies by less.
+MIN_OVERLOAD_RATIO = 1.2
 
 
 class SecondCopies:
@@ -119,7 +118,7 @@ class SecondCopies:
             """Return whether this usual holder can be relied on to keep the slot's values."""
             if node not in healthy or node not in future_holders[slot]:
                 return False
-            return healthy[node].weight >= me.weight or slot not in self.filled_first(node)
+            return healthy[node].weight >= me.weight or slot not in self.kept_by_larger_disk(node)
 
         degraded_groups = {
             group
@@ -137,7 +136,7 @@ class SecondCopies:
         """Return the members that have been away so briefly that they are expected back."""
         return {node for node, since in self._away_since.items() if now < since + SHORT_OUTAGE_S}
 
-    def filled_first(self, node: str) -> set[int]:
+    def kept_by_larger_disk(self, node: str) -> set[int]:
         """Return the slots in which this node's disk fills up before a larger replica's does.
 
         Weighting the ring cannot prevent that: beside one large disk, the small disks get all
@@ -180,7 +179,7 @@ class SecondCopies:
         # A copy that moves the value, instead of duplicating it, evicts as a write would.
         is_move = is_returning or self._view.map.copies == 1 or slot in self._moving_slots
         if is_move:
-            return Evicts.LESSER if slot in self.filled_first(node) else Evicts.ALWAYS
+            return Evicts.LESSER if slot in self.kept_by_larger_disk(node) else Evicts.ALWAYS
         if is_backfilling:
             return Evicts.LESSER
 

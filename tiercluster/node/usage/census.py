@@ -449,7 +449,7 @@ class _Count:
         store = self._store
         stored_parts = [record.part for record in value.parts if record.is_stored]
 
-        if stored_parts and value not in store.parts.ended and not store.is_out(COLD):
+        if stored_parts and value not in store.parts.ended and not store.is_out_of_service(COLD):
             owned_bytes = sum(
                 part.size_bytes for part in stored_parts if store.owned[slot_of_part(part)]
             )
@@ -586,7 +586,7 @@ class _Count:
             address = address_of(row_id)
 
         tier_index, _block_number, _block_bytes = self._store.locate(address)
-        if tier_index == GONE or self._store.is_out(tier_index):
+        if tier_index == GONE or self._store.is_out_of_service(tier_index):
             return None
         return address
 
@@ -652,11 +652,11 @@ class _Count:
         records: Fetched = {}
         finished_at: list[float] = []  # The callback appends the time when the reads have ended.
         reading = Reading(
-            wanted=locations,
+            locations=locations,
             fetched=records,
             then=finished_at.append,
             until=self._now + TIMEOUT_S,
-            heads=heads,
+            metadata_only=heads,
         )
         self._reads.start(reading, self._now)
 
@@ -667,7 +667,7 @@ class _Count:
 
 def _may_miss_entries(store: EntryStore, slots: Sequence[int]) -> bool:
     """Return whether a count of these slots would miss entries that are absent or unreadable."""
-    if store.is_loading or any(store.completeness.may_lack(slot) for slot in slots):
+    if store.is_loading or any(store.completeness.may_be_missing_entries(slot) for slot in slots):
         return True
 
     liveness = zip(TIER_INDEXES, store.tier_health.live, strict=True)

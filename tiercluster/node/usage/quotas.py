@@ -32,7 +32,12 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tier_index import COLD, HOT, WARM
-from tiercluster.node.store.entries.accounts import ENTRY_BYTES, SLACK_SHARE, SPARED_SHARE, Account
+from tiercluster.node.store.entries.accounts import (
+    ENTRY_BYTES,
+    SLACK_DIVISOR,
+    SPARED_SHARE,
+    Account,
+)
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.retention import pinned_for
 from tiercluster.node.store.entries.walk import END, Listing, Walk
@@ -127,7 +132,7 @@ class Quotas(Job):
                 self._rounds.pop(account, None)
 
         # A member without slots may still be asked to store a part of a large value for another.
-        slot_count = len(self._store.kept)
+        slot_count = len(self._store.kept_slots)
         slot_share = slot_count / SLOTS if slot_count else 1
         part_factor = self._compute_part_factor(slot_share)
 
@@ -360,7 +365,7 @@ class Quotas(Job):
             lower_areas = [areas.packed, areas.shared]
             fixed_bytes = areas.persistent.size_bytes
 
-        target_bytes = room_bytes * (1 - 1 / SLACK_SHARE)
+        target_bytes = room_bytes * (1 - 1 / SLACK_DIVISOR)
         yield from _evict(account, areas.hot, lower_areas, target_bytes, fixed_bytes)
 
     def _charge_shared_entries(self) -> Iterator[None]:
@@ -373,7 +378,13 @@ class Quotas(Job):
         for prefix in SHARED:
             position = 0
             while position != END:
-                page = Listing(prefix, self._store.kept, position, heads=False, most=LISTED_KEYS)
+                page = Listing(
+                    prefix,
+                    self._store.kept_slots,
+                    position,
+                    metadata_only=False,
+                    max_entries=LISTED_KEYS,
+                )
                 finished_at: list[float] = []  # The callback appends the time when it has read.
                 self._walk.read(page, finished_at.append, self._now)
 
@@ -574,7 +585,7 @@ class _Entries:
         large_value_bytes = store.parts.bytes_by_namespace[account.name]
         max_entry_bytes = account.max_entry_bytes(large_value_bytes)
         self._is_full = account.entry_bytes + account.written_bytes > max_entry_bytes
-        self._room_bytes = max(max_entry_bytes, 0) * (1 - 1 / SLACK_SHARE)
+        self._room_bytes = max(max_entry_bytes, 0) * (1 - 1 / SLACK_DIVISOR)
 
         self._is_hot_counted = False
         self._expired_bytes = 0.0
@@ -701,7 +712,7 @@ class _Entries:
         If the namespace is at its limit, also decrement the counters, so that the entries can age.
         """
         accounts = self._store.accounts
-        read_counts = self._store.hot.policy.freq
+        read_counts = self._store.hot.policy.read_counts
         used_at = accounts.used_at
 
         for position in positions:

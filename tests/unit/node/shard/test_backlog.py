@@ -61,10 +61,10 @@ def test_above_the_limit_a_bulk_request_is_not_deferred(
 def test_reads_wait_while_their_connection_is_clogged() -> None:
     served, clogged = list[int](), {b"a"}
     waiting = backlog_of(served, clogged)
-    assert waiting.hold_if_clogged(b"a", get(1, 1))
+    assert waiting.defer_if_client_is_behind(b"a", get(1, 1))
     assert waiting.queue_if_bulk(b"a", get(2))
-    assert not waiting.hold_if_clogged(b"a", store(3, 1))
-    assert not waiting.hold_if_clogged(b"b", get(4, 1))
+    assert not waiting.defer_if_client_is_behind(b"a", store(3, 1))
+    assert not waiting.defer_if_client_is_behind(b"b", get(4, 1))
     waiting.serve_some()
     assert served == []
     clogged.clear()
@@ -79,5 +79,5 @@ def test_above_the_limit_reads_of_a_clogged_connection_are_refused(
     monkeypatch.setattr(memory_budget, "MAX_DELAYED_READ_BYTES", 1000)
     served: list[int] = []
     waiting = backlog_of(served, {b"a"})
-    assert all(waiting.hold_if_clogged(b"a", get(rid, 1)) for rid in (1, 2, 3))
+    assert all(waiting.defer_if_client_is_behind(b"a", get(rid, 1)) for rid in (1, 2, 3))
     assert served == [-2, -3]

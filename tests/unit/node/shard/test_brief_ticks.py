@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.store.ledger.world import Node
-from tiercluster.node.shard.core import FULL_TICK_S, TICK_S, TIDY_S
+from tiercluster.node.shard.core import FULL_TICK_S, TICK_S, TIDY_INTERVAL_S
 
 
 @pytest.mark.parametrize(("has_clients", "whole_ticks"), [(True, 1), (False, 12)])
@@ -16,7 +16,7 @@ def test_a_repair_beside_clients_runs_the_other_timers_rarely(
     has_clients: bool, whole_ticks: int
 ) -> None:
     world = CoreWorld()
-    world.pass_by(TIDY_S)
+    world.pass_by(TIDY_INTERVAL_S)
     engine = world.core.engine
     engine.receiver.use_map(world.now)  # it is busy until its next tick
     assert engine.receiver.is_busy
@@ -34,7 +34,7 @@ def test_rows_that_wait_for_their_commit_run_the_other_timers_rarely() -> None:
         for number in range(round(3 * FULL_TICK_S / TICK_S)):
             node.set(number, b"value")
             node.pass_by(TICK_S)
-    assert tick.call_count <= 3 + 2  # by FULL_TICK_S, and by TIDY_S
+    assert tick.call_count <= 3 + 2  # by FULL_TICK_S, and by TIDY_INTERVAL_S
     assert node.count("ledger_commits") == 2
 
 

@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.peers.replication.stream import MAX_BYTES, QUERY_S
-from tiercluster.node.shard.core import TICK_S, TIDY_S
+from tiercluster.node.shard.core import TICK_S, TIDY_INTERVAL_S
 from tiercluster.node.shard.events import TurnBegan, TurnEnded
 from tiercluster.tiermap import Health, Tier
 
@@ -175,7 +175,7 @@ def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
     engine = world.core.engine
     for owner, slots in engine.replica_state.slots_to_backfill_by_owner().items():
         engine.replica_state.note_backfilled(owner, tuple(slots))
-    world.pass_by(TIDY_S)
+    world.pass_by(TIDY_INTERVAL_S)
     world.granted()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     world.flush()

@@ -16,7 +16,7 @@ from tiercluster.node.store.background import (
     BackgroundBudget,
     end_of_rest,
 )
-from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.node.store.entries.block_reads import PORTION_BYTES, PORTION_ENTRIES
 
 TICKS_PER_S = 64
 SECONDS = 40
@@ -57,7 +57,7 @@ def test_steps_are_small_from_the_first_request_until_the_node_is_idle_again() -
     assert throttle.step(0.0) == (SMALL_STEP_ENTRIES, SMALL_STEP_BYTES)
     assert throttle.spend_for_peer(0.0, 0.0) > 0
     idle_at = LOAD_S + QUIET_S
-    assert throttle.step(idle_at) == (PORTION, PORTION_BYTES)
+    assert throttle.step(idle_at) == (PORTION_ENTRIES, PORTION_BYTES)
     assert throttle.spend_for_peer(1000.0, idle_at) == 0
     assert throttle.allows(idle_at)
 

@@ -118,7 +118,7 @@ def test_an_eviction_is_a_loss_if_copies_have_caused_it(
     if room_for == "too many copies":
         monkeypatch.setattr(missing, "MAX_MISSING", 1)
     alone = make(1, 1, MiB)
-    age_s = missing.BLAME_S if room_for == "old copies" else 0.0
+    age_s = missing.COPY_ATTRIBUTION_S if room_for == "old copies" else 0.0
     store(alone).missing.note_copy(1 if room_for == "mostly writes" else MiB, alone.now - age_s)
     keys = [f"k{number}" for number in range(MiB * 5 // 4 // size)]
     for key in keys:

@@ -17,7 +17,7 @@ def test_the_estimate_covers_hot_and_packed_entries(monkeypatch: pytest.MonkeyPa
     cluster.fill(map(key, range(200)), 10_000)
     store = cluster["n1"].shard.store
     assert 50 < store.packed.index.count < 150
-    estimate = slot_sizes.bytes_in_slots(store, store.kept)
+    estimate = slot_sizes.bytes_in_slots(store, store.kept_slots)
     assert estimate == pytest.approx(200 * 10_000, rel=0.2)
 
 
@@ -27,6 +27,6 @@ def test_small_entries_count_as_the_bytes_that_are_copied(monkeypatch: pytest.Mo
     keys = [*map(key, range(100))]
     cluster.fill(keys, 50)
     store = cluster["n1"].shard.store
-    estimate = slot_sizes.bytes_in_slots(store, store.kept)
+    estimate = slot_sizes.bytes_in_slots(store, store.kept_slots)
     entries = [store.directory.get(name, slot_of(name)) for name in keys]
     assert estimate == sum(len(entry.key + entry.value) for entry in entries if entry)

@@ -292,7 +292,7 @@ class Backfill(Job):
             origin=None,
             until=now + _READ_TIMEOUT_S,
             max_bytes=limits.size_bytes,
-            doubts_absence=True,
+            asks_replicas_if_absent=True,
             is_background=True,
         )
         job.is_busy = True
@@ -349,9 +349,11 @@ class Backfill(Job):
         slots_without_replicas = [
             slot for slot in incomplete_slots if not self.replica_reads.exist(slot)
         ]
-        self._completeness.complete_alone(slots_without_replicas)
+        self._completeness.complete_without_source(slots_without_replicas)
 
-        slots_to_fetch = set(incomplete_slots).intersection(self._completeness.due(now))
+        slots_to_fetch = set(incomplete_slots).intersection(
+            self._completeness.slots_to_backfill(now)
+        )
         if slots_to_fetch:
             self.begin(_SELF, tuple(slots_to_fetch), self._completeness.loss_number)
 
@@ -372,7 +374,7 @@ class Backfill(Job):
                 first=job.position,
                 then=partial(self._on_keys_listed, job, {}),
                 now=now,
-                most=limits.entries,
+                max_entries=limits.entries,
             )
         elif check is None or not check.slots.issuperset(job.page_slots):
             on_offer = partial(self._on_versions_offered, job)
@@ -399,11 +401,11 @@ class Backfill(Job):
             prefix=b"",
             slots=job.page_slots,
             first=job.position,
-            heads=False,
-            most=limits.entries,
-            gives_up=self.skips_failed_tiers(now),
+            metadata_only=False,
+            max_entries=limits.entries,
+            may_skip_failed_tiers=self.skips_failed_tiers(now),
             until=check.end,
-            most_bytes=limits.size_bytes,
+            max_bytes=limits.size_bytes,
             skips=check.shared_addresses,
         )
         self.walk.keys(listing, partial(self._on_keys_listed, job, listing.fetched), now)
@@ -473,7 +475,7 @@ class Backfill(Job):
             until=now + _READ_TIMEOUT_S,
             max_bytes=self._step_limits(job, now).size_bytes,
             fetched=prefetched,
-            shows_out=True,
+            reports_out_of_service=True,
             is_background=True,
         )
         self.lookup.run(query, now)

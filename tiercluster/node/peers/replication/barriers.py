@@ -109,7 +109,7 @@ class Barriers:
 
         # The barrier waits for change logs, so it delays the keys that those logs may list.
         return any(
-            slot in barrier.slots and self._change_log.may_name(key, slot)
+            slot in barrier.slots and self._change_log.may_have_changed(key, slot)
             for key, slot in zip(keys, slots_of(keys), strict=True)
         )
 

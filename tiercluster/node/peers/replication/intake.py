@@ -236,7 +236,7 @@ class Intake:
             return False
 
         large_value_bytes = self._store.parts.bytes_by_namespace[account.name]
-        return not account.spares_more(bytes_in(worth), large_value_bytes)
+        return not account.has_room_for_valuable(bytes_in(worth), large_value_bytes)
 
     def consider(
         self,

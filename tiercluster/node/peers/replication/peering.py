@@ -155,7 +155,7 @@ class Peering(Job):
         store = self._store
         if not store.ledger_index.is_used:
             return
-        hidden_slots = store.hidden_by(self._state.min_epochs)
+        hidden_slots = store.slots_hidden_by(self._state.min_epochs)
         if not hidden_slots:
             return
 
@@ -295,7 +295,7 @@ class Peering(Job):
             return
 
         log = self._logs.setdefault(
-            slot, SlotLog(previous_start, previous_start, lacks=is_copy_new)
+            slot, SlotLog(previous_start, previous_start, was_owner_incomplete=is_copy_new)
         )
         departed = _departed_holders(old_holders, new_holders, change.continuing)
         last_commits = {node: self._sender.contact.commits.get(node, 0) for node in departed}
@@ -306,7 +306,7 @@ class Peering(Job):
         if self._is_incomplete_owner(slot) or not change.without_disk.isdisjoint(
             old_owner_and_departed
         ):
-            log.note_lack()
+            log.note_owner_incomplete()
 
         may_have_missed_changes = is_copy_new and not change.is_direct
         if may_have_missed_changes or self._recovers_from_replica(slot, change.old):
@@ -328,7 +328,9 @@ class Peering(Job):
 
     def _is_incomplete_owner(self, slot: int) -> bool:
         """Return whether this node owns the slot, and may lack some of its entries."""
-        return bool(self._store.owned[slot]) and self._store.completeness.may_lack(slot)
+        return bool(self._store.owned[slot]) and self._store.completeness.may_be_missing_entries(
+            slot
+        )
 
     def _recovers_from_replica(self, slot: int, old: TierMap) -> bool:
         """Return whether the slot is to be recovered from a replica that survived a crash intact.
@@ -382,7 +384,7 @@ class Peering(Job):
         ]
         slots_with_first_loss = [slot for slot in logged_slots if not self._logs[slot].lacks]
         for slot in slots_with_first_loss:
-            self._logs[slot].note_lack()
+            self._logs[slot].note_owner_incomplete()
 
         return slots_with_first_loss
 
@@ -432,9 +434,11 @@ class Peering(Job):
         for slot in slots:
             log = self._logs[slot]
             suspension = ledger.suspended.get(slot)
-            if suspension and (log.lacks or may_have_last_copies):
+            if suspension and (log.was_owner_incomplete or may_have_last_copies):
                 missed_changes = log.missed_by(self._view.node, suspension.baseline)
-                ledger.decide_on_suspended_rows(slot, missed_changes, are_needed=log.lacks)
+                ledger.decide_on_suspended_rows(
+                    slot, missed_changes, are_needed=log.was_owner_incomplete
+                )
 
 
 def _holders_in(tier_map: TierMap) -> Choices:

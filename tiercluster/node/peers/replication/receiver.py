@@ -57,7 +57,7 @@ from tiercluster.node.store.changes import (
     read_idempotency_key,
     sets_in,
 )
-from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import integer_of
@@ -217,7 +217,9 @@ class ReplicationReceiver(Job):
         self._unchecked_deadline = min(self._unchecked_deadline, now + UNCHECKED_TIMEOUT_S)
         is_overdue = now > self._unchecked_deadline
 
-        slots_not_held = {slot for slot in store.unchecked if store.min_epochs[slot] == NOBODYS}
+        slots_not_held = {
+            slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT
+        }
         slots_to_keep = self._reserve_slots_for_later(slots_not_held, is_overdue=is_overdue)
         store.forget_packed(slots_not_held - slots_to_keep)
 

@@ -221,7 +221,9 @@ class Reconciler(Job):
         )
 
     def use_map(self) -> None:
-        self.store.completeness.use_larger_disks(self.second_copies.filled_first(self.view.node))
+        self.store.completeness.set_kept_by_larger_disk(
+            self.second_copies.kept_by_larger_disk(self.view.node)
+        )
         self._offers.use_holders(self.replica_state.regular_holders)
 
     def tick(self, now: float) -> None:
@@ -372,7 +374,7 @@ class Reconciler(Job):
             if is_joining or slot in self.second_copies.extra_slots:
                 self.store.completeness.note_partly_stored((slot,))
                 others_must_keep.append((key, slot))
-            elif slot in self.second_copies.filled_first(self.view.node):
+            elif slot in self.second_copies.kept_by_larger_disk(self.view.node):
                 # Another holder of the slot has a larger disk.
                 self.store.completeness.note_partly_stored((slot,))
                 others_may_evict.append((key, slot))
@@ -393,12 +395,12 @@ class Reconciler(Job):
         each eviction would be too late: a read can miss a value before its eviction is reported.
         """
         store = self.store
-        slots_with_larger_disk = self.second_copies.filled_first(self.view.node)
+        slots_with_larger_disk = self.second_copies.kept_by_larger_disk(self.view.node)
         unmarked_slots = slots_with_larger_disk.difference(store.completeness.partly_stored)
 
-        has_been_full = self.intake.declined or store.left["evicted"]
+        has_been_full = self.intake.declined or store.removed_counts["evicted"]
         if unmarked_slots and has_been_full:
-            store.completeness.note_partly_stored(unmarked_slots.intersection(store.kept))
+            store.completeness.note_partly_stored(unmarked_slots.intersection(store.kept_slots))
 
     def _report_too_large(self) -> None:
         """Tell the other holders to keep the values that are too large for this node's ledger."""
@@ -433,7 +435,7 @@ class Reconciler(Job):
             # it is unused, so an evicted token is worth the least.
             band = band_in(ledger.worths.get(row_id))
             evicted_band = 0 if is_token(key) else band
-            should_evict = self.store.budget.follows(
+            should_evict = self.store.budget.should_also_evict(
                 evicted_band, evicted.limit_bytes, evicted.is_short
             )
 
@@ -453,7 +455,7 @@ class Reconciler(Job):
     def _evict(self, key: bytes, slot: int) -> None:
         """Remove a value that another holder has evicted; an owner makes its replicas follow."""
         self.store.forget(key, slot)
-        self.store.left["evicted"] += 1
+        self.store.removed_counts["evicted"] += 1
         if self.store.owned[slot]:
             self.sender.evict(slot, key)
 
@@ -820,7 +822,7 @@ class _Offers:
         fetched = Fetched()
         finish_times: list[float] = []  # gets its only item when the read has finished
         reading = Reading(
-            locations, fetched, finish_times.append, self._now + TIMEOUT_S, heads=True
+            locations, fetched, finish_times.append, self._now + TIMEOUT_S, metadata_only=True
         )
         self.block_reads.start(reading, self._now)
 

@@ -179,9 +179,9 @@ class ReplicaReads:
         """Ask one replica for these keys. ``on_reply`` gets None if sending fails or times out."""
         request = ReplicaGet(
             keys=tuple(keys),
-            heads=query.heads,
-            is_backfill=query.shows_out,
-            must_be_sure=query.shows_out and query.doubts_absence,
+            heads=query.metadata_only,
+            is_backfill=query.reports_out_of_service,
+            must_be_sure=query.reports_out_of_service and query.asks_replicas_if_absent,
             step_bytes=query.max_bytes if query.is_background else 0,
         )
         time_left_s = query.until - now
@@ -254,7 +254,7 @@ class ReplicaReads:
         first: int,
         then: Listed,
         now: float,
-        most: int = 0,
+        max_entries: int = 0,
     ) -> None:
         """List one page of the replicas' keys, for a scan or a backfill.
 
@@ -264,7 +264,7 @@ class ReplicaReads:
             first: The position at which the page begins.
             then: Called with the keys and the next position, or None if the page must be retried.
             now: Monotonic seconds.
-            most: The page size for each replica; 0 for the default.
+            max_entries: The page size for each replica; 0 for the default.
         """
         if not self.sender.slots_awaiting_logs().isdisjoint(slots):
             then(None, now)  # A replica may be about to restore more keys from its disk.
@@ -290,7 +290,7 @@ class ReplicaReads:
         for node, node_slots in slots_by_node.items():
             first_slot, first_hash = split_position(first)
             request = ReplicaKeys(
-                prefix, tuple(node_slots), slot=first_slot, key_hash=first_hash, most=most
+                prefix, tuple(node_slots), slot=first_slot, key_hash=first_hash, most=max_entries
             )
             if not self.peers.send(
                 node, Kind.REPLICA_KEYS, request, b"", on_reply, now, min_timeout_s=TIMEOUT_S
@@ -478,9 +478,9 @@ class ReplicaAnswers:
             act=on_lookup_done,
             origin=origin,
             until=now + TIMEOUT_S / 2,
-            heads=request.heads and not any(is_divergent),
+            metadata_only=request.heads and not any(is_divergent),
             max_bytes=max_bytes,
-            shows_out=request.must_be_sure
+            reports_out_of_service=request.must_be_sure
             or (request.is_backfill and not self.skips_failed_tiers(now)),
         )
         return self.lookup.run(query, now)
@@ -536,8 +536,8 @@ class ReplicaAnswers:
             prefix=request.prefix,
             slots=slots,
             first=join_position(request.slot, request.key_hash),
-            most=min(request.most, PAGE) if request.most else PAGE,
-            gives_up=not is_backfill or self.skips_failed_tiers(now),
+            max_entries=min(request.most, PAGE) if request.most else PAGE,
+            may_skip_failed_tiers=not is_backfill or self.skips_failed_tiers(now),
         )
         self.walk.keys(listing, on_listed, now)
         return None
@@ -551,7 +551,7 @@ class ReplicaAnswers:
         next_slot, next_hash = split_page_end(end)
         return ReplicaPage(
             keys=tuple(keys),
-            lacking=tuple(slot for slot in slots if self.completeness.lacks_for_good(slot)),
+            lacking=tuple(slot for slot in slots if self.completeness.has_permanent_loss(slot)),
             slot=next_slot,
             key_hash=next_hash,
             whole=tuple(slot for slot in slots if slot not in self.completeness.incomplete),

@@ -39,7 +39,7 @@ from tiercluster.cluster.protocol.routing import (
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.common.tier_index import DIVERGENT
 from tiercluster.node.store.entries.completeness import Completeness
-from tiercluster.node.store.entries.entry_store import NOBODYS
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT
 from tiercluster.tiermap import Member, TierMap
 
 RETRY_PERIOD_S = PRIOR_S + 2.0  # older calls are no longer retried
@@ -127,7 +127,8 @@ class ReplicaState:
       extra replicas (see `visits`).
     - ``states``: by slot, its `CopyState`.
     - ``epoch``: the current epoch, which only rises.
-    - ``min_epochs``: by slot, the epoch below which entries are invisible; NOBODYS if it is not
+    - ``min_epochs``: by slot, the epoch below which entries are invisible; EPOCH_NOT_KEPT if it is
+    not
       kept.
     - ``since``: by slot, the epoch of its last event other than RELEASED. A write that was seen in
       an earlier epoch may no longer be in the copy.
@@ -147,7 +148,7 @@ class ReplicaState:
         self.table: Choices = ((),) * SLOTS
         self.regular_holders: Choices = self.table
         self.holders_changed_in = 0  # of the map that last changed the table
-        self.min_epochs = [NOBODYS] * SLOTS
+        self.min_epochs = [EPOCH_NOT_KEPT] * SLOTS
         self.states = [CopyState.NEVER_KEPT] * SLOTS
         self.epoch = 1
         self._completeness = completeness or Completeness()
@@ -171,7 +172,7 @@ class ReplicaState:
     @property
     def held_slot_count(self) -> int:
         """The number of slots that this node owns or replicates, complete or not."""
-        return SLOTS - self.min_epochs.count(NOBODYS)
+        return SLOTS - self.min_epochs.count(EPOCH_NOT_KEPT)
 
     def owner_of(self, slot: int) -> str:
         """Return the id of the slot's owner, or "" if it has none."""
@@ -181,7 +182,7 @@ class ReplicaState:
     def slots_to_backfill_by_owner(self, now: float = math.inf) -> dict[str, list[int]]:
         """Return the incomplete slots whose backfill should be requested now, by their owner."""
         slots_by_owner: dict[str, list[int]] = {}
-        for slot in self._completeness.due(now):
+        for slot in self._completeness.slots_to_backfill(now):
             slots_by_owner.setdefault(self.owner_of(slot), []).append(slot)
         slots_by_owner.pop(self._node, None)
         return slots_by_owner
@@ -239,7 +240,7 @@ class ReplicaState:
             member.incarnation for member in new.up
         }
         if departed:
-            self._completeness.doubt_expected()
+            self._completeness.treat_expected_as_lost()
 
         old_table = self.table
         self._use_holders(new, me.visits)
@@ -278,7 +279,7 @@ class ReplicaState:
         """Take each slot's holders from a map. ``visits`` are the slots that this node visits."""
         self.table = holders_and_guests(tier_map)
         self.regular_holders = holders(tier_map)
-        self._completeness.use_visits(
+        self._completeness.set_guest_slots(
             slot for slot in visits if self._node not in self.regular_holders[slot]
         )
 
@@ -310,14 +311,14 @@ class ReplicaState:
                 self._forget_writes(slot, CopyEvent.RESUMED)
 
         held_slots = {
-            slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != NOBODYS
+            slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != EPOCH_NOT_KEPT
         }
         complete_slots = saved.keys() - incomplete
         self._completeness.lose(held_slots - complete_slots)
 
     def count_lost(self, slots: Iterable[int]) -> None:
         """Add these slots to ``slots_lost``, because no node can supply their missing entries."""
-        self.slots_lost += self._completeness.write_off(slots)
+        self.slots_lost += self._completeness.record_unrecoverable(slots)
 
     def note_lost_on_all_replicas(self, slots: Iterable[int]) -> None:
         """Handle slots whose replicas have all reported that they have permanently lost entries.
@@ -333,7 +334,7 @@ class ReplicaState:
             # holder is only a guest: a returning member that is handing its values over.
             slots = [slot for slot in slots if self.table[slot] == self.regular_holders[slot]]
 
-        self.count_lost(slot for slot in slots if self._completeness.lacks_for_good(slot))
+        self.count_lost(slot for slot in slots if self._completeness.has_permanent_loss(slot))
 
     def _find_lost_slots(self, old_table: Choices, old: TierMap, *, has_gap: bool) -> list[int]:
         """Return the slots that are incomplete here, and whose other copies are all gone.
@@ -387,7 +388,7 @@ class ReplicaState:
 
         was_owner = old_holders[0] == self._node
         may_have_missed_writes = has_gap and not was_owner
-        return may_have_missed_writes or self._completeness.may_lack(slot)
+        return may_have_missed_writes or self._completeness.may_be_missing_entries(slot)
 
     def _drop_all(self) -> bool:
         """Stop storing all slots, and return whether this process stored any until now."""
@@ -399,7 +400,7 @@ class ReplicaState:
         self._use_holders(TierMap(), visits=())
 
         self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
-        self.min_epochs = [NOBODYS] * SLOTS
+        self.min_epochs = [EPOCH_NOT_KEPT] * SLOTS
         self._completeness.release(range(SLOTS))
         return True
 
@@ -528,7 +529,7 @@ class ReplicaState:
         """Stop storing a slot: hide its local entries, and stop requesting missing ones."""
         if self.states[slot] in _KEPT_STATES:
             self.states[slot] = next_state(self.states[slot], CopyEvent.RELEASED)
-            self.min_epochs[slot] = NOBODYS
+            self.min_epochs[slot] = EPOCH_NOT_KEPT
             self._completeness.release((slot,))
 
     def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
@@ -570,9 +571,9 @@ class ReplicaState:
         self._forget_writes(slot, event)
         self.reset_slots.add(slot)
 
-        self._completeness.note_unknown((slot,))
+        self._completeness.mark_rows_unknown((slot,))
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
-            self._completeness.complete_alone((slot,))
+            self._completeness.complete_without_source((slot,))
         else:
             self._completeness.lose((slot,))
 
@@ -717,9 +718,8 @@ class DeduplicationWindow:
         self.since = [math.inf] * SLOTS
         self._table: Choices = ((),) * SLOTS
         self._owner_changed_at = [-math.inf] * SLOTS  # by slot
-        self._unheard_slots: dict[str, list[int]] | None = (
-            None  # see `unheard_slots_by_owner`; None if stale
-        )
+        # See `unheard_slots_by_owner`; None if stale.
+        self._unheard_slots: dict[str, list[int]] | None = None
         # Since when only the present owner can serve.
         self._sole_owner_since = [math.inf] * SLOTS
         # Since when only the previous owner could serve, and this node had its stream.

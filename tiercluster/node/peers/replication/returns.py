@@ -40,7 +40,8 @@ class Returns(Job):
     """Tells other nodes when entries that could not be copied to them are readable again.
 
     The copying (backfill) skips entries in a failed tier, and notes their slots in
-    `Completeness.passed_over`. The notices go out once all tiers with entries are back in service.
+    `Completeness.with_unshared_entries`. The notices go out once all tiers with entries are back in
+    service.
     """
 
     def __init__(
@@ -63,11 +64,11 @@ class Returns(Job):
     @property
     def has_skipped_entries(self) -> bool:
         """Whether slots could move to a node that lacks some of their entries."""
-        return bool(self._completeness.passed_over or self._skipped_in_rebalance)
+        return bool(self._completeness.with_unshared_entries or self._skipped_in_rebalance)
 
     def use_map(self) -> set[int]:
         """Return the slots that may have moved away without their rows, for `visits`."""
-        moved = self._skipped_in_rebalance.difference(self._store.kept)
+        moved = self._skipped_in_rebalance.difference(self._store.kept_slots)
         if not self._view.map.old_ring:
             self._skipped_in_rebalance.clear()
         return moved | self._count_unreadable_as_lost()
@@ -80,33 +81,33 @@ class Returns(Job):
             can hand them over once its disk is back.
         """
         store = self._store
-        skipped_slots = self._completeness.passed_over
+        skipped_slots = self._completeness.with_unshared_entries
         if not skipped_slots or not store.has_entries_out:
             return set()
 
-        moved_slots = set(skipped_slots).difference(store.kept)
-        self._completeness.end_passed_over(moved_slots)
+        moved_slots = set(skipped_slots).difference(store.kept_slots)
+        self._completeness.clear_unshared_entries(moved_slots)
         self._state.count_lost(moved_slots)
 
         is_serving = self._view.me in self._view.map.serving
         recoverable_slots = moved_slots if is_serving else set()
-        store.left["unreadable"] += _count_entries(store.packed.index, moved_slots)
-        store.left["unreadable"] += _count_entries(
+        store.removed_counts["unreadable"] += _count_entries(store.packed.index, moved_slots)
+        store.removed_counts["unreadable"] += _count_entries(
             store.ledger_index.index, moved_slots - recoverable_slots
         )
         return recoverable_slots
 
     def tick(self, now: float) -> None:
         """Notice when skipped entries have become readable, and tell the other holders."""
-        skipped_slots = self._completeness.passed_over
+        skipped_slots = self._completeness.with_unshared_entries
         if skipped_slots:
             is_rebalancing = bool(self._view.map.old_ring)
             if is_rebalancing and self._store.has_entries_out:
                 self._skipped_in_rebalance |= skipped_slots
 
             if self._can_announce:
-                self._slots_to_announce |= skipped_slots.intersection(self._store.kept)
-                self._completeness.end_passed_over(tuple(skipped_slots))
+                self._slots_to_announce |= skipped_slots.intersection(self._store.kept_slots)
+                self._completeness.clear_unshared_entries(tuple(skipped_slots))
 
         if self._slots_to_announce and now >= self._next_notice_at and self._state.incarnation:
             self._next_notice_at = now + NOTICE_INTERVAL_S

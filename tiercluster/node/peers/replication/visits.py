@@ -93,7 +93,7 @@ class Visits(Job):
         completeness = self.store.completeness
         previous_owners = self._owner_by_guest_slot
         self._owner_by_guest_slot = {
-            slot: self.replica_state.owner_of(slot) for slot in completeness.visited
+            slot: self.replica_state.owner_of(slot) for slot in completeness.guest_slots
         }
         self._questions = None
 
@@ -101,7 +101,9 @@ class Visits(Job):
         for slot, _owner in with_new_owner:
             self.slots_to_share.add(slot)
             if slot not in self.store.ledger_index.suspended:
-                completeness.pass_over((slot,))  # This makes `Returns` notify the new owner.
+                completeness.note_unshared_entries(
+                    (slot,)
+                )  # This makes `Returns` notify the new owner.
 
     def tick(self, now: float) -> None:
         """Ask the next holder whether it has fetched the values that this node returned with.
@@ -120,7 +122,10 @@ class Visits(Job):
             return
 
         # The values must first be restored here, and the holders must have been told of them.
-        unfinished_slots = (*store.ledger_index.restoring, *store.completeness.passed_over)
+        unfinished_slots = (
+            *store.ledger_index.restoring,
+            *store.completeness.with_unshared_entries,
+        )
         are_values_available = visited_slots.isdisjoint(unfinished_slots)
         if not are_values_available or not self.returns.are_notices_acknowledged(visited_slots):
             self._questions = None
@@ -147,7 +152,7 @@ class Visits(Job):
         }
         slots_with_uncounted_losses = store.missing.slots.keys() - store.completeness.incomplete
 
-        store.completeness.use_visits(store.completeness.visited - unrestorable_slots)
+        store.completeness.set_guest_slots(store.completeness.guest_slots - unrestorable_slots)
         self.slots_to_share -= slots - unrestorable_slots - slots_with_uncounted_losses
 
     def _build_questions(self, slots: set[int]) -> _Questions:

@@ -15,7 +15,7 @@ from tiercluster.values.keys import scope_of
 
 ENTRY_BYTES = 64  # charged beside key and value: an entry's overhead in the index and on the disk
 MAX_SHARED_KEYS = 50_000  # of one account; then the oldest entry is evicted
-SLACK_SHARE = 16  # entries vary by 1 / SLACK_SHARE of a share, so that they go in batches
+SLACK_DIVISOR = 16  # entries vary by 1 / SLACK_DIVISOR of a share, so that they go in batches
 MIN_SLACK_BYTES = 2**18
 SPARED_SHARE = 1 - 1 / NEWCOMERS_SHARE  # of the room for entries is kept for valuable rows
 
@@ -53,7 +53,7 @@ class Account:
 
     @property
     def slack_bytes(self) -> int:
-        return max(self.share_bytes // SLACK_SHARE, MIN_SLACK_BYTES)
+        return max(self.share_bytes // SLACK_DIVISOR, MIN_SLACK_BYTES)
 
     def resize(self, sizes: tuple[int, int, float], now: float) -> bool:
         """Set the limit, this node's share and the part factor. Return whether any has changed."""
@@ -87,7 +87,7 @@ class Account:
         """Return the bytes left for ordinary entries while large values take ``part_bytes``."""
         return self.share_bytes - part_bytes / self.part_factor
 
-    def spares_more(self, size_bytes: int, part_bytes: float) -> bool:
+    def has_room_for_valuable(self, size_bytes: int, part_bytes: float) -> bool:
         """Return whether another costly entry of this size would be safe from quota eviction.
 
         Ordinary entries may use at least half of this node's share of the quota, however much the
@@ -95,7 +95,7 @@ class Account:
         eviction goes somewhat below the limit.
         """
         room_bytes = max(self.max_entry_bytes(part_bytes), self.share_bytes / 2)
-        protected_bytes = SPARED_SHARE * room_bytes * (1 - 1 / SLACK_SHARE)
+        protected_bytes = SPARED_SHARE * room_bytes * (1 - 1 / SLACK_DIVISOR)
         return self.valuable_bytes + size_bytes <= protected_bytes
 
     def max_part_bytes(self, value_bytes: int) -> float:
@@ -106,7 +106,7 @@ class Account:
         """
         share_bytes = self.share_bytes
         beside_value_bytes = max(
-            share_bytes - value_bytes / self.part_factor, share_bytes // SLACK_SHARE
+            share_bytes - value_bytes / self.part_factor, share_bytes // SLACK_DIVISOR
         )
         claimable_bytes = min(share_bytes // 2, beside_value_bytes)
         claimed_bytes = min(self.entry_bytes, claimable_bytes)

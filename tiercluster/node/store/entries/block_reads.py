@@ -22,7 +22,7 @@ from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Excerpts
 from .entry_store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 MAX_WAITING = 100_000  # entries with a pending read
-PORTION = 256  # entries that are read in one turn
+PORTION_ENTRIES = 256  # entries that are read in one turn
 PORTION_BYTES = 4 * 2**20  # the unpacked size of their blocks
 SMALL_PORTION_BYTES = 2**16  # in its place while memory is short; one entry may be larger
 
@@ -32,23 +32,23 @@ class Reading:
     """The state of one request's reads from packed blocks.
 
     Attributes:
-        wanted: The entries to read.
+        locations: The entries to read.
         fetched: Receives the results, by address.
         then: Called with the time when the reads have ended.
         until: No further portion starts after this time.
-        heads: Keep only the metadata of each value; see `head_of`.
+        metadata_only: Keep only the metadata of each value; see `head_of`.
         max_bytes: No further portion starts once the results are this large.
         is_urgent: The reads go ahead of others that wait for the disk.
     """
 
-    wanted: Sequence[NeedsFetch]
+    locations: Sequence[NeedsFetch]
     fetched: Fetched
     then: Callable[[float], None]
     until: float
-    heads: bool = False
+    metadata_only: bool = False
     max_bytes: int = MAX_DISK_READ_BYTES
     is_urgent: bool = False
-    begun: int = 0  # how many of the wanted entries have been requested
+    started_count: int = 0  # how many of the wanted entries have been requested
     waiting: int = 0  # how many of those still wait for the disk
     held_bytes: int = 0
     is_failed: bool = False
@@ -69,7 +69,8 @@ class BlockReads(Job):
         self._store = store
         self._queue = queue
         # The addresses that the disk is reading, each with the other requests that wait for the
-        # same batch. The tuple is indexed by `Reading.heads`, because reads of heads omit the
+        # same batch. The tuple is indexed by `Reading.metadata_only`, because reads of heads omit
+        # the
         # values.
         self._reads_in_flight: tuple[dict[int, _Readers], ...] = {}, {}
         self.ready: deque[Reading] = deque()  # the requests whose next portion waits for a turn
@@ -79,7 +80,7 @@ class BlockReads(Job):
 
     def start(self, reading: Reading, now: float) -> None:
         """Begin to read the wanted entries. ``reading.then`` may be called before this returns."""
-        self._waiting += len(reading.wanted)
+        self._waiting += len(reading.locations)
         if self._waiting > MAX_WAITING:
             self._finish(reading, now)
         else:
@@ -112,26 +113,30 @@ class BlockReads(Job):
         the disk is already reading them for another request.
         """
         store = self._store
-        reads_in_flight = self._reads_in_flight[reading.heads]
+        reads_in_flight = self._reads_in_flight[reading.metadata_only]
         batch: _Batch = {}
         requested_bytes = 0
         batch_bytes = 0
         # Even if memory is short, every request gets a first portion. That portion is then small,
         # because hundreds of requests may hold theirs while they wait for the disk.
-        portion_bytes = PORTION_BYTES if self._has_memory or reading.heads else SMALL_PORTION_BYTES
+        portion_bytes = (
+            PORTION_BYTES if self._has_memory or reading.metadata_only else SMALL_PORTION_BYTES
+        )
 
         reading.waiting += 1  # so that the request cannot finish before the loop has ended
-        for location in reading.wanted[reading.begun : reading.begun + PORTION]:
-            reading.begun += 1
+        for location in reading.locations[
+            reading.started_count : reading.started_count + PORTION_ENTRIES
+        ]:
+            reading.started_count += 1
             tier_index, serial, size_bytes = store.locate(location.address)
-            size_bytes = read_bytes(size_bytes, reading.heads)
+            size_bytes = read_bytes(size_bytes, reading.metadata_only)
             requested_bytes += size_bytes
 
-            if tier_index == GONE or store.is_out(tier_index):
+            if tier_index == GONE or store.is_out_of_service(tier_index):
                 reading.fetched[location.address] = None if tier_index == GONE else OUT
             elif not serial:  # the block is in memory
                 record = store.unpack(
-                    location.slot, location.address, tier_index, now, reading.heads
+                    location.slot, location.address, tier_index, now, reading.metadata_only
                 )
                 self._store_result(reading, location, record)
             elif location.address in reads_in_flight:
@@ -157,7 +162,7 @@ class BlockReads(Job):
         reading.waiting += len(batch)
         other_readers: _Readers = []
         addresses = [location.address for location in batch]
-        self._reads_in_flight[reading.heads].update(dict.fromkeys(addresses, other_readers))
+        self._reads_in_flight[reading.metadata_only].update(dict.fromkeys(addresses, other_readers))
 
         deliver = partial(self._handle_disk_result, reading, batch, other_readers)
         is_queued = self._queue.read(
@@ -167,7 +172,7 @@ class BlockReads(Job):
             now=now,
             until=reading.until,
             size_bytes=size_bytes,
-            heads=reading.heads,
+            metadata_only=reading.metadata_only,
             is_urgent=reading.is_urgent,
         )
         if not is_queued:
@@ -194,7 +199,7 @@ class BlockReads(Job):
             results = [FAILED] * len(batch)
 
         for location, result in zip(batch, results, strict=True):
-            del self._reads_in_flight[reading.heads][location.address]
+            del self._reads_in_flight[reading.metadata_only][location.address]
             self._store_result(reading, location, result)
             if result is None:  # the entry is damaged, or has been removed meanwhile
                 self._store.discard(location.slot, location.address)
@@ -210,7 +215,7 @@ class BlockReads(Job):
     ) -> None:
         """Add one entry's result to a request, and count the memory that its value takes."""
         if isinstance(result, Record) and result.value:
-            if reading.heads:
+            if reading.metadata_only:
                 result = result._replace(value=head_of(result.value, result.flags))
             reading.held_bytes += len(result.value)
             self._held_bytes += len(result.value)
@@ -231,9 +236,11 @@ class BlockReads(Job):
 
         has_room = reading.held_bytes < reading.max_bytes and self._has_memory
         is_finished = (
-            reading.begun == len(reading.wanted) or reading.is_failed or now >= reading.until
+            reading.started_count == len(reading.locations)
+            or reading.is_failed
+            or now >= reading.until
         )
-        if is_finished or not (has_room or reading.heads):
+        if is_finished or not (has_room or reading.metadata_only):
             self._finish(reading, now)
         elif may_continue:
             self._read_portion(reading, now)
@@ -242,13 +249,15 @@ class BlockReads(Job):
 
     def _finish(self, reading: Reading, now: float) -> None:
         """Finish a request: mark its unread entries as FAILED or LATER, and call its callback."""
-        unread_addresses = [location.address for location in reading.wanted[reading.begun :]]
+        unread_addresses = [
+            location.address for location in reading.locations[reading.started_count :]
+        ]
         unread_result = FAILED if reading.is_failed else LATER
         reading.fetched.update(dict.fromkeys(unread_addresses, unread_result))
         has_reached_own_limit = reading.held_bytes >= reading.max_bytes
         if unread_addresses and not has_reached_own_limit:
             self.shed += len(unread_addresses)
 
-        self._waiting -= len(reading.wanted)
+        self._waiting -= len(reading.locations)
         self._held_bytes -= reading.held_bytes
         reading.then(now)

@@ -15,14 +15,14 @@ from tiercluster.node.common.cold_messages import ColdTrim, ColdWritten
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.tables.log_table import HEADER_BYTES
-from tiercluster.node.store.tiers.cold import DUE_SHARE
+from tiercluster.node.store.tiers.cold import EVICTION_ZONE_DIVISOR
 from tiercluster.node.store.tiers.warm import Blocks
 
 from .cold_queue import ColdQueue, ColdResult, Finish
 from .entry_store import EntryStore
 
 MESSAGE_BYTES = 2**20  # one block may be larger
-PAUSE_S = 0.02  # after a failure
+RETRY_PAUSE_S = 0.02  # after a failure
 
 
 class _BlockToWrite(NamedTuple):
@@ -57,7 +57,7 @@ class BlockWriter(Job):
 
     @property
     def is_busy(self) -> bool:
-        return bool(self.blocks_under_way or self._packed.leaving.size_bytes)
+        return bool(self.blocks_under_way or self._packed.disk_bound.size_bytes)
 
     @property
     def _is_too_large(self) -> bool:
@@ -101,7 +101,7 @@ class BlockWriter(Job):
 
     def _choose_batch(self, excess_bytes: int) -> list[_BlockToWrite]:
         """Choose the blocks for one write: first the queued ones, then the warm tier's oldest."""
-        max_bytes = min(MESSAGE_BYTES, self._budget.log_room // DUE_SHARE)
+        max_bytes = min(MESSAGE_BYTES, self._budget.log_room // EVICTION_ZONE_DIVISOR)
         batch = []
         size_bytes = 0
         for block in chain(self._queued_blocks(), self._oldest_warm_blocks(excess_bytes)):
@@ -111,7 +111,7 @@ class BlockWriter(Job):
                 break
         return batch
 
-    def make_way_for_files(self, now: float) -> None:
+    def shrink_log_for_other_data(self, now: float) -> None:
         """Shrink the disk log if large values or persistent entries need its space.
 
         A write to the log would do that too, but none may come. Only the oldest segment file is
@@ -123,7 +123,7 @@ class BlockWriter(Job):
             # Asking for one byte less deletes exactly the oldest segment file.
             self._start_trim(max(self._budget.log_bytes - 1, 0), now)
 
-    def give_way(self, now: float) -> None:
+    def shrink_log_to_fit(self, now: float) -> None:
         """Shrink the log if the tier is too large for its file system, even while out of service.
 
         This does not wait for live entries to be moved, since there may be no space for them.
@@ -148,14 +148,14 @@ class BlockWriter(Job):
         def finish(answer: ColdResult, now: float) -> None:
             self._is_trimming = False
             if not isinstance(answer, ColdWritten):
-                self._pause_until = now + PAUSE_S
+                self._pause_until = now + RETRY_PAUSE_S
 
         self._is_trimming = True
         trim(self._store, self._queue, min(max_bytes, self._budget.log_bytes), now, finish)
 
     def _queued_blocks(self) -> Iterator[_BlockToWrite]:
         """Yield the blocks that bypass the warm tier and go straight to the disk."""
-        leaving = self._packed.leaving
+        leaving = self._packed.disk_bound
         leaving.seal()
         for number, block in leaving.by_number.items():
             yield _BlockToWrite(number, block.data, leaving)
@@ -187,7 +187,7 @@ class BlockWriter(Job):
         self.blocks_under_way = 0
         self._budget.note_write(0)
         if not isinstance(answer, ColdWritten):
-            self._pause_until = now + PAUSE_S
+            self._pause_until = now + RETRY_PAUSE_S
         if first_serial < self._log.oldest:
             return  # the store has been emptied since
 

@@ -33,8 +33,8 @@ class SlotLog:
         began: The version with which the current interval began.
         intervals: The changes of each interval, by its first version. Empty ones may be left out.
         departures: The holders that have left after ``since``, in order.
-        lacks: The slot's owner has been missing entries at some time, which an absent node may
-            have.
+        was_owner_incomplete: The slot's owner has been missing entries at some time, which an
+            absent node may have.
         is_partial: This log may omit older changes that another node's log still has.
     """
 
@@ -42,7 +42,7 @@ class SlotLog:
     began: int
     intervals: dict[int, ChangedKeys] = field(default_factory=dict)
     departures: tuple[Departure, ...] = ()
-    lacks: bool = False
+    was_owner_incomplete: bool = False
     is_partial: bool = False
 
     @property
@@ -58,24 +58,27 @@ class SlotLog:
         return self.intervals[self.began]
 
     def begin_interval(
-        self, version: int, left: Mapping[str, int], unsettled: ChangedKeys | None
+        self, version: int, departed_commits: Mapping[str, int], unconfirmed: ChangedKeys | None
     ) -> None:
         """Start a new interval, because the slot has changed its owner or lost a holder.
 
         Args:
             version: The map version with which the interval begins.
-            left: The holders that have left, each with the last ledger commit that it has reported.
-            unsettled: The changes that those holders may not have received.
+            departed_commits: The holders that have left, each with the last ledger commit that it
+                has reported.
+            unconfirmed: The changes that those holders may not have received.
         """
         self.began = version
-        self.departures += tuple(Departure(node, version, commit) for node, commit in left.items())
-        if unsettled:
-            self.current.update(unsettled)
+        self.departures += tuple(
+            Departure(node, version, commit) for node, commit in departed_commits.items()
+        )
+        if unconfirmed:
+            self.current.update(unconfirmed)
         self.trim()
 
-    def note_lack(self) -> None:
+    def note_owner_incomplete(self) -> None:
         """Record that the slot's owner is missing entries, which an absent node may have."""
-        self.lacks = True
+        self.was_owner_incomplete = True
 
     def trim(self) -> None:
         """Shrink this change log to its size limits.
@@ -142,20 +145,24 @@ class SlotLog:
         """Copy the log into a message."""
         intervals = tuple((began, *changes.plain) for began, changes in self.intervals.items())
         return SlotHistory(
-            slot, self.since, intervals, self.departures, self.lacks, self.is_partial
+            slot, self.since, intervals, self.departures, self.was_owner_incomplete, self.is_partial
         )
 
     def precede(self, saved: SlotHistory) -> None:
         """Prepend the changes saved at a clean shutdown, unless this log may omit older changes."""
         if not self.is_partial:
             departures = saved.departures + self.departures
-            self.follow(replace(saved, departures=departures, lacks=saved.lacks or self.lacks))
+            self.follow(
+                replace(
+                    saved, departures=departures, lacks=saved.lacks or self.was_owner_incomplete
+                )
+            )
 
     def follow(self, history: SlotHistory) -> None:
         """Merge the slot owner's change log into this one, keeping the keys recorded only here."""
         self.since = history.since
         self.departures = history.departures
-        self.lacks = history.lacks
+        self.was_owner_incomplete = history.lacks
         self.is_partial = history.is_partial
 
         for began, keys, prefixes in history.intervals:
@@ -198,7 +205,7 @@ class ChangeLog:
 
         for slot in self.slots.keys() & slots:
             log = self.slots[slot]
-            is_full = log.lacks and log.prefix_count >= MAX_PREFIXES
+            is_full = log.was_owner_incomplete and log.prefix_count >= MAX_PREFIXES
             if is_full and selector not in log.current.prefixes:
                 return False
         return True
@@ -211,7 +218,7 @@ class ChangeLog:
                 log.current.add_prefix(selector, version)
                 log.trim()
 
-    def may_name(self, key: bytes, slot: int) -> bool:
+    def may_have_changed(self, key: bytes, slot: int) -> bool:
         """Return whether the key is logged as changed, or the log is too incomplete to tell."""
         log = self.slots.get(slot)
         if log is None or log.is_partial:
@@ -222,7 +229,7 @@ class ChangeLog:
     def may_return(self, key: bytes, slot: int) -> bool:
         """Return whether a member that is away could bring back a value of this absent key."""
         log = self.slots.get(slot)
-        if log is None or not (log.lacks and log.is_recording):
+        if log is None or not (log.was_owner_incomplete and log.is_recording):
             return False
 
         changes = log.intervals.get(log.began)

@@ -121,14 +121,14 @@ class Clears:
         for tombstone in remaining:
             self.add(tombstone)
 
-    def repeated_by(self, tombstone: Tombstone) -> Iterator[Tombstone]:
+    def superseded_by(self, tombstone: Tombstone) -> Iterator[Tombstone]:
         """Yield the earlier, already scanned tombstones that hide nothing beyond this one."""
         for other in self.by_prefix[tombstone.prefix]:
             has_same_scope = other.selector == tombstone.selector and other.slots == tombstone.slots
             if has_same_scope and other.is_counted and other.version < tombstone.version:
                 yield other
 
-    def hiding(self, key: bytes, slot: int, version: int) -> Tombstone | None:
+    def tombstone_covering(self, key: bytes, slot: int, version: int) -> Tombstone | None:
         """Return the tombstone of a prefix delete that covers this version of the key, or None."""
         for length in self._prefix_lengths:
             for tombstone in self.by_prefix.get(key[:length], ()):

@@ -45,12 +45,13 @@ from tiercluster.node.failover.disk_activity import HUNG_S, DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
 
-WINDOW = 8  # read messages in flight
-WINDOW_BYTES = 8 * 2**20  # of all messages in flight
-BATCH = 64  # entries per read message
+MAX_READS_IN_FLIGHT = 8  # read messages in flight
+MAX_BYTES_IN_FLIGHT = 8 * 2**20  # of all messages in flight
+MAX_BATCH_ENTRIES = 64  # entries per read message
 BATCH_BYTES = 2**20  # per read message; a single block may be larger
 MAX_WAITING = 2**17  # blocks or entries that wait to be read
-SYNC_S = 2.0  # for a command that waits for a sync, on top of the deadline of an operation
+# For a command that waits for a sync, on top of the deadline of an operation.
+SYNC_ALLOWANCE_S = 2.0
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
 TRANSFER_S = 3600.0  # for a command that may take long whatever the disk does, and delays no answer
 BEHIND_S = 0.03  # a disk is behind while any other command is older than this
@@ -106,7 +107,7 @@ class _QueuedRead:
     asked_at: float
     patience_s: float
     size_bytes: int
-    heads: bool
+    metadata_only: bool
 
     def is_out_of_patience(self, silent_s: float, now: float) -> bool:
         """Return whether to give this read up, after the disk has been silent for so long."""
@@ -157,7 +158,7 @@ class ColdQueue(Job):
         now: float,
         until: float,
         size_bytes: int = 0,
-        heads: bool = False,
+        metadata_only: bool = False,
         is_urgent: bool = False,
     ) -> bool:
         """Queue a read of one entry from each of some blocks.
@@ -170,7 +171,7 @@ class ColdQueue(Job):
             until: The read fails if the disk is silent for as long as from now until then, and for
                 SILENT_S at least. At most SILENT_S of that silence may lie before now.
             size_bytes: The total size of the blocks.
-            heads: Only the entries' metadata is needed.
+            metadata_only: Only the entries' metadata is needed.
             is_urgent: Put it at the head of the queue.
 
         Returns:
@@ -183,7 +184,9 @@ class ColdQueue(Job):
         self.waiting += len(numbers)
         patience_s = max(until - now, SILENT_S)
         # Hot path: this runs for every read from the disk, and positional arguments are faster.
-        queued_read = _QueuedRead(numbers, ordinals, deliver, now, patience_s, size_bytes, heads)
+        queued_read = _QueuedRead(
+            numbers, ordinals, deliver, now, patience_s, size_bytes, metadata_only
+        )
         if is_urgent:
             self._queued_reads.appendleft(queued_read)
         else:
@@ -288,9 +291,9 @@ class ColdQueue(Job):
         """Send queued reads to the disk process in batches, up to the limit on reads in flight."""
         while self._queued_reads and not self.are_reads_paused:
             reads_in_flight = self._reads_in_flight
-            if reads_in_flight >= WINDOW:
+            if reads_in_flight >= MAX_READS_IN_FLIGHT:
                 return
-            if reads_in_flight and self._bytes_in_flight >= WINDOW_BYTES:
+            if reads_in_flight and self._bytes_in_flight >= MAX_BYTES_IN_FLIGHT:
                 return
             self._send_next_batch(now)
 
@@ -305,7 +308,10 @@ class ColdQueue(Job):
 
         while queue and size_bytes < BATCH_BYTES:
             next_read = queue[0]
-            if next_read.heads != first_read.heads or len(numbers) + len(next_read.numbers) > BATCH:
+            if (
+                next_read.metadata_only != first_read.metadata_only
+                or len(numbers) + len(next_read.numbers) > MAX_BATCH_ENTRIES
+            ):
                 break
             batch.append(queue.popleft())
             numbers += next_read.numbers
@@ -317,7 +323,9 @@ class ColdQueue(Job):
             partial(_deliver_batch, batch), now, inf, _CommandKind.READ, size_bytes
         )
         self._in_flight[request_id].reads = batch
-        self.outbox.cold(ColdRead(request_id, tuple(numbers), tuple(ordinals), first_read.heads))
+        self.outbox.cold(
+            ColdRead(request_id, tuple(numbers), tuple(ordinals), first_read.metadata_only)
+        )
 
     # --- how the disk is doing --------------------------------------------------------------------
 
@@ -482,7 +490,7 @@ class ColdQueue(Job):
             age_s = now - sent.sent_at
             patience_s = sent.patience_s
             if is_out_of_service and patience_s == inf:
-                patience_s = SYNC_S
+                patience_s = SYNC_ALLOWANCE_S
             if age_s < patience_s:
                 continue
 

@@ -31,17 +31,19 @@ class Completeness:
         partly_stored: The slots that lack an entry for which the disk is too small, with the number
             of that loss. They count as complete, so that no backfill or handover waits for the
             entry. But another holder may have it, so a miss there still asks the replicas.
-        passed_over: The slots in which *other* holders may lack entries without knowing it, because
-            they were backfilled while this node's tier with those entries was out.
-        filled_first: The slots in which a node with a larger disk keeps what this node evicts.
-        visited: The slots that this node holds only until others have fetched its persistent
+        with_unshared_entries: The slots in which *other* holders may lack entries without knowing
+            it, because they were backfilled while this node's tier with those entries was out.
+        kept_by_larger_disk: The slots in which a node with a larger disk keeps what this node
+            evicts.
+        guest_slots: The slots that this node holds only until others have fetched its persistent
             values, and for which it wants no backfill.
-        known: The slots of which this node has all persistent entries, or knows which it lacks.
+        with_known_rows: The slots of which this node has all persistent entries, or knows which it
+            lacks.
         unaccounted: The other slots for which no source was found, until `Losses` reports them.
     """
 
     def __init__(self) -> None:
-        self.known: set[int] = set()
+        self.with_known_rows: set[int] = set()
         self.unaccounted: set[int] = set()
 
         # For each tier, the number of each slot's newest loss.
@@ -54,10 +56,10 @@ class Completeness:
         self.postponed: dict[int, float] = {}
         self.backfillable: dict[int, int] = {}
         self.partly_stored: dict[int, int] = {}
-        self.passed_over: set[int] = set()
-        self.filled_first: set[int] = set()
-        self.visited: set[int] = set()
-        self._written_off: set[int] = set()
+        self.with_unshared_entries: set[int] = set()
+        self.kept_by_larger_disk: set[int] = set()
+        self.guest_slots: set[int] = set()
+        self._unrecoverable: set[int] = set()
         self.loss_number = 0
 
     def lose(self, slots: Iterable[int], tier_index: TierIndex = GONE) -> None:
@@ -78,7 +80,7 @@ class Completeness:
         """
         self.lose(slots, EXPECTED)
 
-    def doubt_expected(self) -> None:
+    def treat_expected_as_lost(self) -> None:
         """Treat the entries that this node still expects from other nodes (`expect`) as lost.
 
         Call this when a node has left, because it may have been their source.
@@ -106,7 +108,7 @@ class Completeness:
         self.loss_number += 1
         self.partly_stored |= dict.fromkeys(slots, self.loss_number)
 
-    def may_lack(self, slot: int) -> bool:
+    def may_be_missing_entries(self, slot: int) -> bool:
         """Return whether another holder may have entries of the slot that this node is missing."""
         return slot in self.incomplete or slot in self.partly_stored
 
@@ -141,7 +143,7 @@ class Completeness:
 
         if not is_kept:
             self.lose(affected_slots)
-        self._written_off &= self.incomplete
+        self._unrecoverable &= self.incomplete
 
     def complete(self, slots: Iterable[int], loss_number: int | None = None) -> None:
         """Mark slots as complete, unless they have lost entries since their backfill began.
@@ -152,18 +154,18 @@ class Completeness:
         slots = set(slots)
         previously_incomplete = self.incomplete & slots
         self._forget_losses(slots, loss_number)
-        self.known.update(previously_incomplete - self.incomplete)
+        self.with_known_rows.update(previously_incomplete - self.incomplete)
 
-    def complete_alone(self, slots: Collection[int]) -> None:
+    def complete_without_source(self, slots: Collection[int]) -> None:
         """Mark slots as complete, because no other node has entries to copy into them."""
-        self.unaccounted |= set(slots) - self.known
+        self.unaccounted |= set(slots) - self.with_known_rows
         self._forget_losses(set(slots), None)
-        self.known.update(slots)
+        self.with_known_rows.update(slots)
 
     def release(self, slots: Collection[int]) -> None:
         """Stop tracking losses in slots that this node no longer holds."""
         self._forget_losses(set(slots), None)
-        self.known.difference_update(slots)
+        self.with_known_rows.difference_update(slots)
 
     def _forget_losses(self, slots: set[int], loss_number: int | None) -> None:
         """Forget these slots' losses up to ``loss_number``, or all their losses if it is None."""
@@ -183,39 +185,39 @@ class Completeness:
             if newest_loss <= repaired_up_to:
                 self.incomplete.remove(slot)
                 self.postponed.pop(slot, None)
-                self._written_off.discard(slot)
+                self._unrecoverable.discard(slot)
                 for losses in self._losses.values():
                     losses.pop(slot, None)
 
             if min(newest_loss, self.backfillable.get(slot, 0)) <= repaired_up_to:
                 self.backfillable.pop(slot, None)
 
-    def lacks_for_good(self, slot: int) -> bool:
+    def has_permanent_loss(self, slot: int) -> bool:
         """Return whether the slot may be missing entries that only another holder can restore."""
         return slot in self._losses[GONE]
 
-    def write_off(self, slots: Iterable[int]) -> int:
+    def record_unrecoverable(self, slots: Iterable[int]) -> int:
         """Record that no other node has the entries that these slots are missing.
 
         Returns:
             The number of newly lost slots. A slot counts only once until it is complete again.
         """
         slots = set(slots)
-        self.unaccounted |= slots - self.known
+        self.unaccounted |= slots - self.with_known_rows
 
-        newly_lost = slots - self._written_off
-        self._written_off |= newly_lost & self.incomplete
+        newly_lost = slots - self._unrecoverable
+        self._unrecoverable |= newly_lost & self.incomplete
         return len(newly_lost)
 
-    def due(self, now: float) -> list[int]:
+    def slots_to_backfill(self, now: float) -> list[int]:
         """Return the sorted slots whose missing entries should be fetched from peers now."""
-        backfillable_slots = self.backfillable.keys() - self.visited
+        backfillable_slots = self.backfillable.keys() - self.guest_slots
         if backfillable_slots:
             return sorted(backfillable_slots)
 
         # When nothing else is left, retry the slots whose delay has ended.
         retryable_slots = {slot for slot in self.incomplete if self.postponed.get(slot, now) <= now}
-        return sorted(retryable_slots - self.visited)
+        return sorted(retryable_slots - self.guest_slots)
 
     def forget_partly_stored(self) -> None:
         """Stop asking for the entries of partly stored slots, as the cluster has no replicas."""
@@ -223,36 +225,36 @@ class Completeness:
 
     # --- what is known of lost rows ---------------------------------------------------------------
 
-    def note_known(self, slots: Iterable[int]) -> None:
+    def mark_rows_known(self, slots: Iterable[int]) -> None:
         """Record that these slots' persistent entries were adopted or restored from the disk."""
-        self.known.update(slots)
+        self.with_known_rows.update(slots)
 
-    def note_unknown(self, slots: Iterable[int]) -> None:
+    def mark_rows_unknown(self, slots: Iterable[int]) -> None:
         """Record that these slots may be missing persistent entries that this node cannot name."""
-        self.known.difference_update(slots)
+        self.with_known_rows.difference_update(slots)
 
     def note_unaccounted(self, slots: Iterable[int]) -> None:
         """Record that no member is left from which these slots could be filled."""
         self.unaccounted.update(slots)
 
-    def account_for(self, slots: Iterable[int]) -> None:
+    def clear_unaccounted(self, slots: Iterable[int]) -> None:
         """Record that these slots have been restored, or reported as lost."""
         self.unaccounted.difference_update(slots)
 
     # --- the other holders ------------------------------------------------------------------------
 
-    def pass_over(self, slots: Iterable[int]) -> None:
+    def note_unshared_entries(self, slots: Iterable[int]) -> None:
         """Record that this node has entries of these slots which other holders were never sent."""
-        self.passed_over.update(slots)
+        self.with_unshared_entries.update(slots)
 
-    def end_passed_over(self, slots: Iterable[int]) -> None:
+    def clear_unshared_entries(self, slots: Iterable[int]) -> None:
         """Record that the other holders are being told of those entries, or the slots have left."""
-        self.passed_over.difference_update(slots)
+        self.with_unshared_entries.difference_update(slots)
 
-    def use_visits(self, slots: Iterable[int]) -> None:
+    def set_guest_slots(self, slots: Iterable[int]) -> None:
         """Set the slots that this node holds only until others have fetched its values."""
-        self.visited = set(slots)
+        self.guest_slots = set(slots)
 
-    def use_larger_disks(self, slots: set[int]) -> None:
+    def set_kept_by_larger_disk(self, slots: set[int]) -> None:
         """Set the slots in which another holder has a larger disk."""
-        self.filled_first = slots
+        self.kept_by_larger_disk = slots

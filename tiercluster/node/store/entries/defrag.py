@@ -19,10 +19,10 @@ from tiercluster.node.store.tiers.hot import CROWDED_KEYS
 
 from .entry_store import EntryStore
 
-SMALL = 512 - sys.getsizeof(b"")  # the longest bytes in a pool
-LARGE = 2**16  # from here on, the holes beside a value are nearly all whole pages
-HELD_BYTES = 2**19  # of originals: the C library hands out the last freed places first
-STEP_KEYS = 16  # between two yields
+MAX_POOLED_BYTES = 512 - sys.getsizeof(b"")  # the longest bytes in a pool
+MIN_UNCOPIED_BYTES = 2**16  # from here on, the holes beside a value are nearly all whole pages
+MAX_RETAINED_BYTES = 2**19  # of originals: the C library hands out the last freed places first
+KEYS_PER_STEP = 16  # between two yields
 
 
 def defragment(store: EntryStore) -> Iterator[None]:
@@ -37,9 +37,9 @@ def defragment(store: EntryStore) -> Iterator[None]:
     for slot in range(SLOTS):
         keys = list(positions_by_slot[slot])
         while keys:
-            for key in keys[-STEP_KEYS:]:
+            for key in keys[-KEYS_PER_STEP:]:
                 _reallocate_entry(store, key, slot, copier)
-            del keys[-STEP_KEYS:]
+            del keys[-KEYS_PER_STEP:]
             yield
 
         # Neither a dict nor an array becomes smaller when its items leave one by one.
@@ -79,13 +79,13 @@ class _Copier:
     def copy(self, original: bytes) -> bytes:
         """Return an equal object at a new address, or the same object if it is large."""
         size_bytes = len(original)
-        if size_bytes >= LARGE:
+        if size_bytes >= MIN_UNCOPIED_BYTES:
             return original
 
         # Keep the original alive for a while. The C library reuses the most recently freed memory
         # first, so the next copy would otherwise land where this original was.
-        if size_bytes > SMALL:
-            if self._original_bytes > HELD_BYTES:
+        if size_bytes > MAX_POOLED_BYTES:
+            if self._original_bytes > MAX_RETAINED_BYTES:
                 self._originals = []
                 self._original_bytes = 0
             self._originals.append(original)

@@ -29,7 +29,7 @@ from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import UNCHECKED, Entry
-from tiercluster.node.store.tiers.eviction import MAX_FREQ
+from tiercluster.node.store.tiers.eviction import MAX_READ_COUNT
 from tiercluster.node.store.tiers.hot import HotTier
 from tiercluster.operations.ranking import LAST
 from tiercluster.tiermap import Loss, TierMap
@@ -58,12 +58,12 @@ _new = tuple.__new__  # half the time of a named tuple's own constructor
 
 Keys = list[tuple[bytes, int]]  # with their slots
 
-NOBODYS = 1 << 40  # minimum epoch of a slot that is not kept: it hides all entries
+EPOCH_NOT_KEPT = 1 << 40  # minimum epoch of a slot that is not kept: it hides all entries
 # A version is (ring version << VERSION_SHIFT) + counter: a trillion writes per ring, in 63 bits.
 VERSION_SHIFT = 40
 
-NO_ROOM_S = 30.0  # how long a slot's backfill is delayed after no tier had room for an entry
-SHRUNK_S = 30.0  # the same, if a disk has evicted them because its file system was full
+NO_ROOM_DELAY_S = 30.0  # how long a slot's backfill is delayed after no tier had room for an entry
+SHRUNK_DISK_DELAY_S = 30.0  # the same, if a disk has evicted them because its file system was full
 
 
 class Found(NamedTuple):
@@ -116,12 +116,12 @@ class EntryStore(Job):
         budget: The room on the disk, which ``log``, ``ledger_index`` and ``parts`` share.
         epoch: A counter that rises whenever this node may have missed writes. New entries carry it.
         min_epochs: For each slot, the epoch below which entries are invisible (`replica_state`).
-        kept: The slots whose entries this node keeps.
+        kept_slots: The slots whose entries this node keeps.
         owned: 1 for each slot that this node owns, otherwise 0.
         version: New entries get versions above this number.
         unchecked: The slots with possibly outdated entries, which stay hidden until the slot's
             owner validates them. In any other slot such entries are removed.
-        left: Counts the entries that were evicted or lost, by REASONS.
+        removed_counts: Counts the entries that were evicted or lost, by REASONS.
         unpacked_bytes: Measures the work of reads from blocks in memory.
         is_sealed: The entries are frozen, to be saved for the next process.
         is_redundant: By the map, whatever is on a node or disk that is out has another copy.
@@ -142,7 +142,7 @@ class EntryStore(Job):
         self.warm = self.packed.warm
         self.directory = Directory(self.hot, self.ledger_index)
         self.min_epochs: list[int] = [0] * SLOTS
-        self.kept: list[int] = []
+        self.kept_slots: list[int] = []
         self.epoch = 0
         self.owned = bytes((1,)) * SLOTS
         self.version = 0
@@ -154,13 +154,12 @@ class EntryStore(Job):
         self.change_log = ChangeLog(self.hashes)
         self.accounts = Accounts(self.forget)
         self.completeness = Completeness()
-        self.left = Counter(dict.fromkeys(REASONS, 0))
+        self.removed_counts = Counter(dict.fromkeys(REASONS, 0))
         self.unpacked_bytes = 0
         self.is_sealed = False
         self.is_redundant = False
-        self._was_short = (
-            False  # at the last `_track_disk_shortage`, which acts when a shortage ends
-        )
+        # At the last `_track_disk_shortage`, which acts when a shortage ends.
+        self._was_short = False
         self._live = [NOT_LIVE] * 3
         self._generations = [0] * 3  # by tier index; see `watch_tiers`
         tier_health.watch_trips(self.watch_tiers)  # or its slots would seem complete until a tick
@@ -224,7 +223,7 @@ class EntryStore(Job):
 
     def is_cleared(self, key: bytes, slot: int, version: int) -> bool:
         """Return whether a prefix delete hides this version of the key."""
-        return bool(self.clears.count and self.clears.hiding(key, slot, version))
+        return bool(self.clears.count and self.clears.tombstone_covering(key, slot, version))
 
     def expired_before(self, slot: int, now: float) -> float:
         """Return the time by which a slot's entries must have expired in order to be removed.
@@ -245,7 +244,7 @@ class EntryStore(Job):
             `find`: a key that is not visible in hot, or any key while a fault is injected.
         """
         hot = self.hot
-        read_counts = hot.policy.freq
+        read_counts = hot.policy.read_counts
         all_flags = hot.flags
         all_values = hot.values
         if hot.faults.is_on:
@@ -257,7 +256,7 @@ class EntryStore(Job):
         flags = []
         values = []
         for position in positions:
-            if read_counts[position] < MAX_FREQ and position:
+            if read_counts[position] < MAX_READ_COUNT and position:
                 read_counts[position] += 1
             values.append(all_values[position])
             flags.append(all_flags[position])
@@ -272,7 +271,7 @@ class EntryStore(Job):
             self._hot_breaker.record_success(now)
         return sizes, flags, values
 
-    def is_out(self, tier_index: TierIndex) -> bool:
+    def is_out_of_service(self, tier_index: TierIndex) -> bool:
         """Return whether a tier is out of service, so that its entries cannot be read."""
         return self.tier_health.live[tier_index] == NOT_LIVE
 
@@ -283,7 +282,7 @@ class EntryStore(Job):
     @property
     def holds_slots(self) -> bool:
         """Whether the store keeps any slots, and is not sealed for a stop."""
-        return bool(self.kept) and not self.is_sealed
+        return bool(self.kept_slots) and not self.is_sealed
 
     @property
     def is_disk_writable(self) -> bool:
@@ -389,7 +388,7 @@ class EntryStore(Job):
 
     def _result_for_missing_key(self, slot: int) -> Unknown | None:
         """Return LACKING if a replica may have a key that is not here, and otherwise None."""
-        return LACKING if self.completeness.may_lack(slot) else None
+        return LACKING if self.completeness.may_be_missing_entries(slot) else None
 
     def _find_in_hot(self, entry: Entry, slot: int, now: float) -> LookupResult:
         """Read an entry of the hot tier. Report a failed read, and discard a corrupt entry."""
@@ -457,17 +456,22 @@ class EntryStore(Job):
         current_address, _ = self.packed.index.find(key, slot) or (0, None)
         return current_address == address
 
-    def mark(self, address: int) -> bool:
+    def mark_as_read(self, address: int) -> bool:
         """Record a read of the entry. Return True if it was read before, or may have been."""
         # Rows count their own reads: `LedgerTable.note_hits`.
-        return address < 0 or self.packed.mark(address)
+        return address < 0 or self.packed.mark_as_read(address)
 
     def unpack(
-        self, slot: int, address: int, tier_index: TierIndex, now: float, heads: bool = False
+        self,
+        slot: int,
+        address: int,
+        tier_index: TierIndex,
+        now: float,
+        metadata_only: bool = False,
     ) -> Record | Unknown | None:
         """Read a live entry from its block in memory, and report the result to the tier's health.
 
-        With ``heads`` only the metadata is needed, so the value may be left out.
+        With ``metadata_only`` only the metadata is needed, so the value may be left out.
 
         Returns:
             The entry, FAILED if the read failed, or None if the entry is corrupt and was discarded.
@@ -475,8 +479,8 @@ class EntryStore(Job):
         if address < 0:  # a persistent entry that is waiting to be written to the ledger
             return self.ledger_index.pending_record(address)
 
-        source = self.warm if tier_index == WARM else self.packed.leaving
-        record = source.read(address, heads)
+        source = self.warm if tier_index == WARM else self.packed.disk_bound
+        record = source.read(address, metadata_only)
         if not isinstance(record, Failure):
             if tier_index == WARM:
                 self.tier_health.succeeded(WARM, now)
@@ -533,7 +537,7 @@ class EntryStore(Job):
         index_entry = self.packed.index.find(key, slot)
         if index_entry is not None:
             address, _ = index_entry
-            self.packed.mark(address)
+            self.packed.mark_as_read(address)
 
     def count(self, tier_index: TierIndex) -> int:
         """Return the number of entries in a tier."""
@@ -599,19 +603,21 @@ class EntryStore(Job):
         may be outdated.
 
         Args:
-            min_epochs: By slot. NOBODYS for a slot that this node does not keep.
+            min_epochs: By slot. EPOCH_NOT_KEPT for a slot that this node does not keep.
             epoch: The epoch for entries that are stored from now on.
         """
         if self.is_sealed:
             return
 
-        newly_hidden_slots = self.hidden_by(min_epochs)
+        newly_hidden_slots = self.slots_hidden_by(min_epochs)
         self.min_epochs = list(min_epochs)
         self.epoch = epoch
-        self.kept = [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS]
-        self.doubt(newly_hidden_slots)
+        self.kept_slots = [
+            slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != EPOCH_NOT_KEPT
+        ]
+        self.hide_until_checked(newly_hidden_slots)
 
-    def hidden_by(self, min_epochs: Sequence[int]) -> list[int]:
+    def slots_hidden_by(self, min_epochs: Sequence[int]) -> list[int]:
         """Return the slots whose entries `set_min_epochs` would hide as possibly outdated.
 
         These are the slots whose number in ``min_epochs`` is above their current minimum.
@@ -621,10 +627,10 @@ class EntryStore(Job):
         current = self.min_epochs
         return [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > current[slot]]
 
-    def doubt(self, slots: Sequence[int]) -> None:
+    def hide_until_checked(self, slots: Sequence[int]) -> None:
         """Hide these slots' entries in the lower tiers, until their owners validate them."""
         for slot in self.packed.index.leaves.keys() & slots:
-            self.packed.index.doubt(slot)
+            self.packed.index.hide_until_checked(slot)
             self.unchecked.add(slot)
 
         unsuspended_slots = set(slots) - self.ledger_index.suspended.keys()
@@ -637,8 +643,8 @@ class EntryStore(Job):
     ) -> None:
         """Hide these slots' persistent entries, so that unchanged ones can be restored later.
 
-        Call this before `doubt`. By slot, ``baselines`` says up to when the entries are current,
-        and ``unsettled`` names keys that must not be restored.
+        Call this before `hide_until_checked`. By slot, ``baselines`` says up to when the entries
+        are current, and ``unsettled`` names keys that must not be restored.
         """
         for slot, baseline in baselines.items():
             changed_keys = ChangedKeys()
@@ -793,7 +799,7 @@ class EntryStore(Job):
         self.ledger_index.hide_as_unchecked(self.ledger_index.suspended.keys() & slots)
         self.unchecked.difference_update(slots)
 
-    def clean(self, key: bytes, slot: int, now: float) -> bool:
+    def remove_if_invalid(self, key: bytes, slot: int, now: float) -> bool:
         """Remove the key's hot-tier entry if it is expired or invalid. Return whether it was."""
         if not self.is_garbage(key, slot, now):
             return False
@@ -801,7 +807,7 @@ class EntryStore(Job):
         (position,) = self.current_positions((key,), (slot,), now, self.tier_health.live[HOT])
         if position:
             # The entry is otherwise valid, so only a prefix delete can have ended it.
-            tombstone = self.clears.hiding(key, slot, self.hot.versions[position])
+            tombstone = self.clears.tombstone_covering(key, slot, self.hot.versions[position])
             if tombstone:
                 tombstone.note_removed(key)
                 self.forget(key, slot)
@@ -820,8 +826,8 @@ class EntryStore(Job):
             count: The number of entries. With 0 nothing happens.
         """
         if count:
-            affected_slots = self.kept if slots is None else slots
-            self.left[reason] += count
+            affected_slots = self.kept_slots if slots is None else slots
+            self.removed_counts[reason] += count
             self.completeness.lose(affected_slots)
 
     def note_missing(self, value: LargeValue, cause: Loss) -> None:
@@ -838,13 +844,13 @@ class EntryStore(Job):
         if not count:
             return
 
-        slots = self.kept if slots is None else slots
+        slots = self.kept_slots if slots is None else slots
         if self.budget.is_shrunk or not self.tier_health.tiers[COLD].is_readable:
-            self.left["tier_lost"] += count
-            self.completeness.postpone(slots, now + SHRUNK_S)
+            self.removed_counts["tier_lost"] += count
+            self.completeness.postpone(slots, now + SHRUNK_DISK_DELAY_S)
             return
 
-        self.left["evicted"] += count
+        self.removed_counts["evicted"] += count
         if self.budget.is_short:
             self.completeness.note_partly_stored(slots)
 
@@ -864,16 +870,16 @@ class EntryStore(Job):
         has_shortage_ended = self._was_short and not self.budget.is_short
         self._was_short = self.budget.is_short
         if has_shortage_ended and self.completeness.partly_stored:
-            self.completeness.lose(self.completeness.partly_stored.keys() & self.kept)
+            self.completeness.lose(self.completeness.partly_stored.keys() & self.kept_slots)
 
     def drop(self, slot: int, now: float) -> None:
         """Record that no tier could store an entry, and delay refetching it from other nodes."""
-        self.left["dropped"] += 1
-        self.completeness.postpone((slot,), now + NO_ROOM_S)
+        self.removed_counts["dropped"] += 1
+        self.completeness.postpone((slot,), now + NO_ROOM_DELAY_S)
 
     def drop_oversized(self, slot: int) -> None:
         """Record that an entry is too large for this node, so that no backfill waits for it."""
-        self.left["dropped_too_large"] += 1
+        self.removed_counts["dropped_too_large"] += 1
         self.completeness.note_partly_stored((slot,))
 
     def discard(self, slot: int, address: int) -> None:
@@ -883,10 +889,10 @@ class EntryStore(Job):
             was_alive = self.packed.release(address)
             self.lose((slot,), "unreadable", count=1 if was_alive else 0)
         elif self.ledger_index.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
-            self.left["evicted"] += self.ledger_index.discard(slot, address)
+            self.removed_counts["evicted"] += self.ledger_index.discard(slot, address)
             # The read that found the row missing is answered before the ledger reports the
             # eviction. So mark the slot now, if a node with a larger disk may still have the entry.
-            if slot in self.completeness.filled_first:
+            if slot in self.completeness.kept_by_larger_disk:
                 self.completeness.note_partly_stored((slot,))
         else:
             self.discard_damaged(slot, address, ALL_KEY_HASHES)
@@ -901,9 +907,9 @@ class EntryStore(Job):
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
-        self.completeness.note_unknown(slots)
+        self.completeness.mark_rows_unknown(slots)
         self.ledger_index.hide_as_unchecked(slots)
-        self.lose(set(slots).intersection(self.kept), "unreadable", len(slots))
+        self.lose(set(slots).intersection(self.kept_slots), "unreadable", len(slots))
 
     def tick(self, now: float) -> None:
         self.watch_tiers()
@@ -939,7 +945,7 @@ class EntryStore(Job):
                 self.completeness.end_outage(tier_index, is_kept=True)
                 self.clears.scan_again()
             elif was_in_service and not is_in_service and self.count(tier_index):
-                self.completeness.lose(self.kept, tier_index)
+                self.completeness.lose(self.kept_slots, tier_index)
 
     def keep_disk(self) -> None:
         """Keep the disk's entries although the tier was reset, which would normally discard them.
@@ -956,14 +962,14 @@ class EntryStore(Job):
     def abandon_ledger(self) -> None:
         """Discard the persistent entries, because their disk was emptied or is not trusted."""
         if self.budget.ranking.lowest_row != LAST:  # else the unloaded slots have no rows
-            self.completeness.note_unknown(self.ledger_index.unloaded)
+            self.completeness.mark_rows_unknown(self.ledger_index.unloaded)
         self.ledger_index.abandon()
 
     def abandon(self, tier_index: TierIndex) -> None:
         """Discard everything in a tier, because the tier was drained or was found empty."""
         if tier_index == COLD:
             if self.parts:
-                self.completeness.lose(self.kept)
+                self.completeness.lose(self.kept_slots)
             for value in self.parts.values.values():
                 self.note_missing(value, Loss.GIVEN_UP)
             self.parts.clear()
@@ -977,15 +983,15 @@ class EntryStore(Job):
         large values stay, because they never change and each read verifies them.
         """
         entry_count = self.count(tier_index)
-        self.left["tier_lost"] += entry_count
+        self.removed_counts["tier_lost"] += entry_count
         if entry_count and self._live[tier_index] != NOT_LIVE:
-            self.completeness.lose(self.kept)
+            self.completeness.lose(self.kept_slots)
         self.completeness.end_outage(tier_index, is_kept=False)
 
         if tier_index == HOT:
             self.ledger_index.forget_copies(range(SLOTS))
         else:
-            blocks = self.warm.blocks if tier_index == WARM else self.packed.leaving
+            blocks = self.warm.blocks if tier_index == WARM else self.packed.disk_bound
             self.packed.drop(blocks, blocks.by_number)
 
         if tier_index == COLD:
@@ -1030,7 +1036,7 @@ class Directory:
         """Whether the key's entry is here, and has been read."""
         position = self.positions[slot].get(key, 0)
         policy = self._hot.policy
-        return position > 0 and (policy.freq[position] > 0 or not policy.is_new(position))
+        return position > 0 and (policy.read_counts[position] > 0 or not policy.is_new(position))
 
     def remove(self, key: bytes, slot: int) -> None:
         """Remove the key from the hot tier. A persistent entry stays in the ledger."""

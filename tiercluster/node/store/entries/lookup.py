@@ -40,7 +40,7 @@ from .entry_store import (
 )
 
 MAX_ROUNDS = 4  # after that, the client retries for an entry that keeps moving
-AT_ONCE_BYTES = 2**20  # unpacked in one round; `block_reads` takes turns for more
+MAX_UNPACKED_BYTES = 2**20  # unpacked in one round; `block_reads` takes turns for more
 
 NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
 
@@ -60,10 +60,11 @@ class Query:
     Attributes:
         act: Called with the outcome for each key, and the time. Its result answers ``origin``.
         until: When the wait for the disk and the replicas ends.
-        heads: Only the entries' metadata is needed.
-        rounds: How many more times the query may wait.
-        shows_out: Report an entry in a tier that is out of service as OUT, not as absent.
-        doubts_absence: Ask the replicas for an absent key even if its slot is complete.
+        metadata_only: Only the entries' metadata is needed.
+        attempts_left: How many more times the query may wait.
+        reports_out_of_service: Report an entry in a tier that is out of service as OUT, not as
+            absent.
+        asks_replicas_if_absent: Ask the replicas for an absent key even if its slot is complete.
         is_background: No client is waiting, and ``max_bytes`` also limits the replicas' answers.
         waits: Counts its waits. The end of any but the latest does not run the query.
     """
@@ -72,11 +73,11 @@ class Query:
     act: Callable[[list[Outcome], float], Answer | None]
     origin: Origin | None
     until: float
-    heads: bool = False
+    metadata_only: bool = False
     max_bytes: int = MAX_DISK_READ_BYTES
-    rounds: int = MAX_ROUNDS
-    shows_out: bool = False
-    doubts_absence: bool = False
+    attempts_left: int = MAX_ROUNDS
+    reports_out_of_service: bool = False
+    asks_replicas_if_absent: bool = False
     is_background: bool = False
     fetched: Fetched = field(default_factory=dict)
     from_replicas: ReplicaEntries = field(default_factory=dict)
@@ -123,13 +124,13 @@ class Lookup(Job):
         fetched = query.fetched
         find = store.find
 
-        # Blocks in memory are unpacked at once, but only up to AT_ONCE_BYTES.
-        unpack_limit = store.unpacked_bytes + AT_ONCE_BYTES
+        # Blocks in memory are unpacked at once, but only up to MAX_UNPACKED_BYTES.
+        unpack_limit = store.unpacked_bytes + MAX_UNPACKED_BYTES
         results = [
             find(key, slot, now, fetched, store.unpacked_bytes < unpack_limit)
             for key, slot in query.keys
         ]
-        if query.doubts_absence:
+        if query.asks_replicas_if_absent:
             results = [LACKING if result is None else result for result in results]
 
         unresolved_indexes = [
@@ -137,7 +138,7 @@ class Lookup(Job):
         ]
         if (
             unresolved_indexes
-            and query.rounds
+            and query.attempts_left
             and self._start_fetch(query, results, unresolved_indexes, now)
         ):
             return None
@@ -157,7 +158,7 @@ class Lookup(Job):
         Returns:
             Whether a fetch has begun. If so, the query runs again when the fetch ends.
         """
-        query.rounds -= 1
+        query.attempts_left -= 1
         from_replicas = query.from_replicas
 
         keys_in_blocks = {}
@@ -185,7 +186,7 @@ class Lookup(Job):
     ) -> None:
         """Read entries from the disk. A request first tries the replicas if the disk is late."""
         origin = query.origin
-        may_ask_replicas = origin and query.rounds and not query.from_replicas
+        may_ask_replicas = origin and query.attempts_left and not query.from_replicas
         if may_ask_replicas:
             replicated_keys = [
                 (key, slot) for key, slot in keys_in_blocks.values() if self.replicas.exist(slot)
@@ -197,11 +198,11 @@ class Lookup(Job):
                 self._waiting_for_disk[query] = now + self.cold_queue.deadline_s, replicated_keys
 
         reading = Reading(
-            wanted=[*keys_in_blocks],
+            locations=[*keys_in_blocks],
             fetched=query.fetched,
             then=self._begin_wait(query),
             until=query.until,
-            heads=query.heads,
+            metadata_only=query.metadata_only,
             max_bytes=query.max_bytes,
             # Unlike a read, a write is refused after its deadline, so it must not wait behind
             # reads.
@@ -284,7 +285,7 @@ class Lookup(Job):
             return replica_entry
 
         # No replica has the key, so the result on this node decides.
-        if result is OUT and query.shows_out:
+        if result is OUT and query.reports_out_of_service:
             return OUT
         if is_unread:
             return LATER
@@ -321,7 +322,7 @@ class Replicas(Protocol):
         first: int,
         then: Listed,
         now: float,
-        most: int = 0,
+        max_entries: int = 0,
     ) -> None:
         """List the replicas' keys that begin with a prefix, in these slots.
 
@@ -332,5 +333,5 @@ class Replicas(Protocol):
             then: Called with the keys and the position up to which the list is complete, or with
                 None if a replica did not answer.
             now: The monotonic time.
-            most: The page size for each replica, or 0 for the default.
+            max_entries: The page size for each replica, or 0 for the default.
         """

@@ -31,9 +31,9 @@ class PackedEntries:
     """The entries in compressed blocks, in memory (warm tier) or on disk, and their index.
 
     Attributes:
-        leaving: The blocks that bypass the warm tier, until the disk has written them.
-        unreleased: Records that were removed from the index, but whose entries are not yet marked
-            as dead in their blocks.
+        disk_bound: The blocks that bypass the warm tier, until the disk has written them.
+        leaves_to_release: Records that were removed from the index, but whose entries are not yet
+            marked as dead in their blocks.
         dropped_from: The lowest block dropped from memory since the index was last pruned.
     """
 
@@ -45,17 +45,17 @@ class PackedEntries:
         warm_block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // MIN_WARM_BLOCKS)
         self.warm = WarmTier(settings.warm, Blocks(self.packer, self.numbers, warm_block_bytes))
         cold_block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // MIN_COLD_BLOCKS)
-        self.leaving = Blocks(self.packer, self.numbers, cold_block_bytes)
+        self.disk_bound = Blocks(self.packer, self.numbers, cold_block_bytes)
         self._log = log
         self.index = PackedIndex(self.numbers, hashes)
-        self.unreleased: deque[Leaf] = deque()
+        self.leaves_to_release: deque[Leaf] = deque()
         self.dropped_from = NO_BLOCK
 
     def restore(self, last_block: int, dead: Iterable[Leaf]) -> None:
         """Continue an earlier process's block numbers, and queue its dead entries for release."""
         self.numbers.skip_to(last_block)
         self.dropped_from = 1  # some blocks were left in memory
-        self.unreleased += dead
+        self.leaves_to_release += dead
 
     def locate(self, address: int) -> tuple[TierIndex, int, int]:
         """Find the block of the entry at an address.
@@ -72,7 +72,7 @@ class PackedEntries:
             tier_index = WARM if block.live & entry_bit else GONE
             return tier_index, 0, block.raw_bytes
 
-        block = self.leaving.by_number.get(block_number)
+        block = self.disk_bound.by_number.get(block_number)
         if block:
             tier_index = COLD if block.live & entry_bit else GONE
             return tier_index, 0, block.raw_bytes
@@ -80,7 +80,7 @@ class PackedEntries:
         position = log.position_of(block_number)
         if position < 0 or not log.live[position] & entry_bit:
             return GONE, 0, 0
-        return COLD, log.first + position, log.raw_kib[position] * 1024
+        return COLD, log.first + position, log.unpacked_kib[position] * 1024
 
     def is_dead(self, address: int) -> bool:
         """Return whether the entry at this address has been removed, or its block evicted."""
@@ -91,7 +91,7 @@ class PackedEntries:
         self, record: Record, slot: int, expires: float, is_for_disk: bool = False
     ) -> Failure | None:
         """Add an entry to the warm tier, or to a block queued for disk. Its key must be absent."""
-        address = self.leaving.add(record) if is_for_disk else self.warm.store(record)
+        address = self.disk_bound.add(record) if is_for_disk else self.warm.store(record)
         if isinstance(address, Failure):
             return address
         self.index.put(record.key, slot, address, expires, len(record.key) + len(record.value))
@@ -110,12 +110,12 @@ class PackedEntries:
     def forget_slots(self, slots: Iterable[int]) -> None:
         """Forget everything in these slots, at once."""
         for slot in slots:
-            self.unreleased += self.index.cut(slot, ALL_KEY_HASHES)
+            self.leaves_to_release += self.index.cut(slot, ALL_KEY_HASHES)
 
     def release(self, address: int) -> bool:
         """Mark the entry as dead in its block, and return whether it was alive."""
         block_number = address // MAX_ENTRIES
-        for blocks in (self.warm.blocks, self.leaving):
+        for blocks in (self.warm.blocks, self.disk_bound):
             if block_number in blocks.by_number:
                 return blocks.release(address)
 
@@ -125,16 +125,16 @@ class PackedEntries:
         entry_bit = 1 << (address % MAX_ENTRIES)
         return self._log.release(position, entry_bit) > 0
 
-    def mark(self, address: int) -> bool:
+    def mark_as_read(self, address: int) -> bool:
         """Record a read of the entry at this address, and return whether it was read before."""
         block_number = address // MAX_ENTRIES
         entry_bit = 1 << (address % MAX_ENTRIES)
 
-        block = self.warm.blocks.by_number.get(block_number) or self.leaving.by_number.get(
+        block = self.warm.blocks.by_number.get(block_number) or self.disk_bound.by_number.get(
             block_number
         )
         if block:
-            earlier_reads = block.mark(entry_bit)
+            earlier_reads = block.mark_as_read(entry_bit)
         else:
             position = self._log.position_of(block_number)
             if position < 0:  # the block is not on the disk either
@@ -161,4 +161,4 @@ class PackedEntries:
         """Return the number of live entries in the blocks of a tier, WARM or COLD."""
         if tier_index == WARM:
             return self.warm.blocks.live
-        return self.leaving.live + self._log.count
+        return self.disk_bound.live + self._log.count

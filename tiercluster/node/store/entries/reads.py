@@ -20,7 +20,8 @@ QUIET_S = 600.0  # a namespace that was not read for this long gives way to othe
 MAX_RETIRED = 4096  # namespaces that have given way, and whose counts go on if they return
 
 WINDOW_S = 30.0  # a key's rate is that of this window and the one before
-DENSE_READS = 512  # in a window; after each so many, the mean gap between two samples grows by 1
+# In a window; after each so many, the mean gap between two samples grows by 1.
+READS_PER_GAP_INCREASE = 512
 MAX_GAP = 64  # reads, on average
 MAX_SAMPLED = 512  # keys in a window; then the less read half is forgotten
 
@@ -81,8 +82,8 @@ class ReadCounts(Job):
             self.recent.sample([*compress(keys, map(MISS.__ne__, sizes))])
 
         hot_keys = self._hot
-        hot_keys.skip -= len(keys)
-        if hot_keys.skip < 0:
+        hot_keys.reads_until_sample -= len(keys)
+        if hot_keys.reads_until_sample < 0:
             hot_keys.sample(keys, sizes)
 
     def _count_by_namespace(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
@@ -177,11 +178,11 @@ class HotKeys:
     reads a few keys in turn would always be sampled at the same key.
 
     Attributes:
-        skip: The number of reads before the next sample.
+        reads_until_sample: The number of reads before the next sample.
     """
 
     def __init__(self) -> None:
-        self.skip = 0
+        self.reads_until_sample = 0
         self._gap = 1
         self._random_state = 1
         self._reads = 0  # in this window
@@ -192,11 +193,14 @@ class HotKeys:
     def sample(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
         """Sample keys from a batch of reads, to estimate how often each is read.
 
-        The caller must already have subtracted the batch's length from the countdown ``skip``.
+        The caller must already have subtracted the batch's length from the countdown
+        ``reads_until_sample``.
         """
-        while self.skip < 0:
-            key = keys[self.skip]  # a negative index, counted from the end of the batch
-            if sizes[self.skip] != LEFT_OUT and not is_internal(key):
+        while self.reads_until_sample < 0:
+            key = keys[
+                self.reads_until_sample
+            ]  # a negative index, counted from the end of the batch
+            if sizes[self.reads_until_sample] != LEFT_OUT and not is_internal(key):
                 self._window[key] += self._gap
             if len(self._window) > MAX_SAMPLED:
                 most_read_half = self._window.most_common()[: MAX_SAMPLED // 2]
@@ -205,16 +209,16 @@ class HotKeys:
             # Choose a random gap to the next sample. Gaps grow with the number of reads.
             self._reads += self._gap
             self._random_state = (self._random_state * _RANDOM_MULTIPLIER) % _RANDOM_MODULUS
-            mean_gap = min(1 + self._reads // DENSE_READS, MAX_GAP)
+            mean_gap = min(1 + self._reads // READS_PER_GAP_INCREASE, MAX_GAP)
             self._gap = 1 + self._random_state % (2 * mean_gap - 1)
-            self.skip += self._gap
+            self.reads_until_sample += self._gap
 
     def tick(self, now: float) -> None:
         """Start a new sampling window every WINDOW_S, and keep the previous one."""
         if not self._window_starts or now >= self._window_starts[-1] + WINDOW_S:
             self._window_starts = *self._window_starts[-1:], now
             self._previous_window, self._window = self._window, Counter()
-            self.skip = 0
+            self.reads_until_sample = 0
             self._gap = 1
             self._reads = 0
 

@@ -22,20 +22,26 @@ from xxhash import xxh3_64_intdigest
 
 from tiercluster.node.common.tier_index import COLD, REMOTE
 from tiercluster.node.store.tiers.entry import OVERHEAD_BYTES
-from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, PINNED_SHARE, Ghosts
+from tiercluster.node.store.tiers.eviction import (
+    PINNED_LIMIT_DIVISOR,
+    VALUE_PIN_QUEUE,
+    WORK_PIN_QUEUE,
+    Ghosts,
+)
 from tiercluster.operations.parts import PREFIX as LEASES
 from tiercluster.values.keys import TAGS_MARK
 from tiercluster.values.serialization import ENCODING, ENVELOPE, is_claim, is_manifest
 
 from .entry_store import EntryStore, Found
 
-ROOMY_SHARE = 2 / 3  # below this usage, a disk no longer counts as full
+NOT_FULL_FRACTION = 2 / 3  # below this usage, a disk no longer counts as full
 RESIZE_FACTOR = 2  # admission restarts when the entry count is off by this factor
 
 CELLS_PER_ENTRY = 2  # miss history cells per entry that the tiers hold
 PAGE_CELLS = 2**11  # allocated lazily: allocating all at once would stall a large node
 DUEL_KEYS = 1024  # in each miniature
-LEAD_SHARE = 8  # the lead is capped at keys / LEAD_SHARE hits, so that it can reverse quickly
+# The lead is capped at keys / MAX_LEAD_DIVISOR hits, so that it can reverse quickly.
+MAX_LEAD_DIVISOR = 8
 _MISSED_AGAIN_BIT = 1
 _FINGERPRINT_MASK = 0xFFFE
 _DIGEST_COUNT = 1 << 64
@@ -50,12 +56,12 @@ def pinned_for(key: bytes, flags: int, value: bytes) -> int:
     """
     if flags & ENCODING == ENVELOPE:
         if is_manifest(value, flags):
-            return FOR_VALUES
-        return FOR_WORK if is_claim(value, flags) else 0
+            return VALUE_PIN_QUEUE
+        return WORK_PIN_QUEUE if is_claim(value, flags) else 0
 
     if key.startswith(TAGS_MARK, 1):
-        return FOR_VALUES
-    return FOR_WORK if key.startswith(LEASES) else 0
+        return VALUE_PIN_QUEUE
+    return WORK_PIN_QUEUE if key.startswith(LEASES) else 0
 
 
 class Retention:
@@ -80,7 +86,7 @@ class Retention:
         budget = self._store.budget
         is_disk_writable = self._store.is_disk_writable
 
-        if budget.live_log_bytes <= budget.log_room * ROOMY_SHARE or not is_disk_writable:
+        if budget.live_log_bytes <= budget.log_room * NOT_FULL_FRACTION or not is_disk_writable:
             self.admission = None
         elif log.is_crowded and log.is_full:
             # Estimate how many entries fit below the hot tier, from the mean size of those on disk.
@@ -108,7 +114,7 @@ class Retention:
 
         # Such promotions may fill only half of the queue's share of the hot tier.
         hot = self._store.hot
-        return 2 * PINNED_SHARE * hot.policy.pinned_bytes(pin_queue) < hot.capacity
+        return 2 * PINNED_LIMIT_DIVISOR * hot.policy.pinned_bytes(pin_queue) < hot.capacity
 
     def note_hit(self, key: bytes, found: Found) -> bool:
         """Count a hit outside the hot tier, and return whether to promote the entry to that tier.
@@ -123,7 +129,7 @@ class Retention:
         if found.tier_index == REMOTE:
             return True
 
-        was_read_before = self._store.mark(found.address)
+        was_read_before = self._store.mark_as_read(found.address)
         if self.belongs_in_hot(key, found):
             return True
         if self.admission is None:
@@ -152,7 +158,7 @@ class MissHistory:
     another key takes its place.
     """
 
-    __slots__ = ("_pages", "_cell_count")
+    __slots__ = ("_cell_count", "_pages")
 
     def __init__(self, entries: int) -> None:
         self._cell_count = CELLS_PER_ENTRY * entries
@@ -208,7 +214,7 @@ class Duel:
         plain = self._plain
         selective = self._selective
 
-        max_lead = self._max_keys // LEAD_SHARE + 1
+        max_lead = self._max_keys // MAX_LEAD_DIVISOR + 1
         if digest in selective and digest not in plain:
             self.lead = min(self.lead + 1, max_lead)
         elif digest in plain and digest not in selective:

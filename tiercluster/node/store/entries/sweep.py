@@ -29,17 +29,17 @@ from .walk import END, Listing, Walk
 
 MIN_PAUSE_S = 0.005  # between two slots
 PAUSE_PER_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
-SWEPT_KEYS = 2000  # of one slot at a time
+KEYS_PER_SWEEP = 2000  # of one slot at a time
 MAX_CATCH_UP_S = 0.25  # a late tick catches up on no more than this
 ENTRIES_PER_S = 125_000  # of the index; about 2 % of the time
 LEAF_COST = 25  # looking at a leaf costs as much as scanning this many index entries
 REMOVAL_COST = 10  # and so does removing an index entry
-TIDY_S = 0.1  # between two looks at the sizes of all slots
+TIDY_INTERVAL_S = 0.1  # between two looks at the sizes of all slots
 REST_STEPS = 10  # between two rounds of the index
 
 STEP_ENTRIES = 2000  # released in one turn
-PURGED_KEYS = 256  # in a page, of which one turn may have several
-AGAIN_S = 30.0  # between two walks for a tombstone whose entries could not all be read
+KEYS_PER_PURGE_PAGE = 256  # in a page, of which one turn may have several
+RESCAN_INTERVAL_S = 30.0  # between two walks for a tombstone whose entries could not all be read
 
 
 class ExpirySweep(Job):
@@ -63,7 +63,7 @@ class ExpirySweep(Job):
         """Remove expired entries from the next few sections of the hot tier and of the index."""
         self._now = now
         if now >= self._tidy_at:
-            self._tidy_at = now + TIDY_S
+            self._tidy_at = now + TIDY_INTERVAL_S
             tidy_crowded(self._store.directory.positions, self._store.hashes.hash_of, now)
 
         # Each step delays the next in proportion to its work.
@@ -96,12 +96,12 @@ class ExpirySweep(Job):
 
         slot = self._slot
         positions = store.directory.positions[slot]
-        keys = self._unswept_keys[-SWEPT_KEYS:]
-        del self._unswept_keys[-SWEPT_KEYS:]
+        keys = self._unswept_keys[-KEYS_PER_SWEEP:]
+        del self._unswept_keys[-KEYS_PER_SWEEP:]
         generation = store.tier_health.generation(HOT)
         valid_positions = store.current_positions(keys, [slot] * len(keys), now, generation)
         for key, position in zip(keys, valid_positions, strict=True):
-            if not position and key in positions and store.clean(key, slot, now):
+            if not position and key in positions and store.remove_if_invalid(key, slot, now):
                 self.swept += 1
         return len(keys)
 
@@ -111,10 +111,10 @@ class ExpirySweep(Job):
         The result is the work done, in units of scanning one index entry; 0 if there was none.
         """
         packed = self._store.packed
-        if not packed.unreleased:
+        if not packed.leaves_to_release:
             return 0
 
-        leaf = packed.unreleased.popleft()
+        leaf = packed.leaves_to_release.popleft()
         for location in leaf.locations:
             packed.release(packed.index.address(location))
         return LEAF_COST + 2 * len(leaf.key_hashes)
@@ -164,7 +164,7 @@ class ExpirySweep(Job):
             expired_before,
             existing_blocks,
             is_dead=packed.is_dead,
-            spares_unchecked=slot in self._store.unchecked,
+            keeps_unchecked=slot in self._store.unchecked,
         )
         for address in removed_addresses:
             was_alive = packed.release(address)
@@ -244,7 +244,7 @@ class Purge(Job):
             selector, covered_slots, version, cut_leaves, ledger_cut, application=by
         )
         self._store.clears.add(tombstone)
-        superseded = set(self._store.clears.repeated_by(tombstone))
+        superseded = set(self._store.clears.superseded_by(tombstone))
         if superseded:
             self._store.clears.remove(superseded)
 
@@ -298,7 +298,9 @@ class Purge(Job):
         self._is_reading = True
         prefix = task.tombstones[0].prefix if len(task.tombstones) == 1 else scope.namespace
         # List the disk's copies of hot entries too, as an entry may leave the hot tier meanwhile.
-        listing = Listing(prefix, task.slots, task.position, most=PURGED_KEYS, with_copied=True)
+        listing = Listing(
+            prefix, task.slots, task.position, max_entries=KEYS_PER_PURGE_PAGE, with_copied=True
+        )
         self._walk.read(listing, partial(self._purge_page, scope, listing), now)
 
     def _release_cut_entries(self, tombstone: Tombstone, now: float) -> int:
@@ -329,9 +331,9 @@ class Purge(Job):
 
         for slot, entry in listing.hot:
             if store.is_cleared(entry.key, slot, entry.version):
-                store.clean(entry.key, slot, now)
+                store.remove_if_invalid(entry.key, slot, now)
 
-        for slot, address in listing.below:
+        for slot, address in listing.lower_tiers:
             record = listing.fetched[address]
             if isinstance(record, Record):
                 self._remove_if_hidden(record, slot, address)
@@ -354,7 +356,7 @@ class Purge(Job):
     def _remove_if_hidden(self, record: Record, slot: int, address: int) -> None:
         """Remove an entry of a lower tier, if a tombstone hides it and it has not been replaced."""
         store = self._store
-        tombstone = store.clears.hiding(record.key, slot, record.version)
+        tombstone = store.clears.tombstone_covering(record.key, slot, record.version)
         if tombstone and store.is_at(record.key, slot, address):
             tombstone.note_removed(record.key)
             store.parts.note_deleted(record.key)
@@ -366,7 +368,7 @@ class Purge(Job):
         task = self._tasks.pop(scope)
         finished_tombstones = set()
         for tombstone in task.tombstones:
-            tombstone.end_scan(next_at=now + AGAIN_S)
+            tombstone.end_scan(next_at=now + RESCAN_INTERVAL_S)
             if task.unread.isdisjoint(slots_with(tombstone.prefix)):
                 finished_tombstones.add(tombstone)
 

@@ -45,7 +45,7 @@ from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.changes import Batch, Replication
 from tiercluster.node.store.ledger.ledger_table import MAX_LAG_BYTES
 from tiercluster.node.store.tiers.entry import Entry
-from tiercluster.node.store.tiers.eviction import FOR_WORK, PINNED_SHARE
+from tiercluster.node.store.tiers.eviction import PINNED_LIMIT_DIVISOR, WORK_PIN_QUEUE
 from tiercluster.values.serialization import PERSISTENT
 
 from .block_writer import BlockWriter
@@ -54,16 +54,19 @@ from .cold_queue import BATCH_BYTES, ColdQueue, Excerpts
 from .entry_store import EntryStore, Found
 from .retention import Retention, pinned_for
 
-LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
-FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
-FULL_LEAVING_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
+# Above capacity - capacity / WARM_BUFFER_DIVISOR warm begins to move blocks to disk.
+WARM_BUFFER_DIVISOR = 8
+WARM_FULL_DIVISOR = 16  # above capacity - capacity / WARM_FULL_DIVISOR writers wait for the disk
+MAX_DISK_BOUND_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
 MAX_DEMOTED = 250  # between two ticks; then writers wait for the next
 DEMOTION_US = 50  # the estimated work of one demotion
 DEMOTED_BYTES = 8192  # this many bytes of a value count as one more demotion
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 INDEX_SHARE = 0.75  # the most that each memory tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused positions
-CLAIMED_SHARE = 4 * PINNED_SHARE  # a claimed value above 1 / CLAIMED_SHARE of hot is not pinned
+MAX_CLAIMED_DIVISOR = (
+    4 * PINNED_LIMIT_DIVISOR
+)  # a claimed value above 1 / MAX_CLAIMED_DIVISOR of hot is not pinned
 
 # How far the warm tier may overflow while the disk is out of service. This covers the blocks that
 # may have been on their way to the disk.
@@ -75,7 +78,7 @@ STEP_ENTRIES = 256
 STEP_BLOCKS = 4096
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
 # whose entries were all read would be rewritten completely to make room for one more.
-MAX_KEPT_SHARE = 0.8
+CREDIT_PER_WRITTEN_ENTRY = 0.8
 COMPACTED_BYTES = 64 * 2**20  # that the clock hand may pass in one step of a compaction
 MAX_CREDIT = 100_000  # entries
 
@@ -130,7 +133,7 @@ class Tiering(Job):
         return (
             ("demoted", self.demoted),
             ("promoted", self.promoted),
-            *self.store.left.items(),
+            *self.store.removed_counts.items(),
             ("index_bytes", self._index_bytes),
             ("index_excess_bytes", self._index_excess_bytes),
         )
@@ -223,7 +226,9 @@ class Tiering(Job):
             self.store.accounts.charge((record.key,), (record.value,))
         return tier_index
 
-    def place_own(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
+    def place_client_write(
+        self, record: Record, slot: int, expires: float, now: float
+    ) -> TierIndex:
         """Store a client's write, like `place`.
 
         Returns:
@@ -264,7 +269,7 @@ class Tiering(Job):
         budget = self.store.budget
         value_bytes = len(record.value)
         return value_bytes <= budget.largest or log.has_room(
-            self._packed.leaving.size_bytes + value_bytes
+            self._packed.disk_bound.size_bytes + value_bytes
         )
 
     # --- down -------------------------------------------------------------------------------------
@@ -275,7 +280,7 @@ class Tiering(Job):
         The result says whether memory is still full (`is_full`), so that writers should wait.
         """
         store = self.store
-        leaving = self._packed.leaving
+        leaving = self._packed.disk_bound
         hot = store.hot
         admission = self.retention.admission
         policy = hot.policy
@@ -302,7 +307,7 @@ class Tiering(Job):
                 self.demote(victim, slot, now)
 
         # Second, move blocks from memory to the disk, and drop those that cannot wait any longer.
-        warm_excess_bytes = self._warm_excess_bytes(LEAVING_SHARE)
+        warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
         if warm_excess_bytes <= 0 and not leaving.size_bytes:
             self.was_full = self.is_overfull
             return self.was_full
@@ -352,7 +357,9 @@ class Tiering(Job):
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry from the hot tier to a lower tier. Return False if the entry is lost."""
         store = self.store
-        if not store.is_visible(entry.key, slot, now) and store.clean(entry.key, slot, now):
+        if not store.is_visible(entry.key, slot, now) and store.remove_if_invalid(
+            entry.key, slot, now
+        ):
             return True  # it was expired or invalid, so nothing is lost
 
         store.directory.remove(entry.key, slot)
@@ -382,7 +389,7 @@ class Tiering(Job):
             return
 
         self.store.directory.remove(entry.key, slot)
-        self.store.left["not_admitted"] += 1
+        self.store.removed_counts["not_admitted"] += 1
         if self.sender.has_replicas:
             self.sender.drop(slot, entry.key)
 
@@ -432,7 +439,7 @@ class Tiering(Job):
     ) -> bool:
         """Store an entry in the given tier, and return whether the tier took it."""
         if tier_index == COLD:
-            is_queue_full = self._packed.leaving.size_bytes >= self._queue_bytes
+            is_queue_full = self._packed.disk_bound.size_bytes >= self._queue_bytes
             if is_queue_full or not self._fits_disk(record):
                 return False
             return self._packed.add(record, slot, expires, is_for_disk=True) is None
@@ -472,9 +479,9 @@ class Tiering(Job):
     @property
     def is_full(self) -> bool:
         """Whether memory is full of entries that the next tier has not taken yet."""
-        leaving_bytes = self._packed.leaving.size_bytes
+        leaving_bytes = self._packed.disk_bound.size_bytes
         is_waiting_for_disk = (
-            leaving_bytes > FULL_LEAVING_BYTES or self._warm_excess_bytes(FULL_SHARE) > 0
+            leaving_bytes > MAX_DISK_BOUND_BYTES or self._warm_excess_bytes(WARM_FULL_DIVISOR) > 0
         )
         return (is_waiting_for_disk and COLD in self._tier_health.writable) or self.is_overfull
 
@@ -502,14 +509,14 @@ class Tiering(Job):
             flags |= Pressure.BUSY
 
         if COLD in self._tier_health.writable:
-            warm_excess_bytes = self._warm_excess_bytes(LEAVING_SHARE)
-            queued_bytes = self._packed.leaving.size_bytes
+            warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
+            queued_bytes = self._packed.disk_bound.size_bytes
             if warm_excess_bytes > 0 or queued_bytes:
                 # The node is busy once either buffer before the disk is a quarter full.
-                warm_buffer_bytes = self._packed.warm.capacity // LEAVING_SHARE
+                warm_buffer_bytes = self._packed.warm.capacity // WARM_BUFFER_DIVISOR
                 if (
                     4 * warm_excess_bytes > warm_buffer_bytes
-                    or 4 * queued_bytes > FULL_LEAVING_BYTES
+                    or 4 * queued_bytes > MAX_DISK_BOUND_BYTES
                 ):
                     flags |= Pressure.BUSY
                 backlog_bytes += max(0, self._warm_excess_bytes()) + queued_bytes
@@ -563,14 +570,14 @@ class Tiering(Job):
     def pin_claimed(self, key: bytes, slot: int, found: Found, now: float) -> None:
         """Protect an entry from eviction in the hot tier while a client recomputes its value."""
         store = self.store
-        if len(found.value) * CLAIMED_SHARE > store.hot.capacity:
+        if len(found.value) * MAX_CLAIMED_DIVISOR > store.hot.capacity:
             return  # too large to pin
 
         if found.tier_index != HOT:
             self._move_up(key, slot, found, now)
         position = store.directory.positions[slot].get(key)
         if position:
-            store.hot.policy.pin(position, FOR_WORK)
+            store.hot.policy.pin(position, WORK_PIN_QUEUE)
 
     def _move_up(self, key: bytes, slot: int, found: Found, now: float) -> None:
         """Move an entry to the hot tier, unless it does not fit or a valid one is already there."""
@@ -580,7 +587,7 @@ class Tiering(Job):
         has_room_for_displaced = COLD in writable or self._has_memory_room(hot.largest)
         if HOT not in writable or len(found.value) > hot.largest or not has_room_for_displaced:
             return
-        if key in store.directory.positions[slot] and not store.clean(key, slot, now):
+        if key in store.directory.positions[slot] and not store.remove_if_invalid(key, slot, now):
             return
 
         batch = Batch.of(found.record(key), slot, found.expires)
@@ -622,9 +629,8 @@ class SecondChance(Job):
         self.is_reading = False
         self.is_stopped = False
         self._credit = 0.0  # how many more entries a crowded disk may rewrite
-        self._written_when_credited = (
-            0  # the writer's count of entries when the credit was last raised
-        )
+        # The writer's count of entries when the credit was last raised.
+        self._written_when_credited = 0
         self._compacts_until = 0
         self.kept = 0
         self.compacted = 0
@@ -671,13 +677,13 @@ class SecondChance(Job):
         # Every entry that is written earns credit for rewrites, which a crowded disk must ration.
         newly_written = self._writer.written - self._written_when_credited
         self._written_when_credited = self._writer.written
-        self._credit = min(self._credit + MAX_KEPT_SHARE * newly_written, MAX_CREDIT)
+        self._credit = min(self._credit + CREDIT_PER_WRITTEN_ENTRY * newly_written, MAX_CREDIT)
         if self._log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
 
         locations, end_serial, size_bytes = self._choose_entries()
         if not locations:
-            self._log.pass_to(end_serial)
+            self._log.advance_clock_hand(end_serial)
             return
 
         serials, ordinals = zip(*locations, strict=True)
@@ -689,7 +695,9 @@ class SecondChance(Job):
     def _adjust_disk_space(self, now: float) -> None:
         """Update the disk's temporary extra capacity, and shrink the log if its space is needed."""
         budget = self._budget
-        is_idle = not (self._writer.is_busy or self.is_reading or self._store.packed.unreleased)
+        is_idle = not (
+            self._writer.is_busy or self.is_reading or self._store.packed.leaves_to_release
+        )
 
         budget.borrow()
         if budget.is_in_debt and is_idle and self._log.due_bytes <= 0:
@@ -698,9 +706,9 @@ class SecondChance(Job):
         if self._store.is_sealed:
             return
         if budget.excess_bytes > 0:
-            self._writer.give_way(now)
+            self._writer.shrink_log_to_fit(now)
         if is_idle and budget.is_shared:
-            self._writer.make_way_for_files(now)
+            self._writer.shrink_log_for_other_data(now)
 
     def _choose_entries(self) -> tuple[_Locations, int, int]:
         """Choose the entries to save from eviction in the next blocks of the disk log.
@@ -734,9 +742,9 @@ class SecondChance(Job):
                     if (entry_bits >> ordinal) & 1
                 ]
                 locations += [(serial, ordinal) for ordinal in ordinals]
-                size_bytes += log.raw_kib[position] * 1024
+                size_bytes += log.unpacked_kib[position] * 1024
             serial += 1
-            unscanned_bytes -= log.stored[position]
+            unscanned_bytes -= log.disk_bytes[position]
         return locations, serial, size_bytes
 
     def _repack_read_entries(
@@ -766,7 +774,7 @@ class SecondChance(Job):
                 self._repack(record, serial, ordinal, is_crowded, now)
             log.release(serial - log.first, entry_bit)
 
-        log.pass_to(end_serial)
+        log.advance_clock_hand(end_serial)
         self._tiering.make_room(now)
 
     def _repack(

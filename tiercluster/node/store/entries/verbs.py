@@ -86,7 +86,7 @@ from .walk import END, PAGE, Listing, Walk
 NOT_STORED = 0  # in place of a version
 LAST = -1  # in place of the next cursor
 KEYS_PER_ROOM_CHECK = 128  # keys of one STORE between two checks of the tiers' limits
-STORED_US = 15  # the estimated work for each key
+STORE_WORK_PER_KEY_US = 15  # the estimated work for each key
 MAX_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
 INT64 = range(-(2**63), 2**63)
 COUNTER_FLAGS = 0  # used by integers only (values/serialization.py)
@@ -267,7 +267,7 @@ class Verbs:
         until = (now + until_of(origin, now)) / 2  # halfway to the deadline
         rounds = 0 if args.at_once else MAX_ROUNDS
         query = Query(
-            missed_keys, answer, origin, until, rounds=rounds, max_bytes=self._answer_bytes
+            missed_keys, answer, origin, until, attempts_left=rounds, max_bytes=self._answer_bytes
         )
         return self.lookup.run(query, now)
 
@@ -356,7 +356,9 @@ class Verbs:
             return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS), heads, sizes), b""
 
         keys = list(zip(args.keys, slots, strict=True))
-        return self.lookup.run(Query(keys, answer, origin, until_of(origin, now), heads=True), now)
+        return self.lookup.run(
+            Query(keys, answer, origin, until_of(origin, now), metadata_only=True), now
+        )
 
     def inspect(
         self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
@@ -393,16 +395,16 @@ class Verbs:
 
         until = (now + until_of(origin, now)) / 2  # halfway to the deadline
         # Even if a slot is complete here, a replica may have more entries on its failed disk.
-        doubts_absence = store.tier_health.is_disk_out_elsewhere
+        asks_replicas_if_absent = store.tier_health.is_disk_out_elsewhere
         query = Query(
             keys,
             answer,
             origin,
             until,
-            heads=args.heads,
+            metadata_only=args.heads,
             max_bytes=PORTION_BYTES,
-            shows_out=True,
-            doubts_absence=doubts_absence,
+            reports_out_of_service=True,
+            asks_replicas_if_absent=asks_replicas_if_absent,
         )
         return self.lookup.run(query, now)
 
@@ -416,7 +418,7 @@ class Verbs:
         self, key: bytes, slot: int, found: Found, max_promoted: int, now: float
     ) -> None:
         """Delay the eviction of an inspected entry: mark it as read, and promote it if allowed."""
-        self.store.mark(found.address)
+        self.store.mark_as_read(found.address)
         tiering = self.tiering
         if tiering.promoted < max_promoted and tiering.retention.belongs_in_hot(key, found):
             tiering.promote(key, slot, found, now)
@@ -454,9 +456,14 @@ class Verbs:
         # A fill (a recomputed value) is declined at once if its old entry is on an unresponsive
         # disk. Retries would end in a timeout, after which the client's cached functions would not
         # even use the results in memory.
-        is_blind = args.is_fill and self.tiering.is_disk_silent
+        needs_only_existence = args.is_fill and self.tiering.is_disk_silent
         return self._change(
-            keys, store_if_allowed, origin, now, heads=not may_promote, is_blind=is_blind
+            keys,
+            store_if_allowed,
+            origin,
+            now,
+            metadata_only=not may_promote,
+            needs_only_existence=needs_only_existence,
         )
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
@@ -568,7 +575,7 @@ class Verbs:
 
         # A large batch is stored in steps, so that the tiers stay close to their size limits.
         if len(batch.keys) > KEYS_PER_ROOM_CHECK:
-            self.tiering.spend(STORED_US * len(batch.keys))
+            self.tiering.spend(STORE_WORK_PER_KEY_US * len(batch.keys))
         if batch.keys:
             for subset in batch.split(KEYS_PER_ROOM_CHECK):
                 tier_indexes += self._put(subset, idempotency_key, now)
@@ -600,7 +607,7 @@ class Verbs:
         else:
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
             record = Record(key, version, flags, value)
-            tier_index = self.tiering.place_own(record, slot, expires, now)
+            tier_index = self.tiering.place_client_write(record, slot, expires, now)
             if tier_index == GONE:  # the old value must go from the replicas, too
                 self._not_stored += 1
                 self._remove(key, slot)
@@ -646,7 +653,7 @@ class Verbs:
         def is_blocked() -> bool:
             if tiering.is_full and not tiering.is_disk_silent:
                 return True
-            is_still_in_memory = cold_indexes and store.packed.leaving.first <= newest_block
+            is_still_in_memory = cold_indexes and store.packed.disk_bound.first <= newest_block
             if is_still_in_memory:
                 return True
             return bool(replication.pressure(slots) & Pressure.BEHIND)
@@ -679,12 +686,12 @@ class Verbs:
         now: float,
         *,
         heads: bool = True,
-        is_blind: bool = False,
+        needs_only_existence: bool = False,
     ) -> Answer | None:
         """Look up the keys' current entries, and then apply a change that depends on them.
 
-        The request is refused if an entry cannot be read. With ``is_blind`` the change needs no
-        content, so it is refused only if it is unknown whether an entry exists.
+        The request is refused if an entry cannot be read. With ``needs_only_existence`` the change
+        needs no content, so it is refused only if it is unknown whether an entry exists.
         """
 
         def apply_change(outcomes: list[Outcome], now: float) -> Answer | None:
@@ -695,7 +702,7 @@ class Verbs:
                 key for key, entry in zip(keys, entries, strict=True) if entry is _UNREADABLE
             ]
             if unreadable:
-                if not is_blind:
+                if not needs_only_existence:
                     return NOT_NOW
                 # A blind change still needs to know that each entry exists in some tier.
                 tier_indexes = [self.store.tier_of(key, slot, now) for key, slot in unreadable]
@@ -757,7 +764,9 @@ class Verbs:
             were_deleted = [existed_by_key.pop(key, False) for key in args.keys]
             return OK, Flags(tuple(were_deleted)), b""
 
-        return self._change(keys, delete_entries, origin, now, is_blind=args.version is None)
+        return self._change(
+            keys, delete_entries, origin, now, needs_only_existence=args.version is None
+        )
 
     def touch(self, args: Touch, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         """Give the keys a new expiry, and answer which of them exist."""
@@ -805,7 +814,7 @@ class Verbs:
 
         if self.is_disk_behind(slots):
             return DISK_BEHIND
-        return self._change(keys, retire_entries, origin, now, heads=False)
+        return self._change(keys, retire_entries, origin, now, metadata_only=False)
 
     # --- INCR -------------------------------------------------------------------------------------
 
@@ -815,7 +824,7 @@ class Verbs:
         def increment(entries: list[Found | None], now: float) -> Answer | None:
             return self._apply_increment(args, slot, entries[0], origin, now)
 
-        return self._change([(args.key, slot)], increment, origin, now, heads=False)
+        return self._change([(args.key, slot)], increment, origin, now, metadata_only=False)
 
     def _apply_increment(
         self, args: Incr, slot: int, old_entry: Found | None, origin: Origin, now: float
@@ -890,7 +899,7 @@ class Verbs:
             prefix=args.prefix,
             slots=self._owned_slots_for(args.prefix),
             first=(slot << KEY_HASH_BITS) | key_hash,
-            enough=min(max(args.limit, 1), PAGE),
+            target_entries=min(max(args.limit, 1), PAGE),
         )
         self.walk.keys(listing, send_page, now)
         return None

@@ -94,7 +94,7 @@ class Versions(Job):
             now,
             until=now + TIMEOUT_S,
             size_bytes=size_bytes,
-            heads=True,
+            metadata_only=True,
         )
         if not is_queued:
             deliver(SHED, now)
@@ -164,7 +164,7 @@ class Versions(Job):
 
     @property
     def _is_readable(self) -> bool:
-        return not self._store.is_out(COLD)
+        return not self._store.is_out_of_service(COLD)
 
     def _version_at(self, address: int) -> int:
         """Return the version of a live entry on disk; 0 for any other, or if it is not known."""

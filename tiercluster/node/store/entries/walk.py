@@ -40,31 +40,31 @@ class Listing:
     Attributes:
         slots: The slots to go through, in ascending order.
         first: The position at which the page begins.
-        most: The page ends at this many entries, or at ``most_bytes``, even within a slot.
-        enough: It also ends after the slot in which it reaches this many entries.
+        max_entries: The page ends at this many entries, or at ``max_bytes``, even within a slot.
+        target_entries: It also ends after the slot in which it reaches this many entries.
         end: The position at which it has ended.
         hot: The page's entries in the hot tier at one moment, including expired and hidden ones.
-        below: Its entries in the other tiers at that moment.
-        fetched: What was read of ``below``.
+        lower_tiers: Its entries in the other tiers at that moment.
+        fetched: What was read of ``lower_tiers``.
     """
 
     prefix: bytes
     slots: Sequence[int]
     first: int
-    heads: bool = True
-    most: int = PAGE
-    enough: float = inf
+    metadata_only: bool = True
+    max_entries: int = PAGE
+    target_entries: float = inf
     # Whether to go on without a tier that is out of service, instead of failing the page.
-    gives_up: bool = True
+    may_skip_failed_tiers: bool = True
     until: int = END  # the position at which the page ends at the latest
-    most_bytes: int = field(default_factory=lambda: PORTION_BYTES)
+    max_bytes: int = field(default_factory=lambda: PORTION_BYTES)
     skips: Container[object] = ()  # the addresses of entries to leave out
     # Also list the on-disk records of persistent entries that are in the hot tier.
     with_copied: bool = False
     end: int = END
-    rounds: int = MAX_ROUNDS
+    attempts_left: int = MAX_ROUNDS
     hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
-    below: list[NeedsFetch] = field(default_factory=list)
+    lower_tiers: list[NeedsFetch] = field(default_factory=list)
     fetched: Fetched = field(default_factory=dict)
     unloaded: list[int] = field(default_factory=list)  # slots whose rows in the ledger are unknown
     hidden: set[int] = field(default_factory=set)  # slots with entries that cannot be read
@@ -84,13 +84,13 @@ class Walk:
         def on_read(now: float) -> None:
             # An entry that could not be read may have moved, so the page is chosen again.
             retry_addresses = []
-            for _, address in listing.below:
+            for _, address in listing.lower_tiers:
                 result = listing.fetched[address]
                 if not isinstance(result, Record) and result is not OUT:
                     retry_addresses.append(address)
 
-            listing.rounds -= 1
-            if retry_addresses and listing.rounds:
+            listing.attempts_left -= 1
+            if retry_addresses and listing.attempts_left:
                 for address in retry_addresses:
                     del listing.fetched[address]
                 self.read(listing, then, now)
@@ -100,13 +100,15 @@ class Walk:
         self._choose_entries(listing, now)
         listing.end = min(listing.end, listing.until)
 
-        unread = [location for location in listing.below if location.address not in listing.fetched]
+        unread = [
+            location for location in listing.lower_tiers if location.address not in listing.fetched
+        ]
         reading = Reading(
-            wanted=unread,
+            locations=unread,
             fetched=listing.fetched,
             then=on_read,
             until=now + TIMEOUT_S,
-            heads=listing.heads,
+            metadata_only=listing.metadata_only,
         )
         self._reads.start(reading, now)
 
@@ -119,12 +121,12 @@ class Walk:
         ledger = store.ledger_index
         prefix = listing.prefix
         namespace_hashes = store.hashes.hash_range_of(prefix)
-        with_copied = listing.with_copied or store.is_out(HOT)
+        with_copied = listing.with_copied or store.is_out_of_service(HOT)
         # A backfill's page is limited by its values, which the owner is about to ask for.
-        counts_keys_only = listing.heads and bool(prefix)
+        counts_keys_only = listing.metadata_only and bool(prefix)
 
         listing.hot = []
-        listing.below = []
+        listing.lower_tiers = []
         listing.unloaded = []
         listing.end = END
         entry_count = 0
@@ -144,7 +146,8 @@ class Walk:
 
             # End the page before this slot if it is long enough, or the slot is still loading.
             has_enough = (
-                entry_count >= min(listing.enough, listing.most) or checked_key_count >= PAGE_CHECKS
+                entry_count >= min(listing.target_entries, listing.max_entries)
+                or checked_key_count >= PAGE_CHECKS
             )
             if has_enough or (is_unloaded and store.is_loading and slot_start > listing.first):
                 listing.end = slot_start
@@ -166,7 +169,7 @@ class Walk:
             previous_hash = -1
             candidates = merge(in_hot, in_blocks, in_ledger, key=itemgetter(0))
             for key_hash, key_or_address, expires in candidates:
-                is_full = entry_count >= listing.most or size_bytes >= listing.most_bytes
+                is_full = entry_count >= listing.max_entries or size_bytes >= listing.max_bytes
                 if (
                     is_full and key_hash != previous_hash
                 ) or slot_start + key_hash >= listing.until:
@@ -180,13 +183,13 @@ class Walk:
                 if isinstance(key_or_address, bytes):
                     entry = store.hot.entry(positions[key_or_address])
                     listing.hot.append((slot, entry))
-                    if not listing.heads:
+                    if not listing.metadata_only:
                         size_bytes += len(entry.value)
                 elif expires > store.expired_before(slot, now):
                     tier_index, _, block_bytes = store.locate(key_or_address)
                     size_bytes += read_bytes(block_bytes, counts_keys_only)
                     if tier_index != GONE:
-                        listing.below.append(NeedsFetch(slot, key_or_address))
+                        listing.lower_tiers.append(NeedsFetch(slot, key_or_address))
 
             # A slot with very many keys is listed one bucket at a time.
             if covered_hashes.stop < namespace_hashes.stop:
@@ -203,7 +206,7 @@ class Walk:
         candidates: list[_Candidate] = [
             (key_hash, key, 0.0) for key_hash, key in hashed_keys if key_hash >= first_hash
         ]
-        return nsmallest(2 * listing.most, candidates)
+        return nsmallest(2 * listing.max_entries, candidates)
 
     def keys(self, listing: Listing, then: Listed, now: float) -> None:
         """List the keys of one page, adding the replicas' keys for slots that are incomplete here.
@@ -235,7 +238,7 @@ class Walk:
         def finish(page: _Page | None, now: float) -> None:
             is_backfill = not listing.prefix
             if page is not None and is_backfill:
-                completeness.pass_over(
+                completeness.note_unshared_entries(
                     slot for slot in listing.hidden if not self._replicas.have_all(slot)
                 )
 
@@ -246,7 +249,7 @@ class Walk:
             has_become_complete = incomplete_slots and not completeness.incomplete
             if page is None or not has_become_complete:
                 then(page, now)
-            elif listing.rounds:
+            elif listing.attempts_left:
                 self.keys(listing, then, now)
             else:
                 then(None, now)
@@ -290,7 +293,7 @@ class Walk:
             then((keys, end), now)
 
         self._replicas.keys(
-            listing.prefix, slots, listing.first, merge_pages, now, most=listing.most
+            listing.prefix, slots, listing.first, merge_pages, now, max_entries=listing.max_entries
         )
 
     def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:
@@ -300,12 +303,12 @@ class Walk:
         ``listing.hidden``. But if the listing may not skip such a tier, the result is None.
         """
         store = self._store
-        may_skip_failed_tiers = listing.gives_up
-        is_hot_out = bool(listing.hot) and store.is_out(HOT)
+        may_skip_failed_tiers = listing.may_skip_failed_tiers
+        is_hot_out = bool(listing.hot) and store.is_out_of_service(HOT)
         if not may_skip_failed_tiers and (is_hot_out or OUT in listing.fetched.values()):
             return None
 
-        may_skip_unloaded = may_skip_failed_tiers and store.is_out(COLD)
+        may_skip_unloaded = may_skip_failed_tiers and store.is_out_of_service(COLD)
         if listing.unloaded and not may_skip_unloaded:
             store.ledger_index.request_loading(
                 store.ledger_index.unloaded.intersection(listing.unloaded)
@@ -314,7 +317,7 @@ class Walk:
         listing.hidden.update(listing.unloaded)
 
         keys = self._existing_hot_keys(listing, now)
-        for slot, address in listing.below:
+        for slot, address in listing.lower_tiers:
             record = listing.fetched[address]
             if record is OUT:
                 listing.hidden.add(slot)
@@ -332,7 +335,7 @@ class Walk:
         If the hot tier is out of service, the slots of its entries are added to ``listing.hidden``.
         """
         store = self._store
-        is_hot_out = store.is_out(HOT)
+        is_hot_out = store.is_out_of_service(HOT)
         slots = [slot for slot, _ in listing.hot]
         hot_keys = [entry.key for _, entry in listing.hot]
         positions = store.visible_positions(hot_keys, slots, now)

@@ -48,9 +48,8 @@ MAX_LAG_BYTES = MAX_PENDING_BYTES // 4  # above this, writers of new keys and ba
 MAX_DISPLACED = 2**20  # keys; further entries are not persistent until they leave hot
 MAX_DEFERRED = 2**18  # keys; then the slots that are not read back yet are given up
 MAX_TOO_LARGE = 8192  # keys between two ticks; the other holders do not hear of further ones
-MAX_READ_ROWS = (
-    8192  # rows whose reads wait for the next commit; further ones keep their priorities
-)
+# Rows whose reads wait for the next commit; further ones keep their priorities.
+MAX_READ_ROWS = 8192
 PENDING_OVERHEAD_BYTES = 400  # of memory for a pending entry, beside its key and value
 ROW_OVERHEAD_BYTES = 120  # of the disk for a row, beside its key and value
 ROW_LOG_BYTES = 6 * 4096  # of SQLite's log for a new row: its pages, and those of a row that goes
@@ -795,7 +794,7 @@ class LedgerTable:
         for slot in doubted_slots:
             self.suspended.pop(slot, None)
             self.restoring.pop(slot, None)
-            self.index.doubt(slot)
+            self.index.hide_until_checked(slot)
             self.gaps[slot] = self.commit
             self.last_hiding_commit = self.commit
             self._deferred_count -= len(self.deferred.pop(slot, ()))
@@ -862,7 +861,7 @@ class LedgerTable:
     def _hide_suspended(self, slot: int) -> None:
         """Hide the rows of a suspended slot, and save their expiries for when they are restored."""
         self.suspended[slot].save_expiries(self.index.leaves.get(slot, ()))
-        self.index.doubt(slot)
+        self.index.hide_until_checked(slot)
 
     def decide_on_suspended_rows(
         self, slot: int, missed: ChangedKeys | None, *, are_needed: bool
@@ -956,7 +955,7 @@ class LedgerTable:
 
         # The slot may have been hidden as possibly outdated before it was loaded.
         if slot in self.gaps:
-            self.index.doubt(slot)
+            self.index.hide_until_checked(slot)
         if slot in self.suspended:
             self._hide_suspended(slot)
 

@@ -102,7 +102,7 @@ class Orphans(Job):
 
         # Changing a row while the ledger takes no commits would make the cluster distrust it.
         may_retire = ledger.is_open and not store.is_sealed
-        has_all_rows = bool(store.kept) and not ledger.unloaded
+        has_all_rows = bool(store.kept_slots) and not ledger.unloaded
         if may_retire and has_all_rows and now >= self._task.now + self._pause_s(now):
             self._read_page(self._next_page(now), now)
 

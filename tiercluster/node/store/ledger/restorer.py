@@ -11,7 +11,7 @@ from functools import partial
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.jobs import Job
-from tiercluster.node.store.entries.block_reads import PORTION, BlockReads, Reading
+from tiercluster.node.store.entries.block_reads import PORTION_ENTRIES, BlockReads, Reading
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch, Unknown
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.operations.selectors import prefix_of
@@ -94,7 +94,7 @@ class Restorer(Job):
                 is_hidden = expires == UNCHECKED
                 if is_hidden and address not in self._heads:
                     unread_rows.append(NeedsFetch(self._slot, address))
-                    if len(unread_rows) == PORTION:
+                    if len(unread_rows) == PORTION_ENTRIES:
                         return unread_rows
         return unread_rows
 
@@ -103,7 +103,7 @@ class Restorer(Job):
         fetched = Fetched()
         on_read = partial(self._store_heads, fetched)
         self._is_reading = True
-        self._reads.start(Reading(rows, fetched, on_read, now + TIMEOUT_S, heads=True), now)
+        self._reads.start(Reading(rows, fetched, on_read, now + TIMEOUT_S, metadata_only=True), now)
 
     def _store_heads(self, fetched: Fetched, now: float) -> None:
         """Remember the heads that were read. Rows without a definite result will be read again."""
@@ -127,7 +127,7 @@ class Restorer(Job):
         self._ledger_index.unhide_unchanged_rows(self._slot, deleted_addresses, doubtful_addresses)
 
         slots = (self._slot,)
-        self._completeness.note_known(slots)
-        self._completeness.account_for(slots)
+        self._completeness.mark_rows_known(slots)
+        self._completeness.clear_unaccounted(slots)
         if suspension.hidden:
-            self._completeness.pass_over(slots)
+            self._completeness.note_unshared_entries(slots)

@@ -44,8 +44,8 @@ from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.background import MIN_SHARE, BackgroundBudget, step_of, work_of
-from tiercluster.node.store.entries.block_reads import PORTION
-from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdResult
+from tiercluster.node.store.entries.block_reads import PORTION_ENTRIES
+from tiercluster.node.store.entries.cold_queue import SYNC_ALLOWANCE_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.operations.ranking import LAST, Rank, kept_tokens
@@ -64,9 +64,8 @@ TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose sync
 SWEEP_DELAY_S = 5.0  # expired rows wait this long, so that they are removed in batches
 SWEPT_BYTES = 2**18  # of given-up rows in one commit, while clients wait
 ROOMY_SHARE = 0.85  # of its room; a larger ledger sweeps at full speed
-SHORT_DISK_COMMIT_DIVISOR = (
-    32  # a commit adds 1 / SHORT_DISK_COMMIT_DIVISOR of a disk that is short of space
-)
+# A commit adds 1 / SHORT_DISK_COMMIT_DIVISOR of a disk that is short of space.
+SHORT_DISK_COMMIT_DIVISOR = 32
 COMMIT_DIVISOR = 10  # and this share of any other
 CLOCK_STEP_S = 0.5  # of the wall clock; a larger one is recorded at once
 MAX_HELD = 2**14  # answers that wait for a commit
@@ -618,7 +617,7 @@ class LedgerWriter(Job):
         table = self._table
         is_batch_full = (
             len(table.pending) > table.max_rows
-            or len(table.expiries) > PORTION
+            or len(table.expiries) > PORTION_ENTRIES
             or table.pending_bytes > min(MAX_LAG_BYTES, self._max_put_bytes)
         )
         needs_new_header = self._map_version != self.view.version and self.store.holds_slots
@@ -670,7 +669,7 @@ class LedgerWriter(Job):
             room_bytes = budget.ranked_room() - budget.wanted_bytes
         else:
             room_bytes = budget.kept_room()
-        return max(room_bytes - budget.file_bytes, budget.least_bytes)
+        return max(room_bytes - budget.file_bytes, budget.min_reserve_bytes)
 
     def _is_too_large(self, now: float) -> bool:
         """Return whether the ledger must evict entries to get within its size limit.
@@ -816,7 +815,7 @@ class LedgerWriter(Job):
         operation = self.recovery.operation(COLD, is_write=commit_number is not None, had_room=True)
         lifetime_when_sent = table.lifetime
         self._is_sending = True
-        self._overdue_at = now + (self.cold_queue.deadline_s + SYNC_S) + extra_time_s
+        self._overdue_at = now + (self.cold_queue.deadline_s + SYNC_ALLOWANCE_S) + extra_time_s
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_sending = False
@@ -913,8 +912,8 @@ class LedgerWriter(Job):
         if hot_position and self._budget.is_short:
             self._table.counts["not_persisted"] += 1
             return False
-        if hot_position and store.hot.policy.freq[hot_position] and not is_extra_copy:
-            store.hot.policy.freq[hot_position] = 0
+        if hot_position and store.hot.policy.read_counts[hot_position] and not is_extra_copy:
+            store.hot.policy.read_counts[hot_position] = 0
             self._table.displace(key_in_hot)  # it will be written to the ledger again
             return False
         if not (is_live or hot_position):
@@ -963,7 +962,7 @@ class LedgerWriter(Job):
         self._fetch_at = now + PAUSE_S
 
         # Keys that still exist move to the end of the queue, so the next call checks others.
-        for key in list(islice(displaced, PORTION)):
+        for key in list(islice(displaced, PORTION_ENTRIES)):
             hits = displaced.pop(key)
             if self.store.tier_of(key, slot_of(key), now) != GONE:
                 displaced[key] = hits

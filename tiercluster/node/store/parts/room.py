@@ -6,7 +6,7 @@ It takes the space from these sources, in this order:
 2. the log's dead bytes, and what it has beyond its share (`DiskBudget.log_share`)
 3. extra copies, unless lesser values can go (`extra_copies.py`)
 4. live values and rows of the ledger, by their ranks. The other members are told of the values, and
-   drop them too, unless they have better to give up (`DiskBudget.follows`).
+   drop them too, unless they have better to give up (`DiskBudget.should_also_evict`).
 
 A value that is being written is spared, unless there is no other way and its writer has reserved
 more than the one that asks (`node/access/shares.py`).
@@ -35,7 +35,7 @@ from tiercluster.node.access.shares import holding_more, may_take
 from tiercluster.node.common.effects import Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
-from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import is_new
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, highest_evicted
@@ -105,7 +105,7 @@ class Room:
 
         # The space that existing files and the ledger may take, once this part is added.
         room_bytes = budget.ranked_room(value.size_bytes + needed_bytes) - needed_bytes
-        min_ledger_bytes = min(budget.ledger_bytes, budget.least_bytes)
+        min_ledger_bytes = min(budget.ledger_bytes, budget.min_reserve_bytes)
         if value.size_bytes > room_bytes - min_ledger_bytes:
             return PartState.NO_ROOM
 
@@ -210,7 +210,7 @@ class Room:
         parts still need the extra space then, it lasts until they have moved too.
         """
         budget = self._budget
-        needs_extra_space = budget.ranked_bytes + budget.log_share() > budget.own_bytes
+        needs_extra_space = budget.ranked_bytes + budget.log_share() > budget.configured_bytes
         has_parts = len(self._table) > 0
         self._is_loan_ending = max_bytes == 0 and has_parts and needs_extra_space
         if not self._is_loan_ending:
@@ -492,12 +492,14 @@ class Room:
         if not (values and self.may_have_parts_to_send()):
             return {value: value.size_bytes for value in values}
 
-        min_epochs = self.store.min_epochs  # NOBODYS for the slots that this node does not hold
+        min_epochs = (
+            self.store.min_epochs
+        )  # EPOCH_NOT_KEPT for the slots that this node does not hold
         charged_bytes = {}
         for value in values:
             old_parts = [held.part for held in value.parts if held.written_at <= moving_until]
             leaving_parts = [
-                part for part in old_parts if min_epochs[slot_of_part(part)] == NOBODYS
+                part for part in old_parts if min_epochs[slot_of_part(part)] == EPOCH_NOT_KEPT
             ]
             size_bytes = value.size_bytes - sum(disk_bytes_of(part) for part in leaving_parts)
             if size_bytes:

@@ -56,9 +56,8 @@ from .part_table import HeldPart, LargeValue, disk_bytes_of
 from .replicator import WRITER_HEAD_START_S, Replicator, UsualHolders, work_of_part
 from .room import Room
 
-TICKET_LIFETIME_S = (
-    6.0  # within which its connection must arrive; a far client needs seven round trips
-)
+# Within which its connection must arrive; a far client needs seven round trips.
+TICKET_LIFETIME_S = 6.0
 COUNTERS = (
     *("large_values_evicted", "large_values_collected", "large_values_lost"),
     *("large_values_not_admitted", "parts_copied", "parts_lost"),
@@ -286,7 +285,9 @@ class PartService(Job):
         if not wants_new_copy:
             value.note_evicted_elsewhere()
 
-        if drop.is_final or self._store.budget.follows(value.band, drop.limit_bytes, drop.is_short):
+        if drop.is_final or self._store.budget.should_also_evict(
+            value.band, drop.limit_bytes, drop.is_short
+        ):
             self._table.end(value_id)
         elif wants_new_copy:
             self._table.mark_unverified(value.parts)

@@ -19,7 +19,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from tiercluster.node.store.tiers.cold import DUE_SHARE, DiskBudget
+from tiercluster.node.store.tiers.cold import EVICTION_ZONE_DIVISOR, DiskBudget
 from tiercluster.node.store.tiers.warm import Block
 
 MIN_SEGMENT_BYTES = 2**16  # the store evicts a whole segment at once
@@ -46,8 +46,8 @@ class LogTable:
         has_leftovers: Whether the store may still have blocks from before `clear`.
         live: For each block, a bit for each entry that is alive.
         read: For each block, a bit for each entry that has been read.
-        stored: Each block's size on the disk.
-        raw_kib: Each block's unpacked size.
+        disk_bytes: Each block's size on the disk.
+        unpacked_kib: Each block's unpacked size.
         counts: Each block's number of entries, dead or alive.
     """
 
@@ -62,8 +62,8 @@ class LogTable:
 
         self.live = array("Q")
         self.read = array("Q")
-        self.stored = array("I")
-        self.raw_kib = array("H")
+        self.disk_bytes = array("I")
+        self.unpacked_kib = array("H")
         self.counts = array("B")
         self.large = array("Q")  # see `Block`
         self.large_shares = array("B")
@@ -86,7 +86,7 @@ class LogTable:
     @property
     def _columns(self) -> tuple[array[int], ...]:
         """The arrays that have one item for each block."""
-        sizes = self.stored, self.raw_kib, self.counts, self.large, self.large_shares
+        sizes = self.disk_bytes, self.unpacked_kib, self.counts, self.large, self.large_shares
         return self.live, self.read, self.versions, *sizes
 
     @property
@@ -152,7 +152,7 @@ class LogTable:
 
         The block has no live entries until `add` is called.
         """
-        self.stored[serial - self.first] = HEADER_BYTES + size_bytes
+        self.disk_bytes[serial - self.first] = HEADER_BYTES + size_bytes
         self.ahead_bytes += HEADER_BYTES + size_bytes
 
     def add(self, number: int, serial: int, block: Block) -> None:
@@ -161,7 +161,7 @@ class LogTable:
         self.live[position] = block.live
         self.read[position] = block.read
         self.counts[position] = block.count
-        self.raw_kib[position] = block.raw_bytes // 1024 + 1
+        self.unpacked_kib[position] = block.raw_bytes // 1024 + 1
         self.versions[position] = block.version
         self.large[position] = block.large
         self.large_shares[position] = block.large_share
@@ -241,9 +241,9 @@ class LogTable:
         self.count += sign * bits.bit_count()
 
         large_bits = self.large[position]
-        all_large_bytes = self.stored[position] * self.large_shares[position] // 256
+        all_large_bytes = self.disk_bytes[position] * self.large_shares[position] // 256
         small_count = self.counts[position] - large_bits.bit_count()
-        bytes_per_small_entry = (self.stored[position] - all_large_bytes) // small_count
+        bytes_per_small_entry = (self.disk_bytes[position] - all_large_bytes) // small_count
 
         size_bytes = (bits & ~large_bits).bit_count() * bytes_per_small_entry
         if large_bits:
@@ -251,22 +251,24 @@ class LogTable:
             size_bytes += (bits & large_bits).bit_count() * bytes_per_large_entry
         self._budget.add_live(sign * size_bytes)
 
-    def pass_to(self, serial: int) -> None:
+    def advance_clock_hand(self, serial: int) -> None:
         """Advance the clock hand, which looks for entries to save from eviction, to this serial."""
         if serial > self.clock_hand:
-            self.ahead_bytes -= sum(self.stored[self.clock_hand - self.first : serial - self.first])
+            self.ahead_bytes -= sum(
+                self.disk_bytes[self.clock_hand - self.first : serial - self.first]
+            )
             self.clock_hand = serial
 
     def rewind(self) -> None:
         """Move the clock hand back to the oldest block, so that all blocks are examined again."""
         self.ahead_bytes += sum(
-            self.stored[self.oldest - self.first : self.clock_hand - self.first]
+            self.disk_bytes[self.oldest - self.first : self.clock_hand - self.first]
         )
         self.clock_hand = self.oldest
 
     def evict(self, oldest: int) -> int:
         """Forget the evicted blocks before this serial. Return their number of live entries."""
-        self.pass_to(oldest)
+        self.advance_clock_hand(oldest)
         positions = range(self.oldest - self.first, oldest - self.first)
         live_count = 0
         for position in positions:
@@ -275,7 +277,7 @@ class LogTable:
         self.oldest = max(self.oldest, oldest)
 
         # Deleting from the arrays is slow, so wait until many of their blocks have been evicted.
-        are_many_evicted = positions.stop > len(self.live) // DUE_SHARE
+        are_many_evicted = positions.stop > len(self.live) // EVICTION_ZONE_DIVISOR
         self._drop_evicted(with_columns=are_many_evicted)
         return live_count
 
@@ -391,4 +393,4 @@ class LogTable:
 
 def _segment_bytes(room_bytes: int) -> int:
     """Return the size of the segments that the store writes for a log with so much room."""
-    return min(max(room_bytes // DUE_SHARE // 2, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
+    return min(max(room_bytes // EVICTION_ZONE_DIVISOR // 2, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)

@@ -26,7 +26,7 @@ from .key_hashes import ALL_KEY_HASHES, TAG_BITS, KeyHashes
 from .packed_index import PackedIndex
 
 MAX_MISSING = 2**18  # parts, and evicted keys; further ones are not counted if they are lost
-BLAME_S = 5.0  # how long evictions are attributed to an incoming copy
+COPY_ATTRIBUTION_S = 5.0  # how long evictions are attributed to an incoming copy
 
 
 @dataclass(slots=True)
@@ -34,13 +34,14 @@ class _MissingRows:
     """The persistent entries of one slot that this node has lost, and has not got back.
 
     Attributes:
-        single: The entries that were discarded one by one: by key hash, the cause and the expiry.
+        by_key_hash: The entries that were discarded one by one: by key hash, the cause and the
+            expiry.
         ledgers: The index and the usage statistics of each ledger that was discarded as a whole. An
             entry is removed from the statistics once it is no longer missing.
         cleared: The hashes of the namespaces that have had a prefix delete since.
     """
 
-    single: dict[int, tuple[Loss, float]] = field(default_factory=dict)
+    by_key_hash: dict[int, tuple[Loss, float]] = field(default_factory=dict)
     ledgers: list[tuple[PackedIndex, RowWorths]] = field(default_factory=list)
     cleared: set[int] = field(default_factory=set)
 
@@ -68,7 +69,7 @@ class Missing:
         self.lost = Counter[Loss]()
         self._copied_bytes = 0  # the bytes of incoming copies not yet matched with evictions
         self._copied_at = -inf
-        self._yielded_bytes = 0  # the evictions that were matched with this shortage
+        self._evicted_for_shortage_bytes = 0  # the evictions that were matched with this shortage
 
     def note_parts(self, parts: Iterable[Part], band: int, cause: Loss) -> None:
         """Record a large value's parts as missing, if the value is costly or often read.
@@ -99,7 +100,7 @@ class Missing:
         if not missing_rows:
             return
 
-        missing_rows.single.pop(self._hashes.hash_of(key), None)
+        missing_rows.by_key_hash.pop(self._hashes.hash_of(key), None)
         for index, worths in missing_rows.ledgers:
             index_entry = index.find(key, slot)
             if index_entry:
@@ -127,7 +128,8 @@ class Missing:
         """
         missing_rows = self.slots[slot]
         candidates = [
-            (cause, key_hash, expires) for key_hash, (cause, expires) in missing_rows.single.items()
+            (cause, key_hash, expires)
+            for key_hash, (cause, expires) in missing_rows.by_key_hash.items()
         ]
         examined_count = len(candidates)
 
@@ -159,7 +161,7 @@ class Missing:
         The replica is sent by a repair or a rebalance. With ``is_offer`` the sender may repeat its
         request, so the sizes are not added up.
         """
-        if now > self._copied_at + BLAME_S:
+        if now > self._copied_at + COPY_ATTRIBUTION_S:
             self._copied_bytes = 0
 
         if is_offer:
@@ -170,7 +172,7 @@ class Missing:
 
     def end_shortage(self) -> None:
         """Record that the tier has its configured size, so that a later shortage counts anew."""
-        self._yielded_bytes = 0
+        self._evicted_for_shortage_bytes = 0
 
     def count_eviction(self, size_bytes: int, band: int, now: float) -> bool:
         """Count an eviction, and return whether it was forced on a costly value.
@@ -178,12 +180,12 @@ class Missing:
         A full file system and incoming replicas force as many bytes of evictions as they take away.
         Further ones would have happened anyway.
         """
-        shortage_bytes = self._budget.own_bytes - self._budget.limit
-        if self._yielded_bytes < shortage_bytes:
-            self._yielded_bytes += size_bytes
+        shortage_bytes = self._budget.configured_bytes - self._budget.limit
+        if self._evicted_for_shortage_bytes < shortage_bytes:
+            self._evicted_for_shortage_bytes += size_bytes
             return is_valuable(band)
 
-        is_due_to_copy = self._copied_bytes > 0 and now <= self._copied_at + BLAME_S
+        is_due_to_copy = self._copied_bytes > 0 and now <= self._copied_at + COPY_ATTRIBUTION_S
         if is_due_to_copy:
             self._copied_bytes -= size_bytes
             return is_valuable(band)

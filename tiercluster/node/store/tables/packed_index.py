@@ -345,7 +345,7 @@ class PackedIndex:
                     entries.append((address, key_hashes[position], leaf.sizes[position]))
         return entries
 
-    def doubt(self, slot: int) -> None:
+    def hide_until_checked(self, slot: int) -> None:
         """Hide the slot's entries as possibly outdated, by setting their expiry to UNCHECKED."""
         for leaf in self.leaves.get(slot, ()):
             leaf.earliest = UNCHECKED
@@ -388,7 +388,7 @@ class PackedIndex:
         expired_before: float,
         existing_blocks: range,
         is_dead: Callable[[int], bool],
-        spares_unchecked: bool = False,
+        keeps_unchecked: bool = False,
     ) -> list[int]:
         """Remove a leaf's expired and dead index entries, and return their addresses.
 
@@ -398,7 +398,7 @@ class PackedIndex:
             expired_before: Index entries that have expired by this time are removed.
             existing_blocks: The numbers of blocks whose index entries are known not to be dead.
             is_dead: Tells whether the entry at any other address is dead.
-            spares_unchecked: Do not treat hidden index entries as expired.
+            keeps_unchecked: Do not treat hidden index entries as expired.
         """
         expired_before -= self.shift_s
         first_address = existing_blocks.start * MAX_ENTRIES
@@ -409,7 +409,7 @@ class PackedIndex:
             zip(leaf.locations, leaf.expiries, strict=True)
         ):
             is_expired = expires <= expired_before and not (
-                spares_unchecked and expires == UNCHECKED
+                keeps_unchecked and expires == UNCHECKED
             )
             # Hot path: this range check avoids a call of `is_dead` for most entries.
             may_be_dead = ((location - first_address) & _ADDRESS_MASK) >= address_count

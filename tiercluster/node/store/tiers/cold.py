@@ -31,15 +31,16 @@ from tiercluster.operations.ranking import (
 
 from .warm import LARGEST_SHARE
 
-DUE_SHARE = 32  # the oldest 1 / DUE_SHARE of a full disk is due for eviction
+# The oldest 1 / EVICTION_ZONE_DIVISOR of a full disk is due for eviction.
+EVICTION_ZONE_DIVISOR = 32
 LOG_FACTOR = 1.3  # the room in which a log is not crowded, as a multiple of its live bytes
-HEADROOM_SHARE = 16  # 1 / HEADROOM_SHARE of the file system is left free
+HEADROOM_DIVISOR = 16  # 1 / HEADROOM_DIVISOR of the file system is left free
 MAX_HEADROOM_BYTES = 64 * 2**20
-# The log and the ledger each keep 1 / LEAST_SHARE of the tier, however large a value is.
-LEAST_SHARE = 16
+# The log and the ledger each keep 1 / MIN_RESERVE_DIVISOR of the tier, however large a value is.
+MIN_RESERVE_DIVISOR = 16
 NEAR_SHARE = 0.75  # the tier is nearly full above this share of its limit
-MARGIN_SHARE = 64  # see `margin_bytes`
-SPARE_SHARE = 4  # see `follows`
+MARGIN_DIVISOR = 64  # see `margin_bytes`
+SPARE_DIVISOR = 4  # see `should_also_evict`
 # Sent in place of `DiskBudget.standing`, so that other nodes keep the value and resend it.
 NOT_TO_FOLLOW = 0, True
 
@@ -98,12 +99,11 @@ class DiskBudget:
         self.file_bytes = 0
         self.largest_value_bytes = 0
         self.wanted_bytes = 0
-        self._waiting_value_bytes = (
-            0  # the size of the whole value that the waiting part belongs to
-        )
+        # The size of the whole value that the waiting part belongs to.
+        self._waiting_value_bytes = 0
         self._largest_newcomer = 0, 0  # the stamp and the size of the largest recent value
 
-        self.own_bytes = capacity_bytes  # as configured
+        self.configured_bytes = capacity_bytes  # as configured
         self._space_bytes = sys.maxsize  # that the file system leaves the tier
         self._loan_limit = 0  # the capacity that the present loan allows
         self._highest_loan_limit = 0  # the most that any loan has allowed
@@ -112,12 +112,12 @@ class DiskBudget:
     @property
     def is_shrunk(self) -> bool:
         """Whether the capacity was lowered for a while, because a write found no space."""
-        return self.capacity < self.own_bytes
+        return self.capacity < self.configured_bytes
 
     @property
     def is_short(self) -> bool:
         """Whether a failed write or a small file system limits the tier to less than configured."""
-        return self.limit < self.own_bytes
+        return self.limit < self.configured_bytes
 
     @property
     def limit(self) -> int:
@@ -133,7 +133,7 @@ class DiskBudget:
         Args:
             size_bytes: The size of the tier's files plus the file system's free space.
         """
-        self.headroom_bytes = min(size_bytes // HEADROOM_SHARE, MAX_HEADROOM_BYTES)
+        self.headroom_bytes = min(size_bytes // HEADROOM_DIVISOR, MAX_HEADROOM_BYTES)
         self._space_bytes = size_bytes - self.headroom_bytes
 
     # --- the sizes that the stores report ---------------------------------------------------------
@@ -204,7 +204,7 @@ class DiskBudget:
     @property
     def is_in_debt(self) -> bool:
         """Whether the capacity is still raised, though the permission for that (`lend`) ended."""
-        return self.capacity > self.own_bytes and not self._loan_limit
+        return self.capacity > self.configured_bytes and not self._loan_limit
 
     def repay(self) -> None:
         """Lower a temporarily raised capacity by one step toward the configured size.
@@ -215,7 +215,7 @@ class DiskBudget:
         # The capacity is lowered only as far as the content has shrunk. Each step then works as on
         # a full disk: the clock hand moves the live entries of one segment, and a write evicts it.
         # Lowering it in one step would evict the oldest blocks with all their live entries.
-        self.capacity = max(self.own_bytes, min(self.capacity, self.used_bytes))
+        self.capacity = max(self.configured_bytes, min(self.capacity, self.used_bytes))
 
     # --- the shares of the log, the ledger and parts ----------------------------------------------
 
@@ -259,12 +259,14 @@ class DiskBudget:
 
         # The largest value must still fit, beside a minimal ledger.
         largest_value_bytes = max(value_bytes, self.largest_value_bytes, self._waiting_value_bytes)
-        remaining_bytes = limit - largest_value_bytes - min(self.ledger_bytes, self.least_bytes)
-        return min(needed_bytes, share_bytes, max(remaining_bytes, self.least_bytes))
+        remaining_bytes = (
+            limit - largest_value_bytes - min(self.ledger_bytes, self.min_reserve_bytes)
+        )
+        return min(needed_bytes, share_bytes, max(remaining_bytes, self.min_reserve_bytes))
 
     @property
-    def least_bytes(self) -> int:
-        return self.limit // LEAST_SHARE
+    def min_reserve_bytes(self) -> int:
+        return self.limit // MIN_RESERVE_DIVISOR
 
     @property
     def old_segment_bytes(self) -> int:
@@ -277,7 +279,7 @@ class DiskBudget:
         live_bytes = self.live_log_bytes + self.next_write_bytes
         needed_bytes = LOG_FACTOR * live_bytes + 3 * self.longest_write_bytes
         # The clock hand stays two segments ahead. With less room it would move entries for ever.
-        return int(needed_bytes) + self.old_segment_bytes + self.limit // DUE_SHARE // 2
+        return int(needed_bytes) + self.old_segment_bytes + self.limit // EVICTION_ZONE_DIVISOR // 2
 
     @property
     def log_target(self) -> int:
@@ -307,7 +309,7 @@ class DiskBudget:
         A failed write alone is no reason to evict, but a file system that other programs have
         filled is.
         """
-        limit = min(max(self.capacity, self.own_bytes), self._space_bytes)
+        limit = min(max(self.capacity, self.configured_bytes), self._space_bytes)
         return limit - min(self.log_bytes, self.log_share())
 
     @property
@@ -324,7 +326,7 @@ class DiskBudget:
         It is LAST (none) if the ledger is down to its minimum size, which it needs for the
         manifests of large values.
         """
-        return self.ranking.lowest_row if self.ledger_bytes > self.least_bytes else LAST
+        return self.ranking.lowest_row if self.ledger_bytes > self.min_reserve_bytes else LAST
 
     @property
     def _free_bytes(self) -> int:
@@ -376,7 +378,9 @@ class DiskBudget:
         """
         if evicts != Evicts.CHEAP or not is_valuable(band):
             return False
-        return size_bytes + self.limit // NEWCOMERS_SHARE + self.least_bytes > self.spare_bytes
+        return (
+            size_bytes + self.limit // NEWCOMERS_SHARE + self.min_reserve_bytes > self.spare_bytes
+        )
 
     def note_newcomer(self, stamp: int, value_bytes: int) -> None:
         """Track the largest recently written value, after a value has gained a part.
@@ -422,7 +426,7 @@ class DiskBudget:
     @property
     def margin_bytes(self) -> int:
         """The space that copies held for absent nodes leave free, as sizes are only estimates."""
-        return self.limit // MARGIN_SHARE
+        return self.limit // MARGIN_DIVISOR
 
     def admits_extra(self, size_bytes: int, band: int) -> bool:
         """Return whether there is lasting room for a copy that stands in for another disk.
@@ -431,13 +435,13 @@ class DiskBudget:
         """
         return size_bytes + 2 * self.margin_bytes <= self.extra_room(band)
 
-    def follows(self, band: int, their_limit: int, is_short: bool) -> bool:
+    def should_also_evict(self, band: int, their_limit: int, is_short: bool) -> bool:
         """Return whether to evict a value because another node's disk has evicted its copy.
 
         Similar disks evict together, so that a value has all its copies or none. This disk keeps
         the value in these cases:
 
-        - Values of much lower priority take at least 1 / SPARE_SHARE of it. Its free space counts
+        - Values of much lower priority take at least 1 / SPARE_DIVISOR of it. Its free space counts
           toward that if it is the larger disk.
         - It is the larger disk, the value is costly or often read, and there is still room for such
           values.
@@ -449,22 +453,22 @@ class DiskBudget:
             their_limit: The other disk's size limit.
             is_short: Whether that limit is below the other disk's configured size.
         """
-        is_larger_disk = their_limit < self.limit - 2 * self.least_bytes
-        is_worth_keeping = is_valuable(band) and self.spare_bytes > self.least_bytes
+        is_larger_disk = their_limit < self.limit - 2 * self.min_reserve_bytes
+        is_worth_keeping = is_valuable(band) and self.spare_bytes > self.min_reserve_bytes
         if is_larger_disk and (is_short or is_worth_keeping):
             return False
 
         free_bytes = max(self._free_bytes, 0) if is_larger_disk else 0
         low_priority_bytes = self._bytes_up_to(band - MUCH_LESS)
-        return free_bytes + low_priority_bytes < self.limit // SPARE_SHARE
+        return free_bytes + low_priority_bytes < self.limit // SPARE_DIVISOR
 
     @property
     def standing(self) -> tuple[int, bool]:
         """This disk's size limit, and whether that is below the configured size.
 
         Both are sent with eviction notices, so that other nodes can decide whether to evict the
-        same values (`follows`). The limit is given as 0 while the tier is shrunk after a failed
-        write.
+        same values (`should_also_evict`). The limit is given as 0 while the tier is shrunk after a
+        failed write.
         """
         reported_limit = 0 if self.is_shrunk else self.limit
         return reported_limit, self.is_short

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from xxhash import xxh3_64_intdigest
 
-MAX_FREQ = 3  # reads are counted up to this
+MAX_READ_COUNT = 3  # reads are counted up to this
 SMALL_SHARE = 0.1  # the small queue's initial share of a size class's bytes
 MIN_SHARE = 0.05
 MAX_SHARE = 0.9  # the learned share stays between these two
@@ -20,16 +20,17 @@ MORE_POSITIONS = 64  # allocated at a time
 GHOST_SHARE = 0.9  # remembered keys, as a share of the number of entries
 MIN_GHOSTS = 1 << 10
 MAX_GHOSTS = 1 << 20
-WAYS = 4  # associativity of the ghost table
+BUCKET_SIZE = 4  # associativity of the ghost table
 _TIME_MASK = 2**32 - 1
 
 _SMALL = 0
 _MAIN = 1  # each queue is a circular list, whose sentinel has this position
 _BULKY = 2  # added to _SMALL or _MAIN, for the two queues of bulky entries
-FOR_WORK = 4  # the queue of pinned entries on which running work depends: claims and leases
-FOR_VALUES = 5  # the queue of pinned entries on which values depend: manifests and tags' tokens
-_PINNED = FOR_WORK, FOR_VALUES
-PINNED_SHARE = 16  # each keeps up to 1 / PINNED_SHARE of a full tier's bytes
+WORK_PIN_QUEUE = 4  # the queue of pinned entries on which running work depends: claims and leases
+# The queue of pinned entries on which values depend: manifests and tags' tokens.
+VALUE_PIN_QUEUE = 5
+_PINNED = WORK_PIN_QUEUE, VALUE_PIN_QUEUE
+PINNED_LIMIT_DIVISOR = 16  # each keeps up to 1 / PINNED_LIMIT_DIVISOR of a full tier's bytes
 _QUEUES = 6
 
 
@@ -55,8 +56,10 @@ class Ghosts:
 
         key_hash = xxh3_64_intdigest(key) >> 32
         table = self._table
-        bucket_start = (key_hash * WAYS) & (len(table) - 1)  # the table's length is a power of two
-        for index in range(bucket_start, bucket_start + WAYS):
+        bucket_start = (key_hash * BUCKET_SIZE) & (
+            len(table) - 1
+        )  # the table's length is a power of two
+        for index in range(bucket_start, bucket_start + BUCKET_SIZE):
             ghost = table[index]  # the hash in the high 32 bits, the time in the low 32
             if ghost >> 32 == key_hash and self._age(ghost) < self._max_age:
                 table[index] = 0
@@ -88,11 +91,13 @@ class Ghosts:
         table = self._table
         now = self._eviction_count
         key_hash = ghost >> 32
-        bucket_start = (key_hash * WAYS) & (len(table) - 1)  # the table's length is a power of two
+        bucket_start = (key_hash * BUCKET_SIZE) & (
+            len(table) - 1
+        )  # the table's length is a power of two
 
         oldest_index = bucket_start
         highest_age = -1
-        for index in range(bucket_start, bucket_start + WAYS):
+        for index in range(bucket_start, bucket_start + BUCKET_SIZE):
             age = (now - table[index]) & _TIME_MASK
             if age > highest_age:
                 oldest_index = index
@@ -116,21 +121,21 @@ class S3Fifo:
     A *pinned* entry waits in a queue apart, which evicts only while it is above its share.
 
     An entry is identified by its *position*, a positive number that is reused after its removal. A
-    hit only raises ``freq[position]``, which readers may do themselves.
+    hit only raises ``read_counts[position]``, which readers may do themselves.
     """
 
     def __init__(self) -> None:
         """Create the empty queues, whose sentinels take the first _QUEUES positions."""
         self._small_share = SMALL_SHARE  # the small queue's share of a size class's bytes
         self._ghosts = Ghosts(), Ghosts()  # of the small and of the main queues
-        self._added_bytes = 0  # the total ever added, which is the clock by which entries age
+        self._age_clock_bytes = 0  # the total ever added, which is the clock by which entries age
 
         # These are indexed by position. `_older` and `_newer` link the entries of each queue.
         self.keys = [b""] * _QUEUES
-        self.freq = bytearray(_QUEUES)
+        self.read_counts = bytearray(_QUEUES)
         self._queues = bytearray(_QUEUES)
         self._costs = array("I", (0,)) * _QUEUES
-        self._aged_from = array("Q", (0,)) * _QUEUES
+        self._age_origins = array("Q", (0,)) * _QUEUES
         self._older = list(range(_QUEUES))
         self._newer = list(range(_QUEUES))
 
@@ -141,27 +146,27 @@ class S3Fifo:
         self.count = 0
         self.size_bytes = 0
 
-    def add(self, key: bytes, cost: int, proven: bool = False) -> int:
+    def add(self, key: bytes, cost: int, skips_probation: bool = False) -> int:
         """Add an entry, and return its position.
 
         Args:
             key: The encoded key.
             cost: The entry's size in bytes.
-            proven: The entry was read often enough in a lower tier to skip probation.
+            skips_probation: The entry was read often enough in a lower tier to skip probation.
         """
         if not self._free:
             self._grow()
         position = self._free.pop()
         self.keys[position] = key
         self._costs[position] = cost
-        self.freq[position] = 0
-        self._aged_from[position] = self._added_bytes
+        self.read_counts[position] = 0
+        self._age_origins[position] = self._age_clock_bytes
 
-        skips_probation = self._was_recently_evicted(key) or proven
+        skips_probation = self._was_recently_evicted(key) or skips_probation
         self._push(position, _MAIN if skips_probation else _SMALL)
         self.count += 1
         self.size_bytes += cost
-        self._added_bytes += cost
+        self._age_clock_bytes += cost
         return position
 
     def _grow(self) -> None:
@@ -169,7 +174,14 @@ class S3Fifo:
         first_position = len(self.keys)
         zeros = [0] * MORE_POSITIONS
         self.keys += [b""] * MORE_POSITIONS
-        columns = self.freq, self._queues, self._costs, self._aged_from, self._older, self._newer
+        columns = (
+            self.read_counts,
+            self._queues,
+            self._costs,
+            self._age_origins,
+            self._older,
+            self._newer,
+        )
         for column in columns:
             column.extend(zeros)
         self._free.extend(reversed(range(first_position, first_position + MORE_POSITIONS)))
@@ -195,8 +207,8 @@ class S3Fifo:
 
     def hit(self, position: int) -> None:
         """Count a read of the entry."""
-        if self.freq[position] < MAX_FREQ:
-            self.freq[position] += 1
+        if self.read_counts[position] < MAX_READ_COUNT:
+            self.read_counts[position] += 1
 
     def is_new(self, position: int) -> bool:
         """Return whether the entry is still in a small queue, where new entries start.
@@ -208,8 +220,8 @@ class S3Fifo:
     def pin(self, position: int, queue: int) -> None:
         """Protect the entry from normal eviction, by moving it to a separate queue.
 
-        The ``queue`` is FOR_WORK if a running computation or upload depends on the entry, or
-        FOR_VALUES if other stored values do.
+        The ``queue`` is WORK_PIN_QUEUE if a running computation or upload depends on the entry, or
+        VALUE_PIN_QUEUE if other stored values do.
         """
         self._unlink(position)
         self._push(position, queue)
@@ -219,7 +231,7 @@ class S3Fifo:
         """Return a pinned entry to the main queue, as its newest entry."""
         self._unlink(position)
         self._push(position, _MAIN)
-        self._aged_from[position] = self._added_bytes
+        self._age_origins[position] = self._age_clock_bytes
 
     def pinned_bytes(self, queue: int) -> int:
         return self._queue_bytes[queue]
@@ -235,8 +247,8 @@ class S3Fifo:
         if was_bulky != (self._costs[position] > BULKY_BYTES):
             self._unlink(position)
             self._push(position, _SMALL)
-            self._aged_from[position] = self._added_bytes
-        self._added_bytes += max(more_bytes, 0)
+            self._age_origins[position] = self._age_clock_bytes
+        self._age_clock_bytes += max(more_bytes, 0)
 
     def replace(self, key: bytes, position: int) -> None:
         """Swap the entry's key and position for equal objects, to defragment memory."""
@@ -255,7 +267,7 @@ class S3Fifo:
 
     def victim(self) -> int:
         """Return the next position to evict, or 0. The caller must `remove` or `pin` it next."""
-        read_counts = self.freq
+        read_counts = self.read_counts
         # Each iteration moves an entry to the main queue, or uses up one of its second chances.
         while self.count:
             queue = self._next_queue()
@@ -273,14 +285,14 @@ class S3Fifo:
             # Many bulky entries that were each read once may move to the main queue together. If
             # that reset their age, the other size class would have to evict.
             if queue != _BULKY + _SMALL:
-                self._aged_from[position] = self._added_bytes
+                self._age_origins[position] = self._age_clock_bytes
         return 0
 
     def _next_queue(self) -> int:
         """Return the queue that must give up an entry. It is empty only if all queues are."""
         sizes = self._queue_bytes
         for queue in _PINNED:
-            if sizes[queue] * PINNED_SHARE > self.size_bytes:
+            if sizes[queue] * PINNED_LIMIT_DIVISOR > self.size_bytes:
                 return queue
 
         # Choose a size class, which is identified by its small queue.
@@ -304,7 +316,7 @@ class S3Fifo:
         entry_count = 0
         for queue in (small_queue, small_queue + _MAIN):
             oldest_position = self._newer[queue]
-            age = self._added_bytes - self._aged_from[oldest_position]
+            age = self._age_clock_bytes - self._age_origins[oldest_position]
             weighted_age += age * self._queue_bytes[queue]
             entry_count += self._lengths[queue]
         return weighted_age / max(entry_count, 1)

@@ -28,7 +28,8 @@ _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
 CROWDED_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
 BUCKET_KEYS = 1024  # a larger bucket is split
-DEALT_KEYS = 1000  # hashed in one step, also for splits: buckets fill up at about the same time
+# Hashed in one step, also for splits: buckets fill up at about the same time.
+KEYS_SORTED_PER_STEP = 1000
 KEPT_S = 30.0  # how long the buckets are kept after their last use
 
 
@@ -100,17 +101,17 @@ class HotTier:
         expires: float,
         value: bytes,
         stamp: Stamp,
-        proven: bool = False,
+        skips_probation: bool = False,
     ) -> int:
         """Store an entry at this position, or at a new one if it is 0. Return the position.
 
         ``stamp`` has the current epoch and generation, by which outdated entries are recognized.
-        ``proven`` says that a new entry was read often enough in a lower tier to go straight to the
-        eviction policy's main queue.
+        ``skips_probation`` says that a new entry was read often enough in a lower tier to go
+        straight to the eviction policy's main queue.
         """
         values = self.values
         if not position:
-            position = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, proven)
+            position = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, skips_probation)
             if position >= len(values):
                 self._grow(len(self.policy.keys) - len(values))
         else:
@@ -200,9 +201,9 @@ class CrowdedSlot(dict[bytes, int]):
         return self._buckets[index], range(key_hashes.start, stop)
 
     def _sort_some_keys(self) -> None:
-        """Put the next unsorted keys into their buckets, hashing about DEALT_KEYS keys."""
+        """Put the next unsorted keys into their buckets, hashing about KEYS_SORTED_PER_STEP keys."""
         hashed_count = 0
-        while self._unsorted_keys and hashed_count < DEALT_KEYS:
+        while self._unsorted_keys and hashed_count < KEYS_SORTED_PER_STEP:
             key = self._unsorted_keys.pop()
             if key in self:
                 hashed_count += self._add_to_bucket(key)

@@ -62,7 +62,7 @@ class Block:
         self.large_share = 0
         self.version = 0
 
-    def mark(self, bit: int) -> int:
+    def mark_as_read(self, bit: int) -> int:
         """Record a read of the entry with this bit. Return the bits that were set before."""
         earlier_reads, self.read = self.read, self.read | bit
         return earlier_reads
@@ -157,12 +157,12 @@ class Blocks:
             share_in_256ths = 256 * sum(large_sizes.values()) // total_bytes
             block.large_share = min(share_in_256ths, 255)  # so that it fits in a byte
 
-    def read(self, address: int, heads: bool = False) -> Record | Failure | None:
+    def read(self, address: int, metadata_only: bool = False) -> Record | Failure | None:
         """Return the entry at an address, or a Failure if its block is damaged.
 
         Args:
             address: Must lie in a block of this collection.
-            heads: The caller needs only the metadata, so the value may be left out.
+            metadata_only: The caller needs only the metadata, so the value may be left out.
         """
         number, ordinal = divmod(address, MAX_ENTRIES)
         if number == self._open_number:
@@ -171,11 +171,13 @@ class Blocks:
             return record_at(self._cached_content, ordinal)
 
         data = self.by_number[number].data
-        content = self._packer.unpack(data, heads)
+        content = self._packer.unpack(data, metadata_only)
         if isinstance(content, Failure):
             return content
 
-        is_only_preamble = heads and preamble_bytes(data)  # a large block's metadata, no values
+        is_only_preamble = metadata_only and preamble_bytes(
+            data
+        )  # a large block's metadata, no values
         if not is_only_preamble:
             self._cached_number = number
             self._cached_content = content
@@ -241,6 +243,6 @@ class WarmTier:
             return _TOO_LARGE
         return self.faults.on_write() or self.blocks.add(record)
 
-    def read(self, address: int, heads: bool = False) -> Record | Failure | None:
+    def read(self, address: int, metadata_only: bool = False) -> Record | Failure | None:
         """Read an entry like `Blocks.read`, unless an injected fault makes the read fail."""
-        return self.faults.on_read() or self.blocks.read(address, heads)
+        return self.faults.on_read() or self.blocks.read(address, metadata_only)

@@ -349,7 +349,9 @@ def test_last_copies_evict_costly_values_only_if_their_disk_does_not_return(way:
     cluster.run_until_stable()
     assert copies(cluster, name) == {"drain": 2, "stop": 1}[way]
     assert cluster["n1"].counter("values_at_risk") == 0
-    assert way == "drain" or cluster["n2"].shard.store.completeness.may_lack(slot_of(name))
+    assert way == "drain" or cluster["n2"].shard.store.completeness.may_be_missing_entries(
+        slot_of(name)
+    )
 
 
 @pytest.mark.slow

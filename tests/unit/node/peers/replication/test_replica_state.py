@@ -19,7 +19,7 @@ from tiercluster.node.peers.replication.replica_state import (
     next_state,
 )
 from tiercluster.node.store.entries.completeness import Completeness
-from tiercluster.node.store.entries.entry_store import NOBODYS
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT
 from tiercluster.tiermap import Member, TierMap
 
 
@@ -38,7 +38,7 @@ def joined(who: Member, version: int, incarnation: int = 2, **fields: object) ->
 
 
 def keeps(state: ReplicaState, slot: int) -> bool:
-    return state.min_epochs[slot] != NOBODYS
+    return state.min_epochs[slot] != EPOCH_NOT_KEPT
 
 
 def state_after(*maps: TierMap, node: str = "n3") -> ReplicaState:
@@ -66,7 +66,7 @@ def test_a_slot_kept_for_the_first_time_has_no_min_epoch_and_other_slots_are_inv
     replica_state = state_after(map_of(1, *ALL))
     kept = [s for s in range(SLOTS) if "n3" in replica_state.table[s]]
     assert {replica_state.min_epochs[s] for s in kept} == {0}
-    assert {replica_state.min_epochs[s] for s in set(range(SLOTS)) - set(kept)} == {NOBODYS}
+    assert {replica_state.min_epochs[s] for s in set(range(SLOTS)) - set(kept)} == {EPOCH_NOT_KEPT}
     assert all(keeps(replica_state, s) == (s in set(kept)) for s in range(SLOTS))
 
 
@@ -76,7 +76,7 @@ def test_a_slot_that_came_back_has_the_min_epoch_of_its_new_epoch() -> None:
     epoch = replica_state.epoch
     replica_state.use_map(map_of(3, N1, joined(N2, 3), N3, N4))
     lost = [s for s in lent if "n3" not in replica_state.table[s]]
-    assert {replica_state.min_epochs[s] for s in lost} == {NOBODYS}
+    assert {replica_state.min_epochs[s] for s in lost} == {EPOCH_NOT_KEPT}
     replica_state.use_map(map_of(4, N1, down(joined(N2, 4), 4), N3, N4))
     assert hidden(replica_state, lost, epoch) == set(lost)
     assert replica_state.epoch > epoch
@@ -234,7 +234,7 @@ def test_entries_that_another_holder_has_got_back_are_lost_only_if_a_member_goes
     completeness.complete(range(SLOTS))
     completeness.expect(shared)
     replica_state.note_lost_on_all_replicas(shared)
-    assert (completeness.due(0), replica_state.slots_lost) == (shared, 0)
+    assert (completeness.slots_to_backfill(0), replica_state.slots_lost) == (shared, 0)
     replica_state.use_map(map_of(2, N1, down(N2, 2), N3, N4))
     replica_state.note_lost_on_all_replicas(shared)
     assert replica_state.slots_lost == len(shared)

@@ -32,11 +32,11 @@ def test_too_many_keys_end_the_record_until_the_next_interval() -> None:
     logs, log = opened()
     logs.note_keys([*map(key, range(MAX_CHANGES))] * 2, [0] * 2 * MAX_CHANGES)
     assert covers(log, 1)
-    assert not logs.may_name(key("other"), 0)
+    assert not logs.may_have_changed(key("other"), 0)
     logs.note_keys([key("more"), key("yet more")], [0, 0])
     assert not covers(log, 1)
     assert not log.intervals
-    assert logs.may_name(key("other"), 0)
+    assert logs.may_have_changed(key("other"), 0)
 
 
 def test_prefixes_of_too_many_namespaces_cost_only_the_oldest_interval() -> None:

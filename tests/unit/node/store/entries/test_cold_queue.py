@@ -26,8 +26,8 @@ from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.disk_activity import HUNG_S, LONGEST_S, DiskActivity
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries.block_reads import PORTION
-from tiercluster.node.store.entries.cold_queue import BATCH, WINDOW
+from tiercluster.node.store.entries.block_reads import PORTION_ENTRIES
+from tiercluster.node.store.entries.cold_queue import MAX_BATCH_ENTRIES, MAX_READS_IN_FLIGHT
 from tiercluster.operations.operations import UNSTORED, Mode
 from tiercluster.tiermap import Tier
 from tiercluster.values.serialization import ENVELOPE, claim_placeholder
@@ -177,38 +177,41 @@ def test_the_reads_of_one_request_go_to_the_disk_in_one_message() -> None:
 def test_a_request_for_thousands_of_entries_on_disk_gets_them_all(
     portion_s: float, deadline_s: float, portions: int
 ) -> None:
-    world, count = only(Tier.COLD), 20 * PORTION
+    world, count = only(Tier.COLD), 20 * PORTION_ENTRIES
     keys = tuple(map(key, range(count)))
     world.ask(Store(0, keys, (1,) * count, bytes(count), (None,)), b"v" * count)
     world.hold_cold = True
     began, rid = world.now, world.send(Get(keys), deadline=world.now + deadline_s)
     while rid not in world.answers:
-        assert len(world.cold_waiting) < WINDOW  # others get their turn
+        assert len(world.cold_waiting) < MAX_READS_IN_FLIGHT  # others get their turn
         world.shard.cold_answer(ColdActivity(portion_s), world.now)
         world.tick(portion_s)
-        world.release_cold(WINDOW)
-    assert world.answers[rid][2] == b"v" * portions * PORTION
+        world.release_cold(MAX_READS_IN_FLIGHT)
+    assert world.answers[rid][2] == b"v" * portions * PORTION_ENTRIES
     assert world.now - began == pytest.approx(max(portions, 1) * portion_s)
     # A leak would show only after thousands of such requests.
     assert world.shard._reads._waiting == world.shard._reads._held_bytes == 0  # noqa: SLF001
 
 
 def test_no_more_than_a_window_is_in_flight_and_the_rest_waits() -> None:
-    world = on_disk(WINDOW + 10)
+    world = on_disk(MAX_READS_IN_FLIGHT + 10)
     world.hold_cold = True
-    rids = [world.send(Get((key(number),))) for number in range(WINDOW + 10)]
-    assert len(world.cold_waiting) == WINDOW
+    rids = [world.send(Get((key(number),))) for number in range(MAX_READS_IN_FLIGHT + 10)]
+    assert len(world.cold_waiting) == MAX_READS_IN_FLIGHT
     world.hold_cold = False
     world.run()
     assert all(world.answers[rid][2] == b"v" for rid in rids)
 
 
 def test_a_change_reads_its_entry_ahead_of_the_queued_reads() -> None:
-    world = on_disk(WINDOW + 2 * BATCH + 1)
+    world = on_disk(MAX_READS_IN_FLIGHT + 2 * MAX_BATCH_ENTRIES + 1)
     world.hold_cold = True
-    reads = [world.send(Get((key(number),))) for number in range(WINDOW + 2 * BATCH)]
-    change = world.send(Delete((key(WINDOW + 2 * BATCH),)))
-    world.release_cold(WINDOW)
+    reads = [
+        world.send(Get((key(number),)))
+        for number in range(MAX_READS_IN_FLIGHT + 2 * MAX_BATCH_ENTRIES)
+    ]
+    change = world.send(Delete((key(MAX_READS_IN_FLIGHT + 2 * MAX_BATCH_ENTRIES),)))
+    world.release_cold(MAX_READS_IN_FLIGHT)
     world.release_cold()
     assert (change in world.answers, reads[-1] in world.answers) == (True, False)
 
@@ -378,7 +381,7 @@ def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
         rids += burst(world, 1, 100 * number)
         world.shard.cold_answer(ColdActivity(0.11), world.now)  # the disk is slow, but working
         world.tick(0.11)
-    assert packed.warm.size_bytes + packed.leaving.size_bytes < 21 * MiB
+    assert packed.warm.size_bytes + packed.disk_bound.size_bytes < 21 * MiB
     statuses = [world.answers[rid][0] for rid in rids]
     taken = statuses.count(Status.OK)
     assert statuses[taken:] == [Status.RETRY] * (10 - taken) != []
@@ -400,18 +403,20 @@ def test_a_large_value_on_its_way_to_the_disk_holds_up_no_other_write() -> None:
 
 @pytest.mark.slow
 def test_bulk_reads_stay_queued_for_as_long_as_the_disk_answers() -> None:
-    world, count = only(Tier.COLD), 25 * PORTION
+    world, count = only(Tier.COLD), 25 * PORTION_ENTRIES
     keys = tuple(map(key, range(count)))
     world.ask(Store(0, keys, (1,) * count, bytes(count), (None,)), b"v" * count)
     world.hold_cold = True
-    *patient, hurried = (Get(keys[at : at + PORTION]) for at in range(0, count, PORTION))
+    *patient, hurried = (
+        Get(keys[at : at + PORTION_ENTRIES]) for at in range(0, count, PORTION_ENTRIES)
+    )
     rids = [world.send(asked, deadline=world.now + 30) for asked in patient]
     last = world.send(hurried, deadline=world.now + 1)
     for _ in range(13):
         assert last not in world.answers
         world.work(0.25)
-        world.release_cold(WINDOW)
-    assert [len(world.answers[rid][2]) for rid in (*rids, last)] == [PORTION] * 25
+        world.release_cold(MAX_READS_IN_FLIGHT)
+    assert [len(world.answers[rid][2]) for rid in (*rids, last)] == [PORTION_ENTRIES] * 25
 
 
 def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.node.shard_world import MiB, World, key, settings
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.store.entries.defrag import LARGE, defragment
+from tiercluster.node.store.entries.defrag import MIN_UNCOPIED_BYTES, defragment
 
 SIZES = 0, 1, 100, 479, 480, 3000, 50_000
 
@@ -54,7 +54,7 @@ def test_no_old_object_of_an_entry_stays_behind_unless_its_value_is_large() -> N
     world = World(settings(hot=2 * MiB), is_alone=True)
     for number in range(300):  # the numbers of the first rows exist only once
         world.store(number, b"filler")
-    sizes = {"small": 100, "medium": 3000, "large": LARGE}
+    sizes = {"small": 100, "medium": 3000, "large": MIN_UNCOPIED_BYTES}
     for name, size in sizes.items():
         world.store(name, bytes(size))
     hot, directory = world.shard.store.hot, world.shard.store.directory

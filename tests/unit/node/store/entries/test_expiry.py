@@ -45,7 +45,7 @@ def test_a_late_tick_catches_up_on_the_sweep_but_not_all_at_once() -> None:
 
 
 def test_a_large_slot_is_swept_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tiercluster.node.store.entries.sweep.SWEPT_KEYS", 4)
+    monkeypatch.setattr("tiercluster.node.store.entries.sweep.KEYS_PER_SWEEP", 4)
     world = World()
     for number in range(10):
         world.store(f"{{tag}}{number}", b"v", ttl=1.0)

@@ -9,8 +9,8 @@ from tiercluster.cluster.protocol.messages import Get, Inspect, Kind, Mode, Stor
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.tier_index import GONE, HOT
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries.tiering import CLAIMED_SHARE
-from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, S3Fifo
+from tiercluster.node.store.entries.tiering import MAX_CLAIMED_DIVISOR
+from tiercluster.node.store.tiers.eviction import VALUE_PIN_QUEUE, WORK_PIN_QUEUE, S3Fifo
 from tiercluster.operations.parts import lease_key
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import (
@@ -91,7 +91,7 @@ def test_an_entry_that_serves_as_a_claim_stays_until_it_is_replaced(
 @pytest.mark.slow
 def test_neither_a_plain_add_nor_the_claim_of_a_bulky_entry_pins_it(world: World) -> None:
     world.store("small", b"old")
-    world.store("bulky", bytes(MiB // CLAIMED_SHARE + 1))
+    world.store("bulky", bytes(MiB // MAX_CLAIMED_DIVISOR + 1))
     assert not world.store("small", b"new", Mode.ADD)
     assert not claim(world, "bulky")
     flood(world)
@@ -138,18 +138,18 @@ def test_a_manifest_below_hot_returns_when_it_is_asked_for(
 def test_a_drain_finds_the_pinned_entries_too() -> None:
     policy = S3Fifo()
     policy.add(b"plain", 100)
-    policy.pin(policy.add(b"claim", 1), FOR_WORK)
-    policy.pin(policy.add(b"manifest", 1), FOR_VALUES)
+    policy.pin(policy.add(b"claim", 1), WORK_PIN_QUEUE)
+    policy.pin(policy.add(b"manifest", 1), VALUE_PIN_QUEUE)
     assert list(policy.hottest_first()) == [b"claim", b"manifest", b"plain"]
     for _ in range(3):
         policy.remove(policy.victim())
-    assert policy.size_bytes == policy.pinned_bytes(FOR_WORK) == len(policy.pinned) == 0
+    assert policy.size_bytes == policy.pinned_bytes(WORK_PIN_QUEUE) == len(policy.pinned) == 0
 
 
 @pytest.mark.slow
 def test_the_claims_of_a_batch_are_pinned(world: World) -> None:
     world.store("old", b"old")
-    world.store("bulky", bytes(MiB // CLAIMED_SHARE + 1))
+    world.store("bulky", bytes(MiB // MAX_CLAIMED_DIVISOR + 1))
     keys, flags = tuple(map(key, ("new", "newer", "old", "bulky"))), bytes((ENVELOPE,)) * 4
     world.ask(Store(int(Mode.ADD), keys, (len(CLAIM),) * 4, flags, (None,)), CLAIM * 4)
     flood(world)

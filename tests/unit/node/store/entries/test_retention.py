@@ -13,7 +13,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.cold_messages import ColdRead
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries.entry_store import NO_ROOM_S
+from tiercluster.node.store.entries.entry_store import NO_ROOM_DELAY_S
 from tiercluster.tiermap import Tier
 from tiercluster.values.serialization import COSTLY_S, ENVELOPE, cost_flags
 
@@ -96,7 +96,7 @@ def test_what_a_shrunk_disk_evicts_is_read_from_a_replica_and_later_copied_back(
     assert counter(world, "tier_lost") > counter(world, "evicted") == 0
     assert world.get(0) == noise(0)
     assert counter(world, "slots_to_backfill") > 0
-    world.tick(0.5, int(2 * NO_ROOM_S) + 20)
+    world.tick(0.5, int(2 * NO_ROOM_DELAY_S) + 20)
     assert counter(world, "slots_to_backfill") == 0
     assert read_through(world, range(130)) == 130
 

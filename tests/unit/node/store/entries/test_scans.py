@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdRead
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import clears, sweep, verbs
-from tiercluster.node.store.entries.sweep import AGAIN_S
+from tiercluster.node.store.entries.sweep import RESCAN_INTERVAL_S
 from tiercluster.node.store.entries.walk import PAGE
 from tiercluster.node.store.tiers import hot
 from tiercluster.operations.selectors import EVERYTHING, Selection
@@ -221,11 +221,11 @@ def test_a_mark_outlasts_a_disk_that_is_out() -> None:
     fill(world, 3)
     world.fail(Tier.COLD)
     world.ask(DeletePrefix(key(1), 0))
-    world.tick(AGAIN_S, 2)
+    world.tick(RESCAN_INTERVAL_S, 2)
     assert counter(world, "prefix_marks") == 1
     world.recover(Tier.COLD, keep=True)
     assert [world.get(number) for number in range(3)] == [noise(0), None, noise(2)]
-    world.tick(AGAIN_S, 2)
+    world.tick(RESCAN_INTERVAL_S, 2)
     assert (counter(world, "prefix_marks"), world.get(1)) == (0, None)
 
 

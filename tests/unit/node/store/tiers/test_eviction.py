@@ -58,7 +58,7 @@ def test_the_policy_holds_the_entries_that_were_added_and_not_removed(
         key = b"%d" % name
         if verb == "a" and key not in rows:
             costs[key] = BULKY_BYTES - 7 + name
-            rows[key] = policy.add(key, costs[key], proven=name % 3 == 0)
+            rows[key] = policy.add(key, costs[key], skips_probation=name % 3 == 0)
         elif verb == "h" and key in rows:
             policy.hit(rows[key])
         elif verb == "r" and key in rows:
@@ -98,7 +98,7 @@ def stream(policy: S3Fifo, cost: int, laps: int, way: str = "written") -> None:
     """Pass new entries through a tier of ROOM_BYTES, enough to fill it ``laps`` times."""
     first_cost = 300 if way == "claimed" else cost
     for number in range(laps * ROOM_BYTES // cost):
-        row = policy.add(b"%d %d" % (cost, number), first_cost, proven=way == "promoted")
+        row = policy.add(b"%d %d" % (cost, number), first_cost, skips_probation=way == "promoted")
         policy.resize(row, cost - first_cost)
         if way == "read":
             policy.hit(row)
@@ -127,7 +127,7 @@ def test_unused_entries_soon_give_way_to_bulky_ones_that_are_little_larger(way: 
 
 def test_one_ancient_entry_does_not_make_all_small_ones_look_old() -> None:
     policy = S3Fifo()
-    policy.add(b"ancient", 100, proven=True)
+    policy.add(b"ancient", 100, skips_probation=True)
     stream(policy, 100_000, 50)
     stream(policy, 1_000_000, 1)
     assert policy.count > 50
