@@ -199,7 +199,7 @@ class Header(NamedTuple):
 def plain_log(log: SlotHistory) -> Sequence[Any]:
     """Convert a slot's log of changed keys to plain tuples, to be saved in `Header.logs`."""
     departures = [astuple(departure) for departure in log.departures]
-    return log.slot, log.since, log.intervals, departures, log.was_owner_incomplete, log.is_partial
+    return log.slot, log.since, log.intervals, departures, log.lacks, log.is_partial
 
 
 class _LogTable(NamedTuple):

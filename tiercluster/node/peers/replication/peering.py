@@ -382,7 +382,9 @@ class Peering(Job):
         logged_slots = [
             slot for slot in slots_with_losses if store.owned[slot] and slot in self._logs
         ]
-        slots_with_first_loss = [slot for slot in logged_slots if not self._logs[slot].lacks]
+        slots_with_first_loss = [
+            slot for slot in logged_slots if not self._logs[slot].was_owner_incomplete
+        ]
         for slot in slots_with_first_loss:
             self._logs[slot].note_owner_incomplete()
 

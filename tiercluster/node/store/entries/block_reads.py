@@ -18,7 +18,7 @@ from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.memory_budget import MAX_DISK_READ_BYTES
 from tiercluster.values.serialization import head_of
 
-from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Excerpts
+from .cold_queue import BATCH_BYTES, MAX_BATCH_ENTRIES, SHED, ColdQueue, Excerpts
 from .entry_store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 MAX_WAITING = 100_000  # entries with a pending read
@@ -146,7 +146,7 @@ class BlockReads(Job):
                 batch[location] = serial
                 batch_bytes += size_bytes
 
-            if len(batch) >= BATCH or batch_bytes >= BATCH_BYTES:
+            if len(batch) >= MAX_BATCH_ENTRIES or batch_bytes >= BATCH_BYTES:
                 self._read_from_disk(reading, batch, batch_bytes, now)
                 batch = {}
                 batch_bytes = 0

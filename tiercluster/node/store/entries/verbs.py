@@ -685,7 +685,7 @@ class Verbs:
         origin: Origin,
         now: float,
         *,
-        heads: bool = True,
+        metadata_only: bool = True,
         needs_only_existence: bool = False,
     ) -> Answer | None:
         """Look up the keys' current entries, and then apply a change that depends on them.
@@ -714,7 +714,7 @@ class Verbs:
         if store.ledger_index.deferred and store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
 
-        query = Query(keys, apply_change, origin, until_of(origin, now), heads)
+        query = Query(keys, apply_change, origin, until_of(origin, now), metadata_only)
         return self.lookup.run(query, now)
 
     def _remove(

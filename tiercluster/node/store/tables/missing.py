@@ -84,7 +84,7 @@ class Missing:
     def note_row(self, slot: int, key_hash: int, worth: int, expires: float, cause: Loss) -> None:
         """Record a persistent entry as missing, if it is costly or often read."""
         if is_valuable(band_in(worth)):
-            self.slots[slot].single[key_hash] = cause, expires
+            self.slots[slot].by_key_hash[key_hash] = cause, expires
 
     def note_given_up(self, index: PackedIndex, worths: RowWorths) -> None:
         """Record all entries of a discarded ledger as missing.

@@ -152,7 +152,7 @@ class S3Fifo:
         Args:
             key: The encoded key.
             cost: The entry's size in bytes.
-            skips_probation: The entry was read often enough in a lower tier to skip probation.
+            skips_probation: Start in the main queue, as the entry was often read in a lower tier.
         """
         if not self._free:
             self._grow()
@@ -162,8 +162,8 @@ class S3Fifo:
         self.read_counts[position] = 0
         self._age_origins[position] = self._age_clock_bytes
 
-        skips_probation = self._was_recently_evicted(key) or skips_probation
-        self._push(position, _MAIN if skips_probation else _SMALL)
+        is_proven = self._was_recently_evicted(key) or skips_probation
+        self._push(position, _MAIN if is_proven else _SMALL)
         self.count += 1
         self.size_bytes += cost
         self._age_clock_bytes += cost

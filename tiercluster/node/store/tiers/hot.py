@@ -201,7 +201,7 @@ class CrowdedSlot(dict[bytes, int]):
         return self._buckets[index], range(key_hashes.start, stop)
 
     def _sort_some_keys(self) -> None:
-        """Put the next unsorted keys into their buckets, hashing about KEYS_SORTED_PER_STEP keys."""
+        """Put the next unsorted keys into buckets, hashing about KEYS_SORTED_PER_STEP keys."""
         hashed_count = 0
         while self._unsorted_keys and hashed_count < KEYS_SORTED_PER_STEP:
             key = self._unsorted_keys.pop()
