@@ -1,5 +1,8 @@
 """Postpones very large (bulk) requests, and reads by clients that are not reading their answers.
 
+A connection is *clogged* while its client has too many unread answers. Its reads are then *held*
+until the client has caught up.
+
 Sixteen requests of 2,000 keys take a second. A ping behind them would get this node voted out.
 And a read of thirty bytes can have an answer of megabytes, which must not be built while earlier
 ones are still here. To the protocol the delay looks like a slow network: deadline, lease and

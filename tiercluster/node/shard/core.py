@@ -1,5 +1,8 @@
 """The state machine of the shard, which is the thread that serves a node's requests.
 
+A *turn* is one iteration of the event loop, and a *tick* runs the timers and background jobs. The
+node serves only while it holds a *lease* from its peers.
+
 It takes one event at a time, such as a request or a timer, and returns the messages to send:
 ``step(event, now) -> effects``.
 

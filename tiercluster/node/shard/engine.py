@@ -1,5 +1,8 @@
 """Connects the components that store and replicate a node's entries, and runs their jobs.
 
+The components are created here and given their collaborators. The cold tier is the disk, which a
+separate process reads and writes.
+
     verbs --> lookup, walk --> block reads --> cold queue --> the cold process
       |         '--> replica reads --> peer requests --> other members
       |--> tiering --> store: hot, warm, and the index of cold

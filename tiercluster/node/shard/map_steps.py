@@ -1,5 +1,7 @@
 """How a node applies a new tier map (the cluster's shared state): one ordered list of steps.
 
+The map says which nodes are members, and which of them hold each slot (a fixed share of the keys).
+
 Each step takes the same `MapChange`, and updates one component or a few related ones. No request is
 handled between two steps, and nothing is sent until the last step has run.
 

@@ -1,5 +1,8 @@
 """Takes a client's read or write from its arrival at a node to its answer.
 
+A request is admitted, carried out, and answered once the replicas have its changes. Its `Origin`
+says where the answer goes, and carries the request's state while it waits.
+
     arrived --its id is known--> the answer that was saved for it (`retries`)
             --the gate refuses it--> refused, and nothing has been applied
             --> its verb (`entries/verbs.py`) -----------needs a disk or a replica--> LateAnswer
@@ -145,6 +148,7 @@ class Requests:
 
             if not origin.deadline:
                 origin.deadline = now + MAX_CALL_S
+            # The write's id is remembered for as long as a retry may arrive.
             origin.kept_until = origin.deadline
 
             if request.slow or request.retry:

@@ -1,4 +1,7 @@
-"""Per-namespace usage counters, which writes update. `node/usage/quotas.py` enforces quotas."""
+"""Per-namespace usage counters, which writes update. `node/usage/quotas.py` enforces quotas.
+
+A namespace's quota is divided among the nodes, and this node's part of it is called its *share*.
+"""
 
 from __future__ import annotations
 
@@ -101,16 +104,16 @@ class Account:
     def max_part_bytes(self, value_bytes: int) -> float:
         """Return the bytes that the namespace's large values may use on this node.
 
-        As on a full disk, ordinary entries may claim half of the share, unless a single value of
-        ``value_bytes`` needs more.
+        Large values and ordinary entries compete for one quota. Ordinary entries may keep up to
+        half of it, or less if a single large value of ``value_bytes`` would not fit otherwise.
         """
         share_bytes = self.share_bytes
-        beside_value_bytes = max(
+        room_beside_value = max(
             share_bytes - value_bytes / self.part_factor, share_bytes // SLACK_DIVISOR
         )
-        claimable_bytes = min(share_bytes // 2, beside_value_bytes)
-        claimed_bytes = min(self.entry_bytes, claimable_bytes)
-        return (share_bytes - claimed_bytes) * self.part_factor
+        max_entry_bytes = min(share_bytes // 2, room_beside_value)
+        reserved_entry_bytes = min(self.entry_bytes, max_entry_bytes)
+        return (share_bytes - reserved_entry_bytes) * self.part_factor
 
 
 class Accounts(dict[bytes | None, Account]):

@@ -1,5 +1,8 @@
 """Reads entries from compressed blocks, a portion at a time, so that other requests can run too.
 
+A *block* is a compressed group of entries, in memory or on the disk. A `Reading` tracks one
+request's progress through the entries that it needs.
+
 A request's reads end early if the disk fails, its time is up, or too much is buffered. The entries
 that are left are then FAILED or LATER, never absent.
 """
@@ -119,11 +122,11 @@ class BlockReads(Job):
         batch_bytes = 0
         # Even if memory is short, every request gets a first portion. That portion is then small,
         # because hundreds of requests may hold theirs while they wait for the disk.
-        portion_bytes = (
-            PORTION_BYTES if self._has_memory or reading.metadata_only else SMALL_PORTION_BYTES
-        )
+        may_read_full_portion = self._has_memory or reading.metadata_only
+        portion_bytes = PORTION_BYTES if may_read_full_portion else SMALL_PORTION_BYTES
 
-        reading.waiting += 1  # so that the request cannot finish before the loop has ended
+        # Count the loop itself as a pending read, so that the request cannot finish during it.
+        reading.waiting += 1
         for location in reading.locations[
             reading.started_count : reading.started_count + PORTION_ENTRIES
         ]:
@@ -160,6 +163,8 @@ class BlockReads(Job):
     def _read_from_disk(self, reading: Reading, batch: _Batch, size_bytes: int, now: float) -> None:
         """Queue a batch of entries for the disk, and let other requests share the result."""
         reading.waiting += len(batch)
+
+        # Requests that need the same entries meanwhile add themselves to this shared list.
         other_readers: _Readers = []
         addresses = [location.address for location in batch]
         self._reads_in_flight[reading.metadata_only].update(dict.fromkeys(addresses, other_readers))
@@ -187,10 +192,11 @@ class BlockReads(Job):
         now: float,
     ) -> None:
         """Pass the disk's answer for a batch to its request, and to those that share the read."""
+        # Each entry's result is its record, None if it is gone, or the reason why it was not read.
         results: list[Record | Unknown | None]
         if not isinstance(excerpts, Failure):
             results = list(map(record_of, excerpts))
-        elif excerpts.kind is FailureKind.SHED:
+        elif excerpts.kind is FailureKind.SHED:  # skipped, because the disk is overloaded
             self.shed += len(batch)
             results = [LATER] * len(batch)
         elif excerpts.kind is FailureKind.CORRUPT:

@@ -1,4 +1,7 @@
-"""Moves blocks from memory to the disk: one message at a time, the oldest blocks first.
+"""Moves blocks (compressed groups of entries) from memory to the disk's log, the oldest first.
+
+A *block* is a compressed group of entries. The disk appends blocks to a *log*, numbers them with
+consecutive *serials*, and evicts the oldest ones when it is full.
 
 A block stays readable in memory until it is on disk, and remains there if the write fails.
 """
@@ -69,13 +72,16 @@ class BlockWriter(Job):
     def write(self, excess_bytes: int, now: float) -> None:
         """Start writing a batch of blocks from memory to the disk.
 
+        The write may have to wait for the *clock hand*, a background scan that rescues live entries
+        from the old blocks which this write would evict.
+
         The batch takes the blocks that go straight to disk, and then up to about ``excess_bytes``
         of the warm tier's oldest blocks.
 
         Does nothing while another write is in flight.
         """
         is_disk_writable = self._store.is_disk_writable
-        self._budget.borrow()
+        self._budget.borrow()  # use temporary extra capacity, if any has been granted
         is_busy = self.blocks_under_way or now < self._pause_until
         if is_busy or not is_disk_writable or self._log.waits_for_clock_hand:
             return

@@ -129,6 +129,7 @@ class SlotLog:
         if baseline.version < self.since:
             return None  # the log does not reach back far enough
 
+        # Check the node's first departure after the baseline.
         for departure in self.departures:
             if departure.node == node and departure.left_in > baseline.version:
                 if baseline.commit < departure.commit:

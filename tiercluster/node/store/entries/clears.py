@@ -1,4 +1,4 @@
-"""Keeps the tombstones that hide the entries of a prefix delete (RocksDB's range tombstones).
+"""Keeps tombstones: records of deleted key prefixes, which hide entries until they are removed.
 
 A tombstone hides the entries of its selector up to a version, in every tier and for every kind of
 read, from the moment it is added. It goes when `Purge` has removed them all.
@@ -90,9 +90,11 @@ class Clears:
         return (tombstone for tombstones in self.by_prefix.values() for tombstone in tombstones)
 
     def has_room(self, application: int, selector: bytes) -> bool:
-        """Return whether a delete may add its tombstone.
+        """Return whether this application may add the tombstone for another prefix delete.
 
-        The tombstones of other namespaces that only wait for a tier count towards twice the limit.
+        The limit is MAX_TOMBSTONES. It ignores the tombstones of other namespaces that have been
+        scanned already and only wait for a failed tier. With those included, the limit is twice as
+        high.
         """
         namespace = namespace_of(prefix_of(selector))
         competing = (

@@ -1,5 +1,8 @@
 """Queues reads and writes for the process that does the disk I/O, and notices when the disk hangs.
 
+That process serves the *cold* tier. A request is given up when the disk has shown no activity for
+longer than the request's *patience*.
+
     block requested --the window has room--> in flight --answered--> finished
           '--the disk is silent for too long, or the tier is out--> given up
 
@@ -164,12 +167,13 @@ class ColdQueue(Job):
         """Queue a read of one entry from each of some blocks.
 
         Args:
-            numbers: The serials of the blocks.
+            numbers: The blocks' serial numbers in the disk's log.
             ordinals: The position of the entry in each block.
             deliver: Called with the entries or a Failure, and the time.
             now: The monotonic time.
-            until: The read fails if the disk is silent for as long as from now until then, and for
-                SILENT_S at least. At most SILENT_S of that silence may lie before now.
+            until: The caller's deadline. The read fails once the disk has been silent for
+                ``until - now`` seconds, and for at least SILENT_S. Silence before ``now`` counts
+                for at most SILENT_S.
             size_bytes: The total size of the blocks.
             metadata_only: Only the entries' metadata is needed.
             is_urgent: Put it at the head of the queue.
@@ -391,6 +395,7 @@ class ColdQueue(Job):
                 for request_id in list(self._in_flight):
                     self._fail_command(request_id, failure, now)
             case ColdFailed(request_id, failure) if request_id == UNASKED:
+                # The failure belongs to no command, so take the whole tier out of service.
                 self.tier_health.trip(COLD, failure, now)
             case ColdFailed(request_id, failure):
                 self._fail_command(request_id, failure, now)
@@ -489,18 +494,21 @@ class ColdQueue(Job):
         for request_id, sent in list(self._in_flight.items()):
             age_s = now - sent.sent_at
             patience_s = sent.patience_s
+            # Nothing waits indefinitely for a disk that is out of service.
             if is_out_of_service and patience_s == inf:
                 patience_s = SYNC_ALLOWANCE_S
             if age_s < patience_s:
                 continue
 
-            is_lost = age_s >= self.disk.longest_s
+            # An overdue command may go on waiting while the disk is active, but not for ever.
+            has_exceeded_max_wait = age_s >= self.disk.longest_s
             has_disk_been_silent = now >= self.disk.heard_at + patience_s
-            if not (is_lost or has_disk_been_silent):
+            if not (has_exceeded_max_wait or has_disk_been_silent):
                 continue
 
-            finish, sent.finish = sent.finish, None
-            if is_out_of_service or is_lost:
+            finish = sent.finish
+            sent.finish = None  # so that a late answer is ignored
+            if is_out_of_service or has_exceeded_max_wait:
                 self._in_flight.pop(request_id, None)
             if finish is not None:
                 finish(GIVEN_UP, now)

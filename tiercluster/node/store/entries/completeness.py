@@ -1,4 +1,7 @@
-"""Tracks the slots in which this node may be missing entries that other nodes have.
+"""Tracks which slots (groups of keys) have lost entries that must be copied from other nodes.
+
+A slot is a fixed share of the keys. It is *incomplete* from a loss of entries until a *backfill*
+has copied them from another node. Losses are numbered in the order in which they happen.
 
 A slot is in ``incomplete`` exactly if it is in ``backfillable``, in ``postponed`` or in both. See
 docs/internals/protocol.md#the-state-of-a-slot.
@@ -43,14 +46,14 @@ class Completeness:
     """
 
     def __init__(self) -> None:
+        """Start with all slots complete. The class docstring describes the public attributes."""
         self.with_known_rows: set[int] = set()
         self.unaccounted: set[int] = set()
 
         # For each tier, the number of each slot's newest loss.
         self._losses: dict[TierIndex, dict[int, int]] = {GONE: {}}
-        self._newest_losses: dict[
-            int, int
-        ] = {}  # the number of each slot's last loss, repaired or not
+        # The number of each slot's last loss, whether or not it has been repaired.
+        self._newest_losses: dict[int, int] = {}
 
         self.incomplete: set[int] = set()
         self.postponed: dict[int, float] = {}
@@ -59,7 +62,7 @@ class Completeness:
         self.with_unshared_entries: set[int] = set()
         self.kept_by_larger_disk: set[int] = set()
         self.guest_slots: set[int] = set()
-        self._unrecoverable: set[int] = set()
+        self._unrecoverable: set[int] = set()  # incomplete slots already counted as lost
         self.loss_number = 0
 
     def lose(self, slots: Iterable[int], tier_index: TierIndex = GONE) -> None:
@@ -168,7 +171,10 @@ class Completeness:
         self.with_known_rows.difference_update(slots)
 
     def _forget_losses(self, slots: set[int], loss_number: int | None) -> None:
-        """Forget these slots' losses up to ``loss_number``, or all their losses if it is None."""
+        """Mark these slots as repaired, except for any losses after the one with ``loss_number``.
+
+        With None, all losses count as repaired.
+        """
         repaired_up_to = inf if loss_number is None else loss_number
 
         for slot in self.partly_stored.keys() & slots:
@@ -189,7 +195,9 @@ class Completeness:
                 for losses in self._losses.values():
                     losses.pop(slot, None)
 
-            if min(newest_loss, self.backfillable.get(slot, 0)) <= repaired_up_to:
+            # Another backfill is useful only if the loss that called for one is still unrepaired.
+            loss_to_backfill = min(newest_loss, self.backfillable.get(slot, 0))
+            if loss_to_backfill <= repaired_up_to:
                 self.backfillable.pop(slot, None)
 
     def has_permanent_loss(self, slot: int) -> bool:
@@ -202,11 +210,15 @@ class Completeness:
         Returns:
             The number of newly lost slots. A slot counts only once until it is complete again.
         """
-        slots = set(slots)
-        self.unaccounted |= slots - self.with_known_rows
+        affected_slots = set(slots)
 
-        newly_lost = slots - self._unrecoverable
-        self._unrecoverable |= newly_lost & self.incomplete
+        # Where this node cannot name the missing persistent entries, `Losses` reports the slot.
+        slots_with_unknown_rows = affected_slots - self.with_known_rows
+        self.unaccounted |= slots_with_unknown_rows
+
+        newly_lost = affected_slots - self._unrecoverable
+        still_incomplete = newly_lost & self.incomplete
+        self._unrecoverable |= still_incomplete
         return len(newly_lost)
 
     def slots_to_backfill(self, now: float) -> list[int]:

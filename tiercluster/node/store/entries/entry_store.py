@@ -1,5 +1,8 @@
 """Stores this node's cache entries in its three tiers (hot, warm, cold), and looks up keys in them.
 
+The hot tier keeps plain entries in arrays, at a *position*. The other tiers keep them in compressed
+blocks, at an *address*. Persistent entries are also rows of the *ledger*, a database on the disk.
+
 A key is in the hot tier (`Directory`), or packed into a block (`packed`), or in neither, and a
 lookup finds its newest value or none. A persistent entry is also in the ledger, which a lookup
 tries last. Losing a live entry makes its slot incomplete (`Completeness`). A miss in such a slot
@@ -128,6 +131,7 @@ class EntryStore(Job):
     """
 
     def __init__(self, settings: NodeSettings, tier_health: TierHealth) -> None:
+        """Create the empty tiers and indexes. The class docstring describes the attributes."""
         self.tier_health = tier_health
         self._hot_breaker = tier_health.tiers[HOT].breaker
         self.memory = settings.memory
@@ -147,8 +151,8 @@ class EntryStore(Job):
         self.owned = bytes((1,)) * SLOTS
         self.version = 0
         self.unchecked: set[int] = set()
-        # The rows of a cleared namespace are found by 39 bits of its hash, unless a restricted
-        # client could clear names until one has the hash of another: then their keys are compared.
+        # Whether a namespace's entries may be deleted by its 39-bit hash alone. That is unsafe with
+        # restricted clients, which could try names until one collides with another namespace.
         self.trusts_hashes = True
         self.clears = Clears()
         self.change_log = ChangeLog(self.hashes)
@@ -185,7 +189,7 @@ class EntryStore(Job):
         for key, slot in zip(keys, slots):  # noqa: B905 - the keyword costs as much as a lookup
             position = positions_by_slot[slot].get(key, 0)
             stored_epoch, stored_generation = stamps[position]
-            # The minimum epoch keeps invariant I3. Without it:
+            # The epoch check prevents stale reads (invariant I3). Without it:
             # 1. This node holds x = 1, is frozen, and is voted out.
             # 2. The next owner acknowledges x = 2.
             # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
@@ -355,6 +359,7 @@ class EntryStore(Job):
             return result
 
         row_id, expires = row
+        # The row is hidden as possibly outdated, but is waiting to be restored.
         if expires == UNCHECKED and slot in self.ledger_index.restoring:
             self.ledger_index.restore_next(slot)
             return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
@@ -511,7 +516,10 @@ class EntryStore(Job):
             # If the disk works, a lookup of this key tells its caller to ask again later.
             return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
 
-        row_id, expires = self.ledger_index.find(key, slot) or (0, now)
+        row = self.ledger_index.find(key, slot)
+        if row is None:
+            return GONE
+        row_id, expires = row
         is_only_in_ledger = expires > now and not self.ledger_index.is_copied(row_id)
         return COLD if is_only_in_ledger else GONE
 
@@ -883,7 +891,11 @@ class EntryStore(Job):
         self.completeness.note_partly_stored((slot,))
 
     def discard(self, slot: int, address: int) -> None:
-        """Discard the unreadable entry at this address, and count it as lost or evicted."""
+        """Discard the unreadable entry at this address, and count it as lost or evicted.
+
+        A row of the ledger may be unreadable only because a full disk has just evicted it. That
+        does not count as damage.
+        """
         is_in_block = address > 0  # the ledger's addresses are negative
         if is_in_block:
             was_alive = self.packed.release(address)

@@ -1,5 +1,8 @@
 """Fetches the entries that a request needs from the disk or the replicas, before the request runs.
 
+A `Query` lists the request's keys and has a callback, ``act``, which gets their entries. After each
+fetch the keys are looked up again, because they may have changed meanwhile.
+
     in memory --> at once
     on disk --> read, then look again: it may have changed meanwhile
     unreadable, or missing from an incomplete slot --> ask the replicas, then look again
@@ -131,18 +134,18 @@ class Lookup(Job):
             for key, slot in query.keys
         ]
         if query.asks_replicas_if_absent:
+            # Treat absent keys (None) as unresolved, so that the replicas are asked for them.
             results = [LACKING if result is None else result for result in results]
 
         unresolved_indexes = [
             index for index, result in enumerate(results) if result and type(result) is not Found
         ]
-        if (
-            unresolved_indexes
-            and query.attempts_left
-            and self._start_fetch(query, results, unresolved_indexes, now)
-        ):
-            return None
+        if unresolved_indexes and query.attempts_left:
+            is_fetching = self._start_fetch(query, results, unresolved_indexes, now)
+            if is_fetching:
+                return None
 
+        # Nothing more can be fetched, so settle the remaining keys with what is known.
         outcomes: list[Outcome] = results  # type: ignore[assignment]
         for index in unresolved_indexes:
             key, slot = query.keys[index]
@@ -159,26 +162,31 @@ class Lookup(Job):
             Whether a fetch has begun. If so, the query runs again when the fetch ends.
         """
         query.attempts_left -= 1
-        from_replicas = query.from_replicas
+        replica_answers = query.from_replicas
 
-        keys_in_blocks = {}
+        # First choice: read this node's own blocks, unless a replica has already sent the entry.
+        # A `NeedsFetch` result is the location of the entry to read.
+        keys_by_location = {}
         for index in unresolved_indexes:
             result = results[index]
             key, slot = query.keys[index]
-            if type(result) is NeedsFetch and not isinstance(from_replicas.get(key), Found):
-                keys_in_blocks[result] = key, slot
-        if keys_in_blocks:
-            self._read_from_blocks(query, keys_in_blocks, now)
+            if type(result) is NeedsFetch and not isinstance(replica_answers.get(key), Found):
+                keys_by_location[result] = key, slot
+        if keys_by_location:
+            self._read_from_blocks(query, keys_by_location, now)
             return True
 
-        slots_by_key = dict(
-            query.keys[index] for index in unresolved_indexes if results[index] is not LATER
-        )
-        unasked_keys = [
-            (key, slot) for key, slot in slots_by_key.items() if key not in from_replicas
-        ]
-        if not unasked_keys:
+        # Otherwise ask the replicas, once for each key. LATER means that this node only had no
+        # room or time to read the entry, so the replicas are not asked for it.
+        slots_to_ask_by_key = {}
+        for index in unresolved_indexes:
+            key, slot = query.keys[index]
+            if results[index] is not LATER and key not in replica_answers:
+                slots_to_ask_by_key[key] = slot
+        if not slots_to_ask_by_key:
             return False
+
+        unasked_keys = list(slots_to_ask_by_key.items())
         return self.replicas.get(unasked_keys, query, self._begin_wait(query), now)
 
     def _read_from_blocks(
@@ -195,6 +203,7 @@ class Lookup(Job):
                 self._bypass_disk(query, replicated_keys, now)
                 return
             if replicated_keys:
+                # Try the disk first, and the replicas if it has not answered by this time.
                 self._waiting_for_disk[query] = now + self.cold_queue.deadline_s, replicated_keys
 
         reading = Reading(

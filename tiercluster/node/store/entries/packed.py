@@ -1,5 +1,8 @@
 """Keeps the entries of the warm and cold tiers, which are packed into compressed blocks.
 
+An entry's *address* encodes its block's number and its position in that block. Each block has bit
+masks, with one bit for each entry, that say which entries are alive and which have been read.
+
     hot --> warm: packed into blocks --> cold: the same blocks --> the oldest are evicted
         \\--> leaving: blocks that warm does not take, until the disk has them
 
@@ -130,9 +133,9 @@ class PackedEntries:
         block_number = address // MAX_ENTRIES
         entry_bit = 1 << (address % MAX_ENTRIES)
 
-        block = self.warm.blocks.by_number.get(block_number) or self.disk_bound.by_number.get(
-            block_number
-        )
+        block = self.warm.blocks.by_number.get(block_number)
+        if not block:
+            block = self.disk_bound.by_number.get(block_number)
         if block:
             earlier_reads = block.mark_as_read(entry_bit)
         else:

@@ -1,5 +1,8 @@
 """Counts hits and misses by namespace, and samples the keys that are read.
 
+The samples show which keys are read most often. A read is described by its key and the size of its
+value, which is MISS for a miss and LEFT_OUT for a key that was not answered.
+
 Reads of the cache's own keys (tags, leases) are not counted, because each is either part of a call
 that has been counted already, or not a lookup at all.
 """
@@ -261,15 +264,20 @@ class RecentReads:
         return (has_reads and now >= self._next_pop_at) or len(self._slow) >= SAMPLED_READS
 
     def pop(self, now: float, is_wanted: bool) -> Counter[bytes]:
-        """Return each key's number of reads, and reset. Unless ``is_wanted``, return no keys."""
+        """Return how often each sampled key was read, and begin a new sample.
+
+        The keys of slow reads (from a disk or a replica) are included. Unless ``is_wanted``, the
+        sample is thrown away and the result is empty.
+        """
         sampled = self._sampled
-        slow = self._slow[:SAMPLED_READS]
+        slow_keys = self._slow[:SAMPLED_READS]
         del self._slow[:SAMPLED_READS]
         self._sampled = []
         self.room = SAMPLED_READS
 
         counts = Counter[bytes]()
         if is_wanted:
-            counts = Counter(sampled) | Counter(slow)  # the higher count of each key
+            counts = Counter(sampled) | Counter(slow_keys)  # the higher count of each key
+        # The more keys this sample has, the longer the next one must wait.
         self._next_pop_at = now + max(SHARE_INTERVAL_S, len(counts) / MAX_SHARED_KEYS_PER_S)
         return counts

@@ -1,5 +1,8 @@
 """The admission policy of a full disk: which new entries are worth evicting older ones.
 
+This module also decides when an entry that is read moves up to the hot tier (is *promoted*), and
+which small metadata entries that tier protects from eviction (*pins*).
+
     missed once, stored by the application, never read in hot --> rejected, while that pays off
     missed again, or read in hot, or written without a miss    --> admitted
     costly to compute, which counts as a read in hot           --> admitted
@@ -210,7 +213,11 @@ class Duel:
         self.lead = 0
 
     def read(self, digest: int) -> None:
-        """Replay a read of the key with this hash in both caches, and update ``lead``."""
+        """Replay a read of the key with this hash in both caches, and update ``lead``.
+
+        Two miniature caches are simulated: a plain one that admits every key, and a selective one.
+        ``lead`` counts how many more hits the selective one has had recently.
+        """
         plain = self._plain
         selective = self._selective
 
@@ -222,7 +229,11 @@ class Duel:
 
         self._touch(plain, digest)
         # The selective cache takes a new key only on its second miss, or while it has room.
-        if digest in selective or self._history.note(digest) or len(selective) < self._max_keys:
+        if digest in selective:
+            self._touch(selective, digest)
+            return
+        was_missed_before = self._history.note(digest)
+        if was_missed_before or len(selective) < self._max_keys:
             self._touch(selective, digest)
 
     def _touch(self, cache: OrderedDict[int, None], digest: int) -> None:

@@ -1,5 +1,8 @@
 """Removes expired and deleted entries in the background, a little at a time.
 
+The index of the compressed entries is divided into *leaves*, which are cleaned one by one. A prefix
+delete leaves a *tombstone*, which hides its entries until a scan (a *walk*) has removed them.
+
 `ExpirySweep` removes the entries that have expired or whose slot has left this node. `Purge`
 removes the entries that a prefix delete has hidden.
 """
@@ -72,6 +75,7 @@ class ExpirySweep(Job):
             checked_count = self.sweep_slot(now)
             self._next_sweep_at += max(MIN_PAUSE_S, checked_count * PAUSE_PER_ENTRY_S)
 
+        # Clean the index at its own pace. Freeing the entries of discarded slots comes first.
         self._next_prune_at = max(self._next_prune_at, now - MAX_CATCH_UP_S)
         while now >= self._next_prune_at:
             cost = self._release_discarded_leaf()
@@ -101,8 +105,11 @@ class ExpirySweep(Job):
         generation = store.tier_health.generation(HOT)
         valid_positions = store.current_positions(keys, [slot] * len(keys), now, generation)
         for key, position in zip(keys, valid_positions, strict=True):
-            if not position and key in positions and store.remove_if_invalid(key, slot, now):
-                self.swept += 1
+            is_invalid = not position and key in positions  # the key may have gone since
+            if is_invalid:
+                was_removed = store.remove_if_invalid(key, slot, now)
+                if was_removed:
+                    self.swept += 1
         return len(keys)
 
     def _release_discarded_leaf(self) -> int:
@@ -155,6 +162,8 @@ class ExpirySweep(Job):
         ``dropped_from`` is the number of the lowest block that was recently dropped from memory.
         """
         packed = self._store.packed
+
+        # The blocks in this range are known to exist, so only their entries' expiries are checked.
         first_block = self._store.log.lowest or packed.warm.blocks.first
         existing_blocks = range(first_block, min(dropped_from, packed.numbers.last + 1))
 
@@ -244,6 +253,7 @@ class Purge(Job):
             selector, covered_slots, version, cut_leaves, ledger_cut, application=by
         )
         self._store.clears.add(tombstone)
+        # Earlier tombstones that hide nothing beyond the new one are no longer needed.
         superseded = set(self._store.clears.superseded_by(tombstone))
         if superseded:
             self._store.clears.remove(superseded)
@@ -258,7 +268,11 @@ class Purge(Job):
         return self._store.is_redundant and self._store.clears.weight >= MAX_TOMBSTONES // 2
 
     def _start_due_tasks(self, now: float) -> None:
-        """Start a walk for the tombstones that are due, unless their scope already has one."""
+        """Start a walk for the tombstones that are due, unless their scope already has one.
+
+        A scope is a namespace together with the number of slots that the prefix can occur in.
+        Tombstones with the same scope share one walk.
+        """
         due_by_scope: dict[_Scope, list[Tombstone]] = {}
         are_all_due = self._should_discard_unreadable
         for tombstone in self._store.clears:
@@ -325,7 +339,11 @@ class Purge(Job):
         return live_count
 
     def _purge_page(self, scope: _Scope, listing: Listing, now: float) -> None:
-        """Remove the entries on a page that tombstones hide, and advance the walk past the page."""
+        """Remove the entries on a page that tombstones hide, and advance the walk past the page.
+
+        Slots with entries that could not be read are noted in ``task.unread``, to be scanned again
+        later.
+        """
         store = self._store
         task = self._tasks[scope]
 

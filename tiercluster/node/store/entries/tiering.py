@@ -1,5 +1,9 @@
 """Decides which tier stores an entry, and moves entries down when a tier is full, or up when read.
 
+The tiers are hot (plain memory), warm (compressed memory) and cold (disk). The disk evicts its
+oldest blocks, so a *clock hand* runs ahead of the eviction and rewrites the entries that should
+stay.
+
     new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
              ^---------- read again and again -------'
 
@@ -357,16 +361,18 @@ class Tiering(Job):
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry from the hot tier to a lower tier. Return False if the entry is lost."""
         store = self.store
-        if not store.is_visible(entry.key, slot, now) and store.remove_if_invalid(
-            entry.key, slot, now
-        ):
-            return True  # it was expired or invalid, so nothing is lost
+        if not store.is_visible(entry.key, slot, now):
+            was_invalid = store.remove_if_invalid(entry.key, slot, now)
+            if was_invalid:
+                return True  # nothing of value is lost
 
         store.directory.remove(entry.key, slot)
         value = store.hot.read(entry)
         if isinstance(value, Failure):
             self._tier_health.failed(HOT, value, now)
-        if isinstance(value, Failure) or self._tier_health.live[HOT] == NOT_LIVE:
+            store.lose((slot,), "unreadable")
+            return False
+        if self._tier_health.live[HOT] == NOT_LIVE:  # the hot tier is out of service
             store.lose((slot,), "unreadable")
             return False
 
@@ -442,7 +448,8 @@ class Tiering(Job):
             is_queue_full = self._packed.disk_bound.size_bytes >= self._queue_bytes
             if is_queue_full or not self._fits_disk(record):
                 return False
-            return self._packed.add(record, slot, expires, is_for_disk=True) is None
+            failure = self._packed.add(record, slot, expires, is_for_disk=True)
+            return failure is None
 
         # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
         failure = self._try_memory_tier(tier_index, record, slot, expires)
@@ -514,10 +521,9 @@ class Tiering(Job):
             if warm_excess_bytes > 0 or queued_bytes:
                 # The node is busy once either buffer before the disk is a quarter full.
                 warm_buffer_bytes = self._packed.warm.capacity // WARM_BUFFER_DIVISOR
-                if (
-                    4 * warm_excess_bytes > warm_buffer_bytes
-                    or 4 * queued_bytes > MAX_DISK_BOUND_BYTES
-                ):
+                is_warm_buffer_filling = 4 * warm_excess_bytes > warm_buffer_bytes
+                is_disk_queue_filling = 4 * queued_bytes > MAX_DISK_BOUND_BYTES
+                if is_warm_buffer_filling or is_disk_queue_filling:
                     flags |= Pressure.BUSY
                 backlog_bytes += max(0, self._warm_excess_bytes()) + queued_bytes
         elif not self._takes_backfills_without_disk:
@@ -587,8 +593,10 @@ class Tiering(Job):
         has_room_for_displaced = COLD in writable or self._has_memory_room(hot.largest)
         if HOT not in writable or len(found.value) > hot.largest or not has_room_for_displaced:
             return
-        if key in store.directory.positions[slot] and not store.remove_if_invalid(key, slot, now):
-            return
+        if key in store.directory.positions[slot]:
+            was_invalid = store.remove_if_invalid(key, slot, now)
+            if not was_invalid:
+                return
 
         batch = Batch.of(found.record(key), slot, found.expires)
         failure = store.put_hot(batch, is_promotion=True)
@@ -678,6 +686,7 @@ class SecondChance(Job):
         newly_written = self._writer.written - self._written_when_credited
         self._written_when_credited = self._writer.written
         self._credit = min(self._credit + CREDIT_PER_WRITTEN_ENTRY * newly_written, MAX_CREDIT)
+        # A crowded disk (one with mostly live entries) rescues entries only if it can afford to.
         if self._log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
 
@@ -693,7 +702,11 @@ class SecondChance(Job):
         )
 
     def _adjust_disk_space(self, now: float) -> None:
-        """Update the disk's temporary extra capacity, and shrink the log if its space is needed."""
+        """Keep the disk log within the space that it may use now.
+
+        The disk may borrow extra capacity for a while, which it repays once the log is idle. The
+        log shrinks if the file system is too full, or if large or persistent values need the space.
+        """
         budget = self._budget
         is_idle = not (
             self._writer.is_busy or self.is_reading or self._store.packed.leaves_to_release
@@ -732,6 +745,7 @@ class SecondChance(Job):
             and size_bytes < BATCH_BYTES
         ):
             position = serial - log.first
+            # The masks have one bit for each entry of the block.
             entry_bits = log.live[position]
             if is_crowded:  # then only the entries that have been read are saved
                 entry_bits &= log.read[position]
@@ -788,9 +802,10 @@ class SecondChance(Job):
         """
         store = self._store
         slot = slot_of(record.key)
-        address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)
+        address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)  # 0: no entry
         _, current_serial, _ = store.packed.locate(address)
-        if current_serial != serial or address % MAX_ENTRIES != ordinal:
+        is_current_entry = current_serial == serial and address % MAX_ENTRIES == ordinal
+        if not is_current_entry:
             return
 
         store.packed.forget(record.key, slot)

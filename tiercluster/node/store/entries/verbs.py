@@ -1,5 +1,7 @@
 """Executes the data requests of clients (GET, STORE, DELETE and so on) on this node's entries.
 
+The entry of a large value is only a *manifest*, which lists the value's parts.
+
 The handlers are called verbs. A verb returns its answer, or None if it must wait for a disk or a
 replica; then it puts the answer into the outbox later. Its caller (`shard/requests.py`) has checked
 lease, ownership, deadline and retries, and holds the answer back until the replicas have the
@@ -11,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, compress
+from itertools import compress
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
@@ -238,6 +240,7 @@ class Verbs:
         missed_keys = [(args.keys[index], slots[index]) for index in missed_indexes]
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
+            """Add the looked-up entries to those from the hot tier, and build the answer."""
             is_nothing_readable = outcomes.count(LATER) == len(slots) > 0
             if is_nothing_readable and not args.at_once:
                 return NOT_NOW
@@ -337,6 +340,7 @@ class Verbs:
         """Answer with the version, time to live and encoding of each key, without its value."""
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
+            """Describe the entries, or ask the client to retry if any could not be read yet."""
             if LATER in outcomes:
                 return NOT_NOW
 
@@ -378,6 +382,7 @@ class Verbs:
         )
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
+            """Report each key as found (with its value if small), absent, or left out."""
             max_promoted = self.tiering.promoted + MAX_PROMOTED
             for index, outcome in enumerate(outcomes):
                 key, slot = keys[index]
@@ -386,7 +391,7 @@ class Verbs:
                 elif isinstance(outcome, Found):
                     is_small = len(outcome.value) <= MAX_INSPECTED_BYTES
                     gathering.fill(index, outcome if is_small else outcome._replace(value=b""))
-                    if outcome.address:
+                    if outcome.address:  # the entry is below the hot tier
                         self._protect_inspected_entry(key, slot, outcome, max_promoted, now)
                 else:
                     is_surely_absent = outcome is None and not self._may_return(key, slot, now)
@@ -438,6 +443,7 @@ class Verbs:
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
             return _MISPLACED
 
+        # A claim is a placeholder, which shows that a client is computing the key's value.
         is_claim_request = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
         # Only a single entry is promoted, because the values of a batch might not fit in memory.
         may_promote = is_claim_request and len(slots) == 1
@@ -581,6 +587,7 @@ class Verbs:
                 tier_indexes += self._put(subset, idempotency_key, now)
                 is_full = self.tiering.make_room(now)
 
+        # The answer may have to wait if a disk is involved, or if an entry was not stored.
         if (
             is_full
             or replication.is_any_replica_behind
@@ -695,6 +702,7 @@ class Verbs:
         """
 
         def apply_change(outcomes: list[Outcome], now: float) -> Answer | None:
+            """Apply the change, or ask the client to retry if it needs an unreadable entry."""
             entries = [
                 _UNREADABLE if isinstance(outcome, Unknown) else outcome for outcome in outcomes
             ]
@@ -704,7 +712,7 @@ class Verbs:
             if unreadable:
                 if not needs_only_existence:
                     return NOT_NOW
-                # A blind change still needs to know that each entry exists in some tier.
+                # The content is not needed, but each entry must be known to exist in some tier.
                 tier_indexes = [self.store.tier_of(key, slot, now) for key, slot in unreadable]
                 if GONE in tier_indexes:
                     return NOT_NOW
@@ -752,6 +760,7 @@ class Verbs:
         )
 
         def delete_entries(entries: list[Found | None], now: float) -> Answer:
+            """Remove the entries whose version matches, and answer which keys existed."""
             existed_by_key: dict[bytes, bool] = {}
             for (key, slot), entry in zip(keys, entries, strict=True):
                 is_match = entry is None or args.version in (None, entry.version)
@@ -1017,15 +1026,19 @@ class Gathering:
 
         The first value is included whatever its size.
         """
-        for index, total_bytes in enumerate(accumulate(map(len, self.values))):
-            is_first = total_bytes == len(self.values[index])
-            if total_bytes > max_bytes and self.sizes[index] > 0 and not is_first:
+        bytes_before = 0
+        for index, value in enumerate(self.values):
+            total_bytes = bytes_before + len(value)
+            is_hit = self.sizes[index] > 0  # a miss has a negative size
+            if bytes_before and is_hit and total_bytes > max_bytes:
                 self._leave_out(index)
+            bytes_before = total_bytes
 
         body = b"".join(self.values)
         sizes = tuple(self.sizes)
         flags = bytes(self.flags)
         if not self.meta:
+            # A plain GET gets only the part of the flags that says how each value is encoded.
             return OK, Values(sizes, flags.translate(TO_ENCODINGS)), body
 
         entries = [self.entries.get(index, _NO_ENTRY) for index in range(len(sizes))]

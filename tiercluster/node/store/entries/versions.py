@@ -1,5 +1,9 @@
 """Reads the versions of entries on disk, so a slot's owner can say which are still current.
 
+The index has no versions, so the compressed blocks must be read, one *page* of entries at a time.
+Pages follow the *scan position*, a number made of an entry's slot (high bits) and key hash (low
+bits).
+
 The index has no versions. The version of a large value is in the `LogTable`. A block of several
 entries is read once, when a page first needs it, and all its versions are remembered until no
 page has been asked for in a while. Of the ledger's rows, only the large ones have known versions.
@@ -102,44 +106,53 @@ class Versions(Job):
     def _choose_blocks(self, slots: list[int], first: int, until: int) -> _PagePlan:
         """Choose the disk blocks to read in order to learn the next page of entries' versions.
 
-        The page begins at the scan position ``first``, and ends at ``until`` or earlier. It never
-        ends between two entries with the same key hash.
+        The page begins at the scan position ``first`` and ends at ``until``, or earlier if it has
+        too many entries or needs too much reading. It never ends between two entries with the same
+        key hash.
         """
-        entry_counts: dict[int, int] = {}
+        entry_counts: dict[int, int] = {}  # of each chosen block, by its serial in the disk's log
         if not self._is_readable:
             return _PagePlan(until, entry_counts, 0)
 
         packed = self._packed
         log = self._store.log
         ledger = self._store.ledger_index
-        listed_count = 0  # the entries on the page
-        read_count = 0  # the entries in the chosen blocks, whether on the page or not
-        size_bytes = 0
+        entries_on_page = 0
+        # Blocks are read whole, so this includes entries that are not on the page.
+        entries_to_read = 0
+        bytes_to_read = 0
 
         for slot, key_hashes in spans(slots, first, until):
             slot_start = slot << KEY_HASH_BITS
-            if listed_count >= PAGE:
-                return _PagePlan(slot_start, entry_counts, size_bytes)
+            if entries_on_page >= PAGE:
+                return _PagePlan(slot_start, entry_counts, bytes_to_read)
 
             previous_hash = -1
             for key_hash, address, _ in packed.index.entries(slot, key_hashes):
-                is_full = listed_count >= PAGE or read_count >= PAGE or size_bytes >= BATCH_BYTES
+                is_full = (
+                    entries_on_page >= PAGE
+                    or entries_to_read >= PAGE
+                    or bytes_to_read >= BATCH_BYTES
+                )
                 if is_full and key_hash != previous_hash:
-                    return _PagePlan(slot_start | key_hash, entry_counts, size_bytes)
-                listed_count += 1
+                    end_position = slot_start | key_hash
+                    return _PagePlan(end_position, entry_counts, bytes_to_read)
+                entries_on_page += 1
                 previous_hash = key_hash
 
                 _, serial, block_bytes = packed.locate(address)  # the serial is 0 unless on disk
-                if serial and serial not in entry_counts and not log.knows_versions(serial):
+                is_new_disk_block = serial and serial not in entry_counts
+                if is_new_disk_block and not log.knows_versions(serial):
                     entry_counts[serial] = log.counts[serial - log.first]
-                    read_count += entry_counts[serial]
-                    size_bytes += block_bytes
+                    entries_to_read += entry_counts[serial]
+                    bytes_to_read += block_bytes
 
-            if ledger.versions:  # the ledger's rows need no read, but count towards the page
+            # Persistent entries (in the ledger) need no read, but count towards the page's size.
+            if ledger.versions:
                 leaves = ledger.index.leaves.get(slot, ())
-                listed_count += sum([len(leaf.key_hashes) for leaf in leaves])
+                entries_on_page += sum([len(leaf.key_hashes) for leaf in leaves])
 
-        return _PagePlan(until, entry_counts, size_bytes)
+        return _PagePlan(until, entry_counts, bytes_to_read)
 
     def _remember_versions(
         self,

@@ -1,5 +1,7 @@
 """Goes through the keys of some slots, a page at a time: for scans, backfills and prefix deletes.
 
+A `Listing` describes one page and collects its entries.
+
 The order is by *position*: the slot, then the key's hash in the index. That does not depend on the
 tier or the node, so a key that exists throughout is on exactly one page, however it moves. Only the
 entries of the prefix's namespace are read.
@@ -82,6 +84,7 @@ class Walk:
         """Fill in the page from this node's tiers, and then call ``then`` with the time."""
 
         def on_read(now: float) -> None:
+            """Call ``then``, unless an entry could not be read and another attempt is allowed."""
             # An entry that could not be read may have moved, so the page is chosen again.
             retry_addresses = []
             for _, address in listing.lower_tiers:
@@ -236,8 +239,10 @@ class Walk:
                 finish((own_keys, listing.end), now)
 
         def finish(page: _Page | None, now: float) -> None:
+            """Pass the page to ``then``, or list it again if a backfill has ended meanwhile."""
             is_backfill = not listing.prefix
             if page is not None and is_backfill:
+                # Remember the slots whose entries in a failed tier this page has skipped.
                 completeness.note_unshared_entries(
                     slot for slot in listing.hidden if not self._replicas.have_all(slot)
                 )
@@ -265,12 +270,12 @@ class Walk:
             return []
 
         first_slot = listing.first >> KEY_HASH_BITS
-        return [
-            slot
-            for slot in listing.slots
-            if slot >= first_slot and (slot << KEY_HASH_BITS) < listing.end
-            if slot in doubtful_slots and self._replicas.exist(slot)
-        ]
+        slots_to_ask = []
+        for slot in listing.slots:
+            is_on_page = slot >= first_slot and (slot << KEY_HASH_BITS) < listing.end
+            if is_on_page and slot in doubtful_slots and self._replicas.exist(slot):
+                slots_to_ask.append(slot)
+        return slots_to_ask
 
     def _add_replica_keys(
         self, listing: Listing, own_keys: list[bytes], slots: list[int], then: Listed, now: float
@@ -308,6 +313,7 @@ class Walk:
         if not may_skip_failed_tiers and (is_hot_out or OUT in listing.fetched.values()):
             return None
 
+        # Some slots' persistent entries cannot be listed until their index is loaded from the disk.
         may_skip_unloaded = may_skip_failed_tiers and store.is_out_of_service(COLD)
         if listing.unloaded and not may_skip_unloaded:
             store.ledger_index.request_loading(

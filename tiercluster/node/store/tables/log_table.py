@@ -1,4 +1,8 @@
-"""Tracks the blocks in the disk's log, and which of their entries are still alive.
+"""Tracks the blocks (compressed groups of entries) on the disk, and which entries are alive.
+
+A *block* is a compressed group of entries, and its *serial* is its number in the log. The table is
+a set of parallel arrays with one item for each block. The disk evicts whole *segments* (files) of
+old blocks.
 
     oldest ....... clock hand ...................... end <-- written
       evicted next   '-- `SecondChance` moves what is to stay
@@ -52,6 +56,7 @@ class LogTable:
     """
 
     def __init__(self, budget: DiskBudget) -> None:
+        """Create an empty table. The class docstring describes the public attributes."""
         self._budget = budget
         self.first = 1
         self.oldest = 1
@@ -167,8 +172,8 @@ class LogTable:
         self.large_shares[position] = block.large_share
         self._update_live_totals(position, block.live, sign=1)
 
-        # Extend the run of the previous block number if that block was written just before this
-        # one.
+        # Blocks are found by *runs*, in which both the numbers and the serials are consecutive.
+        # Extend the previous block's run if that block was written just before this one.
         run = bisect_right(self.run_numbers, number)
         continues_run = run and position and self.position_of(number - 1) == position - 1
         if continues_run:
@@ -241,6 +246,7 @@ class LogTable:
         self.count += sign * bits.bit_count()
 
         large_bits = self.large[position]
+        # The large entries' share of the block is stored in 256ths.
         all_large_bytes = self.disk_bytes[position] * self.large_shares[position] // 256
         small_count = self.counts[position] - large_bits.bit_count()
         bytes_per_small_entry = (self.disk_bytes[position] - all_large_bytes) // small_count

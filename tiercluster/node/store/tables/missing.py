@@ -1,5 +1,8 @@
 """Tracks the valuable copies that this disk has lost, until it is known whether others exist.
 
+These are persistent entries (*rows* of the ledger, a database on the disk) and the parts of large
+values. A value's *band* says how much computing time it saves per byte.
+
 The key of a row (a persistent entry in the ledger) that cannot be read is unknown, so such a row is
 remembered by its key hash. It stops counting as missing when its key changes, or a copy arrives.
 `store/losses.py` decides whether the remaining ones are lost for good.

@@ -1,5 +1,9 @@
 """Maps keys to the addresses of their entries in compressed blocks, without storing the keys.
 
+Each slot has a list of *leaves*. A leaf is a few parallel arrays, sorted by key hash. An item's
+*location* combines the entry's address (low bits) with a second hash of its key, the *check* (high
+bits).
+
 Each index entry takes 25 bytes:
 
     key hash: hashes of the namespace and of the key; see `key_hashes.py`
@@ -168,7 +172,7 @@ class PackedIndex:
         leaves = self.leaves.get(slot) or self.leaves.setdefault(slot, [Leaf()])
         leaf, position, key_hash, check, exists = self._search(leaves, key)
         location = (check << ADDRESS_BITS) | (address & _ADDRESS_MASK)
-        expires -= self.shift_s
+        expires -= self.shift_s  # convert to the clock of the stored expiries
         leaf.earliest = min(leaf.earliest, expires)
 
         if exists:
@@ -398,9 +402,10 @@ class PackedIndex:
             expired_before: Index entries that have expired by this time are removed.
             existing_blocks: The numbers of blocks whose index entries are known not to be dead.
             is_dead: Tells whether the entry at any other address is dead.
-            keeps_unchecked: Do not treat hidden index entries as expired.
+            keeps_unchecked: Keep the index entries whose expiry is UNCHECKED. They only look
+                expired because they are hidden until their owner confirms that they are current.
         """
-        expired_before -= self.shift_s
+        stored_cutoff = expired_before - self.shift_s  # on the clock of the stored expiries
         first_address = existing_blocks.start * MAX_ENTRIES
         address_count = len(existing_blocks) * MAX_ENTRIES
 
@@ -408,10 +413,9 @@ class PackedIndex:
         for position, (location, expires) in enumerate(
             zip(leaf.locations, leaf.expiries, strict=True)
         ):
-            is_expired = expires <= expired_before and not (
-                keeps_unchecked and expires == UNCHECKED
-            )
-            # Hot path: this range check avoids a call of `is_dead` for most entries.
+            is_expired = expires <= stored_cutoff and not (keeps_unchecked and expires == UNCHECKED)
+            # Hot path: only an address outside `existing_blocks` needs the call of `is_dead`. The
+            # mask drops the check, and turns an address below the range into a very large offset.
             may_be_dead = ((location - first_address) & _ADDRESS_MASK) >= address_count
             if is_expired or (may_be_dead and is_dead(self.address(location))):
                 doomed_positions.append(position)
@@ -430,5 +434,4 @@ class PackedIndex:
         # An empty leaf is removed, except for the slot's first one, which begins at hash 0.
         if leaf.first != 0 and not leaf.key_hashes:
             self.leaves[slot].remove(leaf)
-        return addresses
         return addresses

@@ -1,9 +1,12 @@
 """Divides the cold tier's disk space among ordinary entries, persistent entries and large values.
 
-Ordinary entries are in the *log*, persistent entries are rows of the *ledger*, and large values are
-stored as *parts*. All three count against one `limit`. Rows and parts are ranked together for
-eviction (`ranking.py`). Either they or the log may fill the tier. The log can claim half of the
-space that valuable rows and parts leave, and at least a fifth of the tier.
+Ordinary entries are in the *log*, persistent entries are *rows* of the ledger, and large values are
+stored as *parts*. A value's *band* ranks how much computing time it saves per byte, and low bands
+are evicted first.
+
+All three count against one `limit`. Rows and parts are ranked together for eviction (`ranking.py`).
+Either they or the log may fill the tier. The log can claim half of the space that valuable rows and
+parts leave, and at least a fifth of the tier.
 
 Terms:
 
@@ -83,6 +86,7 @@ class DiskBudget:
     """
 
     def __init__(self, capacity_bytes: int) -> None:
+        """Start with an empty disk. The class docstring describes the public attributes."""
         self.capacity = capacity_bytes
         self.largest = capacity_bytes // LARGEST_SHARE
         self.headroom_bytes = MAX_HEADROOM_BYTES
@@ -359,11 +363,12 @@ class DiskBudget:
         Args:
             size_bytes: The disk space that the copy needs.
             band: The value's band; see `operations/ranking.py`.
-            evicts: What may be evicted for it, as an `Evicts`.
+            evicts: Which stored values may be evicted to make room for it, as an `Evicts`.
         """
         if self.crowds_newcomers(size_bytes, band, evicts):
             return False
-        if evicts > Evicts.LESSER or size_bytes <= self._free_bytes:
+        may_evict_any_band = evicts > Evicts.LESSER
+        if may_evict_any_band or size_bytes <= self._free_bytes:
             return True
 
         highest_band = highest_evicted(band, evicts)

@@ -1,5 +1,7 @@
 """Chooses which entry the hot tier evicts next, using the S3-FIFO algorithm.
 
+Ordinary and *bulky* entries are the two size classes, and each has its own pair of queues.
+
 S3-FIFO keeps new entries in a small queue, and those that were read in a main queue. *Ghosts* are
 the hashes of recently evicted keys.
 """
@@ -160,7 +162,7 @@ class S3Fifo:
         self.keys[position] = key
         self._costs[position] = cost
         self.read_counts[position] = 0
-        self._age_origins[position] = self._age_clock_bytes
+        self._age_origins[position] = self._age_clock_bytes  # age is measured in bytes added
 
         is_proven = self._was_recently_evicted(key) or skips_probation
         self._push(position, _MAIN if is_proven else _SMALL)
@@ -237,17 +239,23 @@ class S3Fifo:
         return self._queue_bytes[queue]
 
     def resize(self, position: int, more_bytes: int) -> None:
-        """Adjust the cost of an entry with a new value. Within a size class, it keeps its rank."""
+        """Record that an entry has grown by ``more_bytes``, or shrunk if that is negative.
+
+        The entry keeps its place in its queue, unless it crosses the threshold for bulky entries.
+        Then it starts again as a new entry of the other size class.
+        """
         queue = self._queues[position]
         was_bulky = self._costs[position] > BULKY_BYTES
         self._costs[position] += more_bytes
         self._queue_bytes[queue] += more_bytes
         self.size_bytes += more_bytes
 
-        if was_bulky != (self._costs[position] > BULKY_BYTES):
+        is_bulky = self._costs[position] > BULKY_BYTES
+        if is_bulky != was_bulky:
             self._unlink(position)
             self._push(position, _SMALL)
             self._age_origins[position] = self._age_clock_bytes
+        # Age is measured in bytes added to the tier, so growth makes all entries older.
         self._age_clock_bytes += max(more_bytes, 0)
 
     def replace(self, key: bytes, position: int) -> None:

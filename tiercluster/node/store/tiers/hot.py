@@ -1,4 +1,6 @@
-"""The hot tier, which keeps entries in memory, uncompressed and as they were received.
+"""The hot tier, which keeps each entry uncompressed in memory, at one position of a few arrays.
+
+A slot with very many keys is *crowded*: scans divide its keys into *buckets* by hash.
 
 An entry is one position in a few arrays, not an object. That saves 60 to 90 bytes each, and leaves
 the garbage collector nothing to track. `Directory` finds the position of a key.
@@ -47,6 +49,7 @@ class HotTier:
     """
 
     def __init__(self, settings: TierSettings) -> None:
+        """Create the tier's parallel arrays, with only position 0, which means no entry."""
         self.capacity = settings.capacity_bytes
         self.largest = settings.capacity_bytes // LARGEST_SHARE
         self.policy = S3Fifo()
@@ -111,6 +114,7 @@ class HotTier:
         """
         values = self.values
         if not position:
+            # The eviction policy allocates positions. If it has added some, the arrays must follow.
             position = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, skips_probation)
             if position >= len(values):
                 self._grow(len(self.policy.keys) - len(values))
@@ -254,9 +258,8 @@ def tidy_crowded(
     is still cheap.
     """
     # Most nodes have no crowded slot, and `map` finds that out much faster than the loop below.
-    if max(map(len, positions_by_slot)) <= CROWDED_KEYS and CrowdedSlot not in map(
-        type, positions_by_slot
-    ):
+    are_all_small = max(map(len, positions_by_slot)) <= CROWDED_KEYS
+    if are_all_small and CrowdedSlot not in map(type, positions_by_slot):
         return
     for slot, positions in enumerate(positions_by_slot):
         if type(positions) is CrowdedSlot:

@@ -1,4 +1,8 @@
-"""The warm tier, which keeps entries in memory in compressed blocks until they move to the disk."""
+"""The warm tier, which keeps entries in memory in compressed blocks until they move to the disk.
+
+New entries are collected in an *open* block, which is compressed when it is full. An entry's
+*address* combines its block's number with its *ordinal*, the position in that block.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +118,7 @@ class Blocks:
         block = self.by_number[number]
         ordinal = len(records)
         records.append(record)
-        block.live |= 1 << ordinal
+        block.live |= 1 << ordinal  # one bit for each live entry
         block.count += 1
         block.raw_bytes += size_bytes
         self.size_bytes += size_bytes + OPEN_OVERHEAD
