@@ -26,7 +26,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.lab.sandbox import missing, run, run_inside, settle_in
 from tests.harness.pages import DOCS, blocks_of
 from tests.harness.process import WAIT_TIMEOUT_S, environment
-from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.node.control.quorum import LONG_QUORUM_LOSS_S
 from tiercluster.testing.nodes import NodePorts
 
 TIMEOUT_S = 1800.0  # for the shared cluster on a busy machine
@@ -128,7 +128,7 @@ def only_n1_left(cluster: DefaultPorts) -> None:
     healthy(cluster)
     cluster.kill("n2", "n3")
     wait_until(lambda: not cluster.status("n1")["quorum"], "the quorum is lost")
-    time.sleep(ALONE_S)  # until then, a recovery is refused
+    time.sleep(LONG_QUORUM_LOSS_S)  # until then, a recovery is refused
 
 
 @dataclass(frozen=True, slots=True)

@@ -105,8 +105,8 @@ class EmbeddedConnection:
         operation.store_id = engine.store_id
 
         # Postpone the deadline by the time spent, so that the caller's next operation has time too.
-        operation.waived_s = monotonic() - started_at
-        operation.until += operation.waived_s
+        operation.extra_time_s = monotonic() - started_at
+        operation.until += operation.extra_time_s
 
         hits, misses = operation.hits_and_misses()
         counts = self._counts

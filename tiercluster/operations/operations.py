@@ -91,7 +91,7 @@ class Operation:
     is_set: ClassVar[bool] = False
     keys: Sequence[bytes] = ()
     until = float("inf")
-    waived_s = 0.0  # the time that a slow link has added, which no timeout counts
+    extra_time_s = 0.0  # the time that a slow link has added, which no timeout counts
     is_transfer = False  # it moves a large value, which lifts the call's overall deadline
     calls: int = 1  # the number of user calls that it serves
     store_id: Hashable = None

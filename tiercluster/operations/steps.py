@@ -150,7 +150,7 @@ def _deadline_after(finished_step: Step, until: float | None) -> float | None:
     if until is None:
         return finished_step.until
     # The time that was lost to a slow link does not count towards the timeout.
-    return until + finished_step.waived_s
+    return until + finished_step.extra_time_s
 
 
 def run(

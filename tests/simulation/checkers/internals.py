@@ -13,7 +13,7 @@ from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, record_a
 from tiercluster.node.common.effects import Origin
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.tier_index import COLD, GONE, HOT, WARM
-from tiercluster.node.control.replica_health import REST_S
+from tiercluster.node.control.replica_health import QUIET_PERIOD_S
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.entry_store import EntryStore, Found
@@ -150,7 +150,7 @@ def replica_changes_s(node: SimNode) -> float:
     if node.control is None:
         return 0.0
     health = node.control.coordinator._replicas
-    return REST_S * health._timeout_multiplier if health._out_of_sync else 0.0
+    return QUIET_PERIOD_S * health._timeout_multiplier if health._out_of_sync else 0.0
 
 
 def last_version(node: SimNode) -> int:

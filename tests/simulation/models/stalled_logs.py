@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
 
-from tiercluster.node.control.map_subscription import RENEW_S, SILENCE_S
+from tiercluster.node.control.map_subscription import RENEW_INTERVAL_S, UPSTREAM_TIMEOUT_S
 from tiercluster.tiermap import Command, MapState
 from tiercluster.tiermap.raft.events import LeaderStatus
 
@@ -170,7 +170,7 @@ class ConsensusWithStalls(Consensus):
             others = [other for other in self.seats if other != name]
             untried = [other for other in others if other != feed.upstream]
             feed.upstream = self._loop.random.choice(untried or others)
-            feed.leave_at = now + SILENCE_S
+            feed.leave_at = now + UPSTREAM_TIMEOUT_S
             feed.renew_at = now
             seat.voter.on_consensus_event(NO_QUORUM)
         if not self._reaches(name, feed.upstream):
@@ -180,13 +180,13 @@ class ConsensusWithStalls(Consensus):
         upstream = self.seats[feed.upstream]
         self._catch_up(seat, upstream.applied)
         if now >= feed.renew_at:
-            feed.renew_at = now + RENEW_S
+            feed.renew_at = now + RENEW_INTERVAL_S
             has_quorum = feed.upstream not in self._feeds and self._hears_leader(upstream)
             leader = self.leader if has_quorum else None
             status = LeaderStatus(leader, is_leader=False, quorum=has_quorum, term=0)
             seat.voter.on_consensus_event(status)
             if has_quorum:
-                feed.leave_at = now + SILENCE_S
+                feed.leave_at = now + UPSTREAM_TIMEOUT_S
 
     def _send(self, node: str, command: Command, barrier_id: str | None) -> None:
         """Pass a proposal to the node's upstream if it has one, and otherwise to its worker."""

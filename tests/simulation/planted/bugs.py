@@ -286,7 +286,7 @@ BUGS: dict[str, Bug] = (
             voters=1,
         ),
         "a node that missed a change of voters asks nobody": Bug(
-            set_to(quorum, "ALONE_S", math.inf),
+            set_to(quorum, "LONG_QUORUM_LOSS_S", math.inf),
             2,
             only(WELL),
             voters=3,

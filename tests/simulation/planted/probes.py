@@ -37,7 +37,7 @@ PROBE_BUGS = {
         is_idle=True,
     ),
     "a late disk counts as hung": Bug(
-        set_to(disk_activity, "HUNG_S", 0.1), 0, only(STAYS_UP), has_busy_disks=True
+        set_to(disk_activity, "MAX_SILENCE_S", 0.1), 0, only(STAYS_UP), has_busy_disks=True
     ),
     "a full disk keeps its blocks": Bug(
         set_to(BlockWriter, "shrink_log_to_fit", lambda self, now: None),

@@ -23,7 +23,7 @@ def _by_most_members(original: Any) -> Any:
     return lambda member, grantors, tier_map: original(member, len(tier_map.present), tier_map)
 
 
-STAYS_UP = set_to(failure_detector, "STUCK_S", math.inf)
+STAYS_UP = set_to(failure_detector, "MAX_MAP_LAG_S", math.inf)
 COUNTS_AT_ONCE = all_of(
     set_to(machine.voters, "_are_enough_ready", lambda waiting: True),
     set_to(NextVoters, "obstacle", lambda self, tier_map: ""),

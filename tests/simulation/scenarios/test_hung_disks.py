@@ -13,7 +13,7 @@ from tests.simulation.models.cold_model import Disk
 from tiercluster.calls.api import Api
 from tiercluster.calls.scans import delete_prefix
 from tiercluster.errors import TierclusterError
-from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Procedure
 from tiercluster.tiermap import Health, Tier
@@ -24,7 +24,7 @@ from .staged_cluster import SMALL, Cluster, Make
 pytestmark = pytest.mark.slow
 
 IN_SERVICE_S = 8.0  # long enough for any other disk to fail over
-FAILED_OVER_S = LAST_COPY_FACTOR * HUNG_S + 5.0
+FAILED_OVER_S = LAST_COPY_FACTOR * MAX_SILENCE_S + 5.0
 KEY = "changed"
 
 

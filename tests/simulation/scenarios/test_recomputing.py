@@ -14,7 +14,7 @@ from tiercluster.memoize.calls import batches, cached_calls, results, single_fli
 from tiercluster.memoize.calls.cached_calls import Batching, CachedCalls, Caching
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.entry_keys import CatalogKeys
-from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Compute, Procedure
 
@@ -167,7 +167,7 @@ def test_the_loser_of_a_race_and_a_crash_during_an_outage_lose_nothing(
 
     loser.while_computing = win_and_fail
     CALLS[call](loser)
-    cluster.wait(LAST_COPY_FACTOR * HUNG_S + 2.0 if fault == "hang" else 2.0)
+    cluster.wait(LAST_COPY_FACTOR * MAX_SILENCE_S + 2.0 if fault == "hang" else 2.0)
     CALLS[call](winner)
     cluster.nodes[0].crash()
     cluster.heal_disks("1")

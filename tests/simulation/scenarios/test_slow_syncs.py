@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, LONGEST_S
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_OPERATION_S
 from tiercluster.node.store.entries.cold_queue import SYNC_ALLOWANCE_S
 
 from .staged_cluster import LARGE, SMALL, Cluster, Make
@@ -23,7 +23,7 @@ def test_a_commit_that_never_ends_takes_the_disk_out(make: Make) -> None:
     cluster.fill()
     cluster.nodes[0].disk.commit_s = inf
     cluster.store("late", 1, SMALL)
-    cluster.wait(LAST_COPY_FACTOR * LONGEST_S + 1.0)
+    cluster.wait(LAST_COPY_FACTOR * MAX_OPERATION_S + 1.0)
     assert has_failed(cluster)
 
 

@@ -127,7 +127,7 @@ class Truth:
         """Yield the tiers that this node has given up, although no operator wants that."""
         node = self._nodes[name]
         for record in self._member(name).tiers:
-            if node.core is not None and _tier(node, record.tier).tripped_in is not None:
+            if node.core is not None and _tier(node, record.tier).record_at_trip is not None:
                 yield from [f"{name}/{record.tier}"] * (record.admin is AdminState.IN)
 
     # --- their parts ----------------------------------------------------------------------------

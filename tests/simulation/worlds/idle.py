@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.checkers.promises import Violation
 from tests.simulation.models.node_model import SimNode
-from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import AdminState, Tier, TierRecord, TierRef, TierState
 
@@ -115,7 +115,7 @@ class IdleCluster:
         if (sick.tier, sick.kind) != (Tier.COLD, "hang"):
             return 0.0
         has_last_copies = self._world.consensus.state.map.relies_on_disk(sick.node.name)
-        return HUNG_S * (LAST_COPY_FACTOR if has_last_copies else 1)
+        return MAX_SILENCE_S * (LAST_COPY_FACTOR if has_last_copies else 1)
 
     # --- the true state -------------------------------------------------------------------------
 

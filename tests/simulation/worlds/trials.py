@@ -12,8 +12,8 @@ from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.voters_model import ConsensusOfGroups
 from tiercluster.cluster.protocol.messages import Kind, Propose, Request
 from tiercluster.node.common.messages import AdminRequested
-from tiercluster.node.control.failure_detector import LOST, STUCK_S
-from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.node.control.failure_detector import MAX_MAP_LAG_S, TIMEOUTS_UNTIL_LOST
+from tiercluster.node.control.quorum import LONG_QUORUM_LOSS_S
 from tiercluster.tiermap import ChangeVoters, Command, Drain, RecoverVoters, Tier, encode_command
 
 from .partitions import around
@@ -46,7 +46,7 @@ class Trials:
         self._consensus.hold_up(name, 1000.0)
         drain = Drain(id="trial", by="operator", node=name, tiers=(Tier.WARM,))
         self._ask(self._nodes[self._consensus.leader or self._voters[0]], drain)
-        self._pass(STUCK_S + LOST * 0.5)
+        self._pass(MAX_MAP_LAG_S + TIMEOUTS_UNTIL_LOST * 0.5)
         self._prove()
 
     def walled_in(self) -> None:
@@ -74,7 +74,7 @@ class Trials:
         )
         for name in dead:
             self._nodes[name].crash()
-        self._pass(LOST * 0.5)
+        self._pass(TIMEOUTS_UNTIL_LOST * 0.5)
         self._prove()
 
     def minority(self) -> None:
@@ -90,7 +90,7 @@ class Trials:
             last.crash()
         for name in dead:
             self._nodes[name].start()
-        self._pass(LOST * 0.5)
+        self._pass(TIMEOUTS_UNTIL_LOST * 0.5)
         self._world._try_all((1,))
         if last is not None:
             last.start()
@@ -103,7 +103,7 @@ class Trials:
         other = (self._non_voters or self._voters)[0]
         raft = f"raft:{other}" if self._non_voters else ""
         node.crash()
-        self._pass(LOST * 0.5)
+        self._pass(TIMEOUTS_UNTIL_LOST * 0.5)
         change = ChangeVoters(id="trial", by="operator", node=other, raft=raft)
         self._ask(self._nodes[self._voters[0]], change)
         self._pass(0.0)
@@ -127,7 +127,7 @@ class Trials:
         network = self._world.network
         for source, target in around(node, self._world.nodes):
             network.cut(source, target)
-        self._pass(LOST * 0.5)
+        self._pass(TIMEOUTS_UNTIL_LOST * 0.5)
         self._world._call_all()
         self._recover([name for name in self._nodes if name != node.name], keeps=False)
 
@@ -135,7 +135,7 @@ class Trials:
         for name in dead:
             self._nodes[name].crash()
         self._world.network.heal_all()
-        self._loop.run(self._loop.now + ALONE_S + DECIDED_S)
+        self._loop.run(self._loop.now + LONG_QUORUM_LOSS_S + DECIDED_S)
         alive = [node for node in self._world.nodes if node.is_up]
         node = max(self._loop.random.sample(alive, len(alive)), key=_version)
         command = RecoverVoters(

@@ -11,8 +11,8 @@ from tests.simulation.models.consensus_model import Consensus
 from tests.simulation.models.loop import Loop
 from tiercluster.cluster.protocol.messages import Fault, Kind, Mode, Propose
 from tiercluster.cluster.session.operations import NodeOp
-from tiercluster.node.control.admin_requests import DECIDE_S
-from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.node.control.admin_requests import DECISION_TIMEOUT_S
+from tiercluster.node.control.quorum import LONG_QUORUM_LOSS_S
 from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS
 from tiercluster.operations.operations import (
     DeleteOp,
@@ -48,7 +48,8 @@ AGAIN_S = 0.5  # until an operator retries a failed request, for up to TIMEOUT_S
 TIMEOUT_S = 4.0
 MAX_BUSY = 4  # calls of one client under way
 TIMEOUTS_S = (0.3, 1.0, 1.0, 3.0)
-PROPOSED_S = DECIDE_S + 0.5  # for so long a node may go on proposing what it was just asked for
+# For so long a node may go on proposing what it was just asked for.
+PROPOSED_S = DECISION_TIMEOUT_S + 0.5
 POPULAR_EACH = 9  # filler, where disks are full
 COUNTERS = 4  # every n-th key is a counter
 CLEARS = 0.008  # of all calls
@@ -288,8 +289,11 @@ class Operators:
         """Restore everything on the node; the operator retries after a failure."""
         for tier in TIERS:
             self._ask(Kind.FAULT, node, Fault(tier, "", 0.0, 1.0))
-        # A restarted voter may need ALONE_S to find the others, and the quorum may need that voter.
-        self._restore(node, self._loop.now + TIMEOUT_S + ALONE_S * bool(self._plan.voters))
+        # A restarted voter may need LONG_QUORUM_LOSS_S to find the others, and the quorum may need
+        # that voter.
+        self._restore(
+            node, self._loop.now + TIMEOUT_S + LONG_QUORUM_LOSS_S * bool(self._plan.voters)
+        )
 
     def _restore(self, node: str, until: float) -> None:
         def ended(call: Call) -> None:

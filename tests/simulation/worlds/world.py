@@ -30,7 +30,7 @@ from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.memoize.calls import claims
 from tiercluster.node.control import disk_placement, replica_health
-from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.node.control.quorum import LONG_QUORUM_LOSS_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.maintenance import restart
 from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
@@ -75,7 +75,7 @@ DECIDED_S = 9.0  # until the outcome of every operator's request is certain
 STOPPED_S = 9.0  # until a stopping node has handed over its data
 CALM_S = 0.5
 OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
-UNPLACE_AFTER_S = 1.0  # instead of 15, so that the longer faults of a disk reach it
+LONG_OUTAGE_S = 1.0  # instead of 15, so that the longer faults of a disk reach it
 IN_SYNC_S = 4.0  # instead of 60, the longest wait of a replica that has flapped; within WELL_S
 SHORT_OUTAGE_S = 1.5  # instead of 30, until copies for a node that is away may evict
 AGREE_S = 3.0  # until all copies are there after the last change
@@ -268,7 +268,7 @@ class World:
     @contextmanager
     def _caps(self) -> Iterator[None]:
         with ExitStack() as stack:
-            stack.enter_context(patch.object(disk_placement, "UNPLACE_AFTER_S", UNPLACE_AFTER_S))
+            stack.enter_context(patch.object(disk_placement, "LONG_OUTAGE_S", LONG_OUTAGE_S))
             stack.enter_context(patch.object(replica_health, "MAX_IN_SYNC_AFTER_S", IN_SYNC_S))
             stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
             stack.enter_context(patch.object(entry_store, "SHRUNK_DISK_DELAY_S", OVERRUN_S))
@@ -362,7 +362,7 @@ class World:
             if not node.is_up:
                 node.start()
             operators.restore(node.name)
-        well_s = WELL_S + ALONE_S * bool(self.plan.voters)
+        well_s = WELL_S + LONG_QUORUM_LOSS_S * bool(self.plan.voters)
         if (
             len(self.nodes) - 1 > MAX_SMALL_CLUSTER_PEERS
         ):  # where replica changes wait for each other

@@ -17,7 +17,7 @@ from tiercluster.cluster.large.transfer import MAX_UPLOADS, STALLED_S
 from tiercluster.cluster.large.upload import COPIED_POLL_S
 from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.protocol.speeds import PROOF_S
+from tiercluster.cluster.protocol.speeds import MIN_SLOW_PERIOD_S
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
@@ -140,7 +140,7 @@ def test_a_busy_disk_holds_up_one_value_and_is_tried_again_later(node: Nodes) ->
         for _ in range(3):
             assert not is_set_as_file(node)
     waited_s = sum(step.seconds for step in node.steps if isinstance(step, Pause))
-    assert waited_s == pytest.approx(PROOF_S, abs=0.1)
+    assert waited_s == pytest.approx(MIN_SLOW_PERIOD_S, abs=0.1)
     node.wait(STALLED_S + 0.1)
     assert is_set_as_file(node)
 

@@ -58,9 +58,9 @@ MAX_PAUSE_S = 0.1
 # writer gives up after one timeout.
 STALLED_TIMEOUTS = 2
 MAX_STEP_PIECES = 2 * PART_PIECES  # the most pieces downloaded in one step
-QUICK_SHARE = 4  # a step should take less than the timeout divided by this
-# Other programs are left 1/SPARE_SHARE of the file system, but at most MAX_SPARE_BYTES.
-SPARE_SHARE = 20
+QUICK_STEP_DIVISOR = 4  # a step should take less than the timeout divided by this
+# Other programs are left 1/SPARE_SPACE_DIVISOR of the file system, but at most MAX_SPARE_BYTES.
+SPARE_SPACE_DIVISOR = 20
 MAX_SPARE_BYTES = 2**30
 
 _NAME = re.compile(r"[0-9a-f]{32}-[0-9a-f]{32}-(?P<size_bytes>[0-9]+)(\.part)?")
@@ -151,7 +151,7 @@ def _find_or_reserve(
             previous_mtime = other_writer_mtime
             progress_at = monotonic()
         elif monotonic() > progress_at + max_stall_s:
-            yield from copy.run(copy.give_up_waiting)
+            yield from copy.run(copy.remove_stalled_download_and_raise)
         yield Pause(pause_s)
         pause_s = min(2 * pause_s, MAX_PAUSE_S)
 
@@ -174,7 +174,7 @@ def _fill(copy: _LocalCopy, download: Download, timeout: float) -> Procedure[mem
         yield from copy.run(partial(copy.write, offset, chunk))
         offset += len(chunk)
 
-        was_quick = monotonic() - started_at < timeout / QUICK_SHARE
+        was_quick = monotonic() - started_at < timeout / QUICK_STEP_DIVISOR
         if was_quick:
             step_pieces = min(2 * step_pieces, MAX_STEP_PIECES)
         else:
@@ -364,7 +364,7 @@ class _LocalCopy:
             raise
         return _PartialFile(file, writer)
 
-    def give_up_waiting(self) -> None:
+    def remove_stalled_download_and_raise(self) -> None:
         """Remove a stopped process's download, so that later reads do not wait for it, and fail."""
         with self._open_folder() as folder:
             (folder / self._partial_name).unlink(missing_ok=True)
@@ -408,7 +408,7 @@ def _make_room(folder: Path, key_hash: str, needed_bytes: int, limit_bytes: int)
     """
     sizes = _remove_obsolete_files(folder, key_hash)
     disk = shutil.disk_usage(folder)
-    spare_bytes = min(disk.total // SPARE_SHARE, MAX_SPARE_BYTES)
+    spare_bytes = min(disk.total // SPARE_SPACE_DIVISOR, MAX_SPARE_BYTES)
     room_bytes = min(limit_bytes - sum(sizes.values()), disk.free - spare_bytes)
 
     evictable_names = [name for name in sizes if not name.endswith(PARTIAL)]

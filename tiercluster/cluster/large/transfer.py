@@ -55,7 +55,7 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.protocol.speeds import PROOF_S, Speeds
+from tiercluster.cluster.protocol.speeds import MIN_SLOW_PERIOD_S, Speeds
 from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
@@ -350,7 +350,7 @@ class Transfer:
         self._prefers_miss = latest.patience is Patience.HURRIED
         self.is_last_resort = len(self.placement.up) == 1
         self._hurried_allowance = Allowance(context.timeout)
-        self.slow_after_s = min(context.timeout / FIRST_TRY_DIVISOR, PROOF_S)
+        self.slow_after_s = min(context.timeout / FIRST_TRY_DIVISOR, MIN_SLOW_PERIOD_S)
 
         # What the transfer has learned about the members.
         self._failure_counts = Counter[str]()
@@ -388,11 +388,11 @@ class Transfer:
         self._timeout_left_s = max(self._timeout_left_s, self._context.timeout - overdue_s)
 
     def _give_up_if_still_busy(self, node: str) -> None:
-        """Record a BUSY answer, and raise `DiskTooSlow` if such answers have lasted for PROOF_S."""
+        """Record a BUSY answer, and raise `DiskTooSlow` after MIN_SLOW_PERIOD_S of such answers."""
         now = monotonic()
         if self._busy_since is None:
             self._busy_since = now
-        elif now >= self._busy_since + PROOF_S:
+        elif now >= self._busy_since + MIN_SLOW_PERIOD_S:
             raise DiskTooSlow(f"the disk of {node} is busy")
 
     @property
@@ -639,7 +639,7 @@ class Transfer:
             return None
 
         if self._can_store_inline:
-            idle_s = min(self._context.timeout, PROOF_S)
+            idle_s = min(self._context.timeout, MIN_SLOW_PERIOD_S)
         else:
             idle_s = self._answer_timeout_s(node)
 

@@ -194,8 +194,8 @@ def _unpack_selector(plain: Any) -> bytes:
     return plain
 
 
-_BETWEEN_KEYS = b"\xff"  # UTF-8 never contains it
-_BETWEEN = _BETWEEN_KEYS[0]
+_KEY_SEPARATOR = b"\xff"  # UTF-8 never contains it
+_KEY_SEPARATOR_INT = _KEY_SEPARATOR[0]
 _BYTES = frozenset((bytes,))
 _FIRST_BYTE = itemgetter(slice(1))
 
@@ -208,19 +208,19 @@ def _joined_keys(most: int) -> Form:
 
     def pack(keys: tuple[bytes, ...]) -> bytes | tuple[bytes, ...]:
         if len(keys) == 1:
-            return keys[0] if _BETWEEN not in keys[0] else keys
-        joined = _BETWEEN_KEYS.join(keys)
-        return joined if joined.count(_BETWEEN_KEYS) + 1 == len(keys) else keys
+            return keys[0] if _KEY_SEPARATOR_INT not in keys[0] else keys
+        joined = _KEY_SEPARATOR.join(keys)
+        return joined if joined.count(_KEY_SEPARATOR) + 1 == len(keys) else keys
 
     def unpack(plain: Any) -> tuple[bytes, ...]:
         """Split a received field into its keys, and validate them."""
-        if type(plain) is bytes and _BETWEEN not in plain:  # a single key
+        if type(plain) is bytes and _KEY_SEPARATOR_INT not in plain:  # a single key
             return (_unpack_key(plain),)
 
         # A key's first byte gives the length of its namespace.
         if type(plain) is bytes:
-            keys = tuple(plain.split(_BETWEEN_KEYS, most))
-            have_same_first_byte = plain.count(_BETWEEN_KEYS + plain[:1]) == len(keys) - 1
+            keys = tuple(plain.split(_KEY_SEPARATOR, most))
+            have_same_first_byte = plain.count(_KEY_SEPARATOR + plain[:1]) == len(keys) - 1
         elif type(plain) is tuple and _BYTES.issuperset(map(type, plain)):
             keys = plain
             have_same_first_byte = len(set(map(_FIRST_BYTE, keys))) == 1

@@ -2,9 +2,10 @@
 
 The client times what it receives, so a slow disk and a slow link look the same to it.
 
-    fast --a slow read--> suspect --slow for PROOF_S in all--> avoided, if another is much faster
+    fast --a slow read--> suspect --slow for MIN_SLOW_PERIOD_S in all--> avoided, if another is much
+    faster
       ^                    |   ^                                 |
-      '----a fast read-----'   '----AVOIDED_S without a read-----'
+      '----a fast read-----'   '----MEASUREMENT_TTL_S without a read-----'
 
 A suspect is read from as usual. That is how a member that has recovered comes back into use.
 """
@@ -17,14 +18,14 @@ from typing import Final, NamedTuple
 
 # A transfer that has an alternative gives a slow disk this long. Shorter delays are common on
 # healthy machines.
-PROOF_S: Final = 0.3
+MIN_SLOW_PERIOD_S: Final = 0.3
 # No member counts as slow at this speed. Otherwise a read from a healthy disk would lose against
 # one from another member's page cache.
 FAST_BYTES_PER_S: Final = 25e6
-FACTOR: Final = 3  # how many times faster another member must be
+MIN_SPEEDUP: Final = 3  # how many times faster another member must be
 MIN_BYTES: Final = 2**19  # the time of a smaller read shows latency instead of speed
-AVOIDED_S: Final = 20.0  # how long a measurement is used to choose between members
-SUSPECTED_S: Final = 2 * AVOIDED_S  # how long a slow read counts towards the proof
+MEASUREMENT_TTL_S: Final = 20.0  # how long a measurement is used to choose between members
+SUSPICION_TTL_S: Final = 2 * MEASUREMENT_TTL_S  # how long a slow read counts towards the proof
 
 
 class Measurement(NamedTuple):
@@ -79,7 +80,7 @@ class Speeds:
         if earlier is not None:
             best_bytes_per_s = max(best_bytes_per_s, earlier.best_bytes_per_s)
             are_both_slow = not read.is_fast and not earlier.recent.is_fast
-            if are_both_slow and now < earlier.at + SUSPECTED_S:
+            if are_both_slow and now < earlier.at + SUSPICION_TTL_S:
                 recent = _combined(earlier.recent, read)
         self._records[node] = _Record(recent, now, best_bytes_per_s)
 
@@ -94,11 +95,11 @@ class Speeds:
             return False
 
         record = self._records[node]
-        if now >= record.at + SUSPECTED_S:  # The suspicion has expired.
+        if now >= record.at + SUSPICION_TTL_S:  # The suspicion has expired.
             self.suspects.discard(node)
 
-        was_slow_for_long = record.recent.seconds >= PROOF_S
-        is_recent = now < record.at + AVOIDED_S
+        was_slow_for_long = record.recent.seconds >= MIN_SLOW_PERIOD_S
+        is_recent = now < record.at + MEASUREMENT_TTL_S
         return (
             was_slow_for_long
             and is_recent
@@ -112,11 +113,11 @@ class Speeds:
         if read.is_fast or read.size_bytes < MIN_BYTES:
             return False
 
-        needed_bytes_per_s = FACTOR * read.bytes_per_s
+        needed_bytes_per_s = MIN_SPEEDUP * read.bytes_per_s
         unknown_bytes_per_s = self._guess_bytes_per_s(node, read)
         for other in others:
             record = self._records.get(other)
-            if record is not None and now < record.at + AVOIDED_S:
+            if record is not None and now < record.at + MEASUREMENT_TTL_S:
                 expected_bytes_per_s = record.recent.bytes_per_s
             else:
                 expected_bytes_per_s = unknown_bytes_per_s
@@ -137,7 +138,7 @@ class Speeds:
 
 
 def _combined(earlier: Measurement, latest: Measurement) -> Measurement:
-    """Add two measurements, of which the earlier counts for at most PROOF_S."""
-    earlier_s = min(earlier.seconds, PROOF_S)
+    """Add two measurements, of which the earlier counts for at most MIN_SLOW_PERIOD_S."""
+    earlier_s = min(earlier.seconds, MIN_SLOW_PERIOD_S)
     size_bytes = earlier.bytes_per_s * earlier_s + latest.size_bytes
     return Measurement(size_bytes, earlier_s + latest.seconds, latest.is_far)

@@ -100,12 +100,12 @@ class Attempt:
         "_budget",
         "_call_count",
         "_jitter",
+        "_needs_planning",
         "_progress_at",
         "_quiet_at",
         "_resend_after_s",
         "_slack_s",
         "_timeout_s",
-        "_needs_planning",
         "began",
         "deadline",
         "error",
@@ -218,7 +218,7 @@ class Attempt:
 
         # Tell the caller how much of the elapsed time does not count against the timeout.
         timeout_starts_at = min(self.deadline - self._timeout_s, now)
-        self.operation.waived_s = timeout_starts_at - self.began
+        self.operation.extra_time_s = timeout_starts_at - self.began
 
     # --- what was sent before the attempt began ---------------------------------------------------
 

@@ -268,8 +268,8 @@ class LoopSession:
         now = monotonic()
         for call, is_answered in zip(calls, operation.answered, strict=True):
             # Each read gets the extra time that the merged read was given for a slow link.
-            call.operation.waived_s = operation.waived_s
-            call.operation.until += operation.waived_s
+            call.operation.extra_time_s = operation.extra_time_s
+            call.operation.until += operation.extra_time_s
 
             if is_answered:
                 call.finish(None)

@@ -17,14 +17,14 @@ from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 
 from .shares import may_take
 
-SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
+CLIENT_TIMEOUT_S = 30.0  # time for a client to read an answer, or to authenticate
 
 # --- TCP: the direct port -------------------------------------------------------------------------
 
 PORT_TURN_S = 0.004  # after this much of a turn, a port begins no more work
 MAX_OUTPUT_BYTES = 2**20  # above it, no more requests of the connection begin
 MAX_JOINED_BYTES = 2 * LARGE_BYTES  # copying so much output costs less than a second send
-FAIR_BYTES = 2**18  # a client that holds less causes no other to be dropped
+SMALL_CONNECTION_BYTES = 2**18  # a client that holds less causes no other to be dropped
 
 # An unauthenticated client has connected with TLS, and has not identified itself yet.
 UNAUTHENTICATED_READ_BYTES = 2048  # at once
@@ -204,7 +204,7 @@ class ConnectionLimits(Generic[C]):
         connection_bytes = self._recount(
             connection, request_bytes=connection.held_bytes, answer_bytes=connection.unsent_bytes
         )
-        if connection_bytes <= FAIR_BYTES:
+        if connection_bytes <= SMALL_CONNECTION_BYTES:
             return  # A connection that holds so little never causes others to be dropped.
 
         limit_bytes = self._memory.direct_port_bytes
@@ -228,7 +228,7 @@ class ConnectionLimits(Generic[C]):
             bytes_by_application[connection.application] += connection.counted_bytes
 
         def drop_priority(connection: C) -> tuple[bool, int, int]:
-            is_large = connection.counted_bytes > FAIR_BYTES
+            is_large = connection.counted_bytes > SMALL_CONNECTION_BYTES
             return (
                 is_large and not connection.is_identified,
                 bytes_by_application[connection.application],
@@ -242,14 +242,14 @@ class ConnectionLimits(Generic[C]):
         """Drop the clients that do not read their answers, or do not authenticate."""
         for connection in self:
             if not connection.is_identified:
-                if now > connection.progress_at + SLOW_S:
+                if now > connection.progress_at + CLIENT_TIMEOUT_S:
                     self._drop(connection, "unknown")
             elif connection.unsent_bytes == 0:
                 connection.progress_at = now  # An authenticated client may stay idle.
             else:
                 # Wait less for a client whose unread answers hold up its application's other reads.
                 holds_up_reads = self._answers.is_crowded(connection.application)
-                timeout_s = CROWDED_SLOW_S if holds_up_reads else SLOW_S
+                timeout_s = CROWDED_TIMEOUT_S if holds_up_reads else CLIENT_TIMEOUT_S
                 if now > connection.progress_at + timeout_s:
                     self._drop(connection, "not_reading")
 
@@ -304,11 +304,12 @@ class UnauthenticatedConnections(Generic[C]):
 SMALL_BYTES = 2**10  # smaller answers are not counted: a connection's queue holds 256 KiB of them
 RECEIPT_BYTES = 2**19  # of answers between two receipts
 CLOGGED_BYTES = 16 * 2**20  # of answers to one connection; above it, its reads wait
-CROWDED_SLOW_S = 2.0  # in place of SLOW_S, while all reads of the client's application wait
+# In place of CLIENT_TIMEOUT_S, while all reads of the client's application wait.
+CROWDED_TIMEOUT_S = 2.0
 # At this multiple of the budget for answers, those to reads that had already begun are dropped.
 OVERFLOW_FACTOR = 2
 
-COUNTED_AT_ONCE = 128  # connections
+RECOUNT_BATCH_SIZE = 128  # connections
 FRAME_BYTES = 48  # on the wire around a frame, with encryption, at most
 HEARTBEAT_BYTES_PER_S = 1024  # at most; they never reach the shard
 
@@ -462,10 +463,10 @@ class UnreadAnswers:
 
             # Be stricter with a client that holds up the other reads of its application.
             is_at_limit = queue.application in applications_at_limit
-            timeout_s = CROWDED_SLOW_S if is_at_limit else SLOW_S
+            timeout_s = CROWDED_TIMEOUT_S if is_at_limit else CLIENT_TIMEOUT_S
             if now > queue.progress_at + timeout_s:
                 queue.progress_at = now
-                self._drop(identity, queue.size_bytes, spares_slow=not is_at_limit)
+                self._drop(identity, queue.size_bytes, keep_if_sending=not is_at_limit)
 
         # The unary plus removes the counts that are zero.
         self._bytes_by_application = +self._bytes_by_application
@@ -478,16 +479,16 @@ class UnreadAnswers:
             queue.progress_at = now
             self.add(queue.application, -sent_bytes)
 
-    def _drop(self, identity: bytes, held_bytes: int, *, spares_slow: bool) -> None:
+    def _drop(self, identity: bytes, held_bytes: int, *, keep_if_sending: bool) -> None:
         """Disconnect a client that does not read its answers.
 
-        With ``spares_slow``, a connection is kept if it is still sending, however slowly.
+        With ``keep_if_sending``, a connection is kept if it is still sending, however slowly.
         """
         descriptors = [
             descriptor for descriptor, client in self._identities.items() if client == identity
         ]
         for descriptor in descriptors:
-            if spares_slow and self._is_sending(descriptor):
+            if keep_if_sending and self._is_sending(descriptor):
                 continue
             del self._identities[descriptor]
             self._hang_up(descriptor, "not_reading", held_bytes)
@@ -560,9 +561,9 @@ class UnreadRequests:
         if not self._uncounted_in_round:
             self._begin_round(now)
 
-        next_batch = self._uncounted_in_round[-COUNTED_AT_ONCE:]
-        del self._uncounted_in_round[-COUNTED_AT_ONCE:]
-        to_count = self._queues.keys() & {*next_batch, *self._growing[:COUNTED_AT_ONCE]}
+        next_batch = self._uncounted_in_round[-RECOUNT_BATCH_SIZE:]
+        del self._uncounted_in_round[-RECOUNT_BATCH_SIZE:]
+        to_count = self._queues.keys() & {*next_batch, *self._growing[:RECOUNT_BATCH_SIZE]}
 
         self._growing = []
         for descriptor in to_count:

@@ -91,7 +91,7 @@ def _guarded_prefix(selector: bytes) -> bytes:
 
 
 # Every kind that an application may send.
-NEEDS: dict[Kind, Callable[[Any], Need]] = {
+REQUIRED_RIGHTS: dict[Kind, Callable[[Any], Need]] = {
     **dict.fromkeys(kinds_for(Handler.READ), lambda read: (_READ, read.keys)),
     **dict.fromkeys(kinds_for(Handler.WRITE), lambda write: (_WRITE, write.keys)),
     Kind.STORE: lambda store: (_WRITE, store.keys + store.attached_keys),
@@ -104,9 +104,9 @@ NEEDS: dict[Kind, Callable[[Any], Need]] = {
         lambda _: (Right.NONE, ()),
     ),
 }
-_AUDITED = frozenset((Kind.PROPOSE, Kind.DELETE_PREFIX))
+_AUDITED_KINDS = frozenset((Kind.PROPOSE, Kind.DELETE_PREFIX))
 # See `bind`.
-BOUND = WRITES | {Kind.SUBSCRIBE, Kind.USAGE, Kind.MOVE_PART}
+KINDS_WITH_SENDER = WRITES | {Kind.SUBSCRIBE, Kind.USAGE, Kind.MOVE_PART}
 
 
 @dataclass(frozen=True)
@@ -148,13 +148,13 @@ class Credential:
         """
         kinds = self.forbidden | self.restricted
         if self.role is Role.CLIENT:
-            kinds |= BOUND
+            kinds |= KINDS_WITH_SENDER
         else:
             kinds |= {Kind.MOVE_PART}
 
         is_authenticated = bool(self.name)
         if is_authenticated:
-            kinds |= _AUDITED
+            kinds |= _AUDITED_KINDS
         return kinds
 
 
@@ -180,7 +180,7 @@ class AccessCheck:
 
         if kind in sender.restricted:
             try:
-                needed_right, keys = NEEDS[kind](fields)
+                needed_right, keys = REQUIRED_RIGHTS[kind](fields)
             except SerializationError as error:
                 return Status.BAD_REQUEST, Refusal(str(error))
 
@@ -188,7 +188,7 @@ class AccessCheck:
                 if not sender.rights.allows(needed_right, key):
                     return self._refuse_namespace(sender, kind, needed_right, scope_of(key))
 
-        if kind in _AUDITED:
+        if kind in _AUDITED_KINDS:
             self._audit_request(sender, fields)
         return None
 

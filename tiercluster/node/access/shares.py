@@ -16,14 +16,14 @@ from collections.abc import Mapping
 
 from tiercluster.cluster.protocol.messages import TRUSTED
 
-FACTOR = 8  # so one application alone gets 8/9 of a limit
+MAX_USED_TO_FREE_RATIO = 8  # so one application alone gets 8/9 of a limit
 
 
 def may_take(held: Mapping[int, int], application: int, limit: int, amount: int = 1) -> bool:
     """Return whether an application may take more of a limited resource.
 
-    An application may hold at most FACTOR times what would still be free. TRUSTED may take all that
-    is free.
+    An application may hold at most MAX_USED_TO_FREE_RATIO times what would still be free. TRUSTED
+    may take all that is free.
 
     Args:
         held: The amount that each application holds.
@@ -33,7 +33,7 @@ def may_take(held: Mapping[int, int], application: int, limit: int, amount: int 
     """
     # Another application counts only with as much as it may take. It can hold more, for example
     # after one large answer, and would then leave nothing for anybody.
-    largest_share = (FACTOR * limit + 1) // (FACTOR + 1)
+    largest_share = (MAX_USED_TO_FREE_RATIO * limit + 1) // (MAX_USED_TO_FREE_RATIO + 1)
     free_afterwards = limit - amount
     for holder, held_amount in held.items():
         if holder in (application, TRUSTED):
@@ -43,7 +43,7 @@ def may_take(held: Mapping[int, int], application: int, limit: int, amount: int 
 
     if application == TRUSTED:
         return free_afterwards >= 0
-    return held.get(application, 0) <= FACTOR * free_afterwards
+    return held.get(application, 0) <= MAX_USED_TO_FREE_RATIO * free_afterwards
 
 
 def holding_more(held: Mapping[int, int], application: int, amount: int = 1) -> list[int]:

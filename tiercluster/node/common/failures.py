@@ -8,7 +8,7 @@ from enum import StrEnum
 
 
 class FailureKind(StrEnum):
-    """Why an operation on a tier has failed. Those in COUNTS can trip the tier's breaker."""
+    """Why an operation on a tier has failed. Those in COUNTED_KINDS can trip the tier's breaker."""
 
     IO_ERROR = "io_error"  # EIO and similar errors
     NO_SPACE = "no_space"  # ENOSPC below the tier's own limit
@@ -21,7 +21,10 @@ class FailureKind(StrEnum):
     TOO_LARGE = "too_large"  # never counts
 
 
-COUNTS: frozenset[FailureKind] = frozenset(FailureKind) - {FailureKind.SHED, FailureKind.TOO_LARGE}
+COUNTED_KINDS: frozenset[FailureKind] = frozenset(FailureKind) - {
+    FailureKind.SHED,
+    FailureKind.TOO_LARGE,
+}
 
 _BY_ERRNO: dict[int, FailureKind] = {
     errno.ENOSPC: FailureKind.NO_SPACE,
@@ -47,7 +50,7 @@ class Failure:
     @property
     def counts(self) -> bool:
         """Whether this failure counts toward opening the tier's circuit breaker."""
-        return self.kind in COUNTS
+        return self.kind in COUNTED_KINDS
 
 
 def from_oserror(error: OSError) -> Failure:

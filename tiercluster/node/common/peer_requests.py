@@ -11,8 +11,8 @@ from tiercluster.cluster.protocol.messages import Fields, Kind, Reply
 from .effects import Outbox, ToItself, ToPeer
 from .jobs import Counters, Job
 
-MAX_ASKED = 64  # requests in progress
-MAX_BYTES = 16 * 2**20  # of values in transit
+MAX_PENDING_REQUESTS = 64  # requests in progress
+MAX_PENDING_BYTES = 16 * 2**20  # of values in transit
 
 Finish = Callable[[Reply | None, float], None]
 
@@ -64,7 +64,10 @@ class PeerRequests(Job):
         Returns:
             False if too much is in progress. Then ``finish`` is not called.
         """
-        if len(self._pending) >= MAX_ASKED or self._pending_bytes + len(body) > MAX_BYTES:
+        if (
+            len(self._pending) >= MAX_PENDING_REQUESTS
+            or self._pending_bytes + len(body) > MAX_PENDING_BYTES
+        ):
             self.refused += 1
             return False
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from tiercluster.tiermap import Command, MapState, Outcome, OutcomeCode, ReportUnreachable
 
-AGAIN_S = 0.3  # until a command without an outcome is proposed again
+RESEND_INTERVAL_S = 0.3  # until a command without an outcome is proposed again
 PAUSE_S: dict[OutcomeCode, float] = {  # until the same command is proposed under a new id
     OutcomeCode.DONE: 0.3,
     OutcomeCode.NOOP: 0.3,
@@ -92,7 +92,7 @@ class Proposer:
         self._new_id = new_id
         self._in_flight: dict[str, _InFlight] = {}  # by subject: commands without an outcome yet
         self._pauses: dict[str, _Pause] = {}  # by subject
-        # The command id of the newest outcome that `applied` has read.
+        # The command id of the newest outcome that `pop_decided` has read.
         self._last_seen_id: str | None = None
 
     @property
@@ -104,7 +104,7 @@ class Proposer:
                 reported_nodes.update(node for node, _ in pending.command.about)
         return frozenset(reported_nodes)
 
-    def applied(self, state: MapState, now: float) -> list[DecidedProposal]:
+    def pop_decided(self, state: MapState, now: float) -> list[DecidedProposal]:
         """Return this node's pending commands whose outcomes appear in the new cluster state.
 
         Each is paused for PAUSE_S, so that a refused command is not proposed again at every tick.
@@ -127,8 +127,10 @@ class Proposer:
             self._last_seen_id = state.outcomes[-1].command_id
         return decided
 
-    def due(self, proposals: Iterable[Proposal], now: float, wall: float) -> list[DueCommand]:
-        """Return the commands to send now. A command is repeated at most once in AGAIN_S.
+    def commands_to_send(
+        self, proposals: Iterable[Proposal], now: float, wall: float
+    ) -> list[DueCommand]:
+        """Return the commands to send now. A command is repeated at most once in RESEND_INTERVAL_S.
 
         Args:
             proposals: Everything that is still wanted.
@@ -151,7 +153,7 @@ class Proposer:
             if now >= pending.send_at:
                 due_commands.append(DueCommand(pending.command, pending.is_new))
                 pending.is_new = False
-                pending.send_at = now + AGAIN_S
+                pending.send_at = now + RESEND_INTERVAL_S
         return due_commands
 
     def _drop_unwanted(self, wanted: dict[str, Proposal]) -> None:

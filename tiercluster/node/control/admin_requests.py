@@ -35,10 +35,11 @@ from tiercluster.tiermap import (
     outcome_of,
 )
 
-from .quorum import ALONE_S
+from .quorum import LONG_QUORUM_LOSS_S
 
-DECIDE_S = 1.3  # timeout for a command's outcome, so that operators get an answer within 2 s
-PROBE_S = 1.3  # timeout for a probe's result
+# Timeout for a command's outcome, so that operators get an answer within 2 s.
+DECISION_TIMEOUT_S = 1.3
+PROBE_RESULT_TIMEOUT_S = 1.3  # timeout for a probe's result
 REPEAT_INTERVAL_S = 0.3  # between two proposals of the same command
 QUORUM_TIMEOUT_S = 0.6  # without a quorum for this long, refuse commands; allows for an election
 REQUESTS_LIMIT = 1000
@@ -92,7 +93,9 @@ class AdminRequests:
                 return self._accept_command(request_id, frame, state, now)
             case Probe(tier=name) if name in set(TIERS):
                 tier = Tier(name)
-                self._probes[tier].append(_PendingProbe(request_id, deadline=now + PROBE_S))
+                self._probes[tier].append(
+                    _PendingProbe(request_id, deadline=now + PROBE_RESULT_TIMEOUT_S)
+                )
                 return tier
             case Probe(tier=name):
                 return _refusal(request_id, Status.UNKNOWN_REF, f"no tier {name!r} here")
@@ -130,7 +133,7 @@ class AdminRequests:
             return command
 
         self._commands[request_id] = _PendingCommand(
-            request_id, command.id, frame, deadline=now + DECIDE_S, propose_at=now
+            request_id, command.id, frame, deadline=now + DECISION_TIMEOUT_S, propose_at=now
         )
         return None
 
@@ -209,7 +212,9 @@ class AdminRequests:
             message = f"no quorum for {quorum_lost_s:.1f} s: {cause}"
             request_ids = list(self._commands)
         else:
-            message = f"no quorum: not decided within {DECIDE_S} s; it may still be applied"
+            message = (
+                f"no quorum: not decided within {DECISION_TIMEOUT_S} s; it may still be applied"
+            )
             request_ids = [
                 pending.request_id for pending in self._commands.values() if now >= pending.deadline
             ]
@@ -227,7 +232,7 @@ class AdminRequests:
 
             detail = "the probe was not answered"
             report = _encode_report(
-                tier, ok=False, failure="timeout", detail=detail, took_s=PROBE_S
+                tier, ok=False, failure="timeout", detail=detail, took_s=PROBE_RESULT_TIMEOUT_S
             )
             answers += self._expire_probe_requests(tier, cutoff=now, report=report)
         return answers
@@ -252,7 +257,7 @@ def force_recovery(
     """Replace lost Raft voters by force, by applying the command locally without a quorum.
 
     Bypassing the consensus risks a split brain. So only the node named in the command may do it,
-    and only after it has been without a quorum for ALONE_S seconds.
+    and only after it has been without a quorum for LONG_QUORUM_LOSS_S seconds.
 
     Returns:
         The answer for the operator, and the resulting state. If the map is unchanged, that is the
@@ -260,8 +265,9 @@ def force_recovery(
     """
     if command.node != node:
         return _refusal(request_id, Status.REFUSED, f"only {command.node} can do that"), state
-    if quorum_lost_s <= ALONE_S:
-        message = f"{node} has had a quorum within the last {ALONE_S:g} s: try again after that"
+    if quorum_lost_s <= LONG_QUORUM_LOSS_S:
+        wait_s = LONG_QUORUM_LOSS_S
+        message = f"{node} has had a quorum within the last {wait_s:g} s: try again after that"
         return _refusal(request_id, Status.REFUSED, message), state
 
     new_state = apply(state, command)

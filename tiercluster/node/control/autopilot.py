@@ -22,8 +22,8 @@ from tiercluster.tiermap import AbandonStep, Member, OfferVote, TierMap, growth
 
 SUBJECT = "autopilot"  # of this module's proposals
 # These two durations are in multiples of `NodeSettings.stable_s`.
-STEP_TIMEOUT = 2
-MAX_PAUSE = 64  # after a failed offer; the pause doubles up to this
+PROMOTION_TIMEOUT_FACTOR = 2
+MAX_BACKOFF_FACTOR = 64  # after a failed offer; the pause doubles up to this
 
 
 class _UnchangedTimer:
@@ -108,7 +108,7 @@ class Autopilot:
             self.obstacle = None
         elif was_being_promoted:
             # The promotion has ended, and this node is still only a candidate.
-            self._backoff_factor = min(2 * self._backoff_factor, MAX_PAUSE)
+            self._backoff_factor = min(2 * self._backoff_factor, MAX_BACKOFF_FACTOR)
             self._offer_failed_at = now
 
     def _is_stable_candidate(self, tier_map: TierMap, me: Member, now: float) -> bool:
@@ -137,7 +137,7 @@ class Autopilot:
         if not began_in_version:  # No addition is under way.
             return []
 
-        has_timed_out = pending_s >= STEP_TIMEOUT * self._settings.stable_s
+        has_timed_out = pending_s >= PROMOTION_TIMEOUT_FACTOR * self._settings.stable_s
         if not has_timed_out and not growth.is_stranded(tier_map):
             return []
 

@@ -95,10 +95,10 @@ from .resumption import Resumption
 from .room_check import RoomCheck, RoomStage
 
 TICK_S = 0.02  # between ticks while anything is pending
-CALM_S = 0.15  # between ticks otherwise
+IDLE_TICK_S = 0.15  # between ticks otherwise
 # If the control loop pauses for longer than this, the excess does not count toward timeouts.
-LONG_TURN_S = 2 * CALM_S
-REST_S = 2.0  # on a healthy node, ticks skip most checks for this long, or until an event
+MAX_NORMAL_PAUSE_S = 2 * IDLE_TICK_S
+SKIP_CHECKS_S = 2.0  # on a healthy node, ticks skip most checks for this long, or until an event
 REMEDIES = {  # of the counters whose growth is logged
     "dropped_too_large": "increase --cold, or reduce --shards",
     "rows_damaged": "check the disk; values that no other node has are lost",
@@ -171,7 +171,7 @@ class Coordinator:
         self._copy_progress: dict[str, int] = {}  # a rising counter for each member
         self._last_mismatched_version: int | None = None  # at which a peer had a different map
 
-        # While the node is idle, ticks come only every CALM_S, and may skip most checks.
+        # While the node is idle, ticks come only every IDLE_TICK_S, and may skip most checks.
         self._is_idle = False
         self._skip_checks_until: float | None = None
         self._last_ran_at = now
@@ -268,13 +268,15 @@ class Coordinator:
         if report.is_news:
             self._skip_checks_until = None
 
-        stalled_s = self._detector.shard_turned(report)
+        stalled_s = self._detector.record_shard_report(report)
         self._log_stall(stalled_s, worker="shard")
 
         node = self._settings.id
-        self._replicas.shard_turned(report)
-        self._lifecycle.shard_turned(report, now)
-        self._rebalance.note(node, self._lifecycle.incarnation, report.version, report.fully_synced)
+        self._replicas.record_shard_report(report)
+        self._lifecycle.record_shard_report(report, now)
+        self._rebalance.record_sync_state(
+            node, self._lifecycle.incarnation, report.version, report.fully_synced
+        )
         self._record_copy_progress(node, report, now)
 
         # A node that is not voting gets its maps from another member, which may be one of these.
@@ -301,15 +303,15 @@ class Coordinator:
 
             # Events about this node's tiers.
             case TierTripped():
-                self._tiers.tripped(event, now)
+                self._tiers.on_breaker_opened(event, now)
             case RecoveryAttempted():
                 result = "done" if event.ok else "not_done"
                 self.counters[f"{event.strategy}_{result}"] += 1
             case Probed():
-                self._tiers.probed(event, now, self._jitter())
+                self._tiers.record_probe_result(event, now, self._jitter())
                 self._send_answers(self._admin.answer_probe_requests(event))
             case ProbeDenied():
-                self._tiers.denied(event, now)
+                self._tiers.postpone_probe(event, now)
                 self._send_answers(self._admin.reschedule_denied_probe(event, now))
             case DrainDone():
                 self._tiers.drained(event)
@@ -318,7 +320,7 @@ class Coordinator:
 
             # Events about this node's start and stop.
             case ColdAwaited(until):
-                self._lifecycle.awaits_cold_until = until
+                self._lifecycle.wait_for_disk_until = until
             case ColdReady():
                 self._lifecycle.cold = event
             case MissedChangesFound():
@@ -327,9 +329,11 @@ class Coordinator:
                 self._serving = event
             case StoreClosed():
                 self._shard_report = replace(self._shard_report, lost=event.losses)
-                self._actions += self._lifecycle.store_closed(event, self._quorum.has_quorum, now)
+                self._actions += self._lifecycle.on_store_closed(
+                    event, self._quorum.has_quorum, now
+                )
             case ShardStopped(error):
-                self._actions += self._lifecycle.shard_stopped(error, now)
+                self._actions += self._lifecycle.on_shard_stopped(error, now)
             case StopRequested():
                 self._warn_about_last_copies()
                 self._lifecycle.is_signalled = True
@@ -359,7 +363,7 @@ class Coordinator:
 
         If not, a new node exits, and an existing member keeps its previous share (weight).
         """
-        self._actions += self._room.judge(event.statuses, self._state.map)
+        self._actions += self._room.judge_weight(event.statuses, self._state.map)
         self._lifecycle.weight = self._room.weight
 
         refusal = self._room.refusal
@@ -371,7 +375,7 @@ class Coordinator:
 
         Both `Identity` and `QuorumStatus` request barriers, so both get the result.
         """
-        self._actions += self._identity.barrier_done(done, self._state.map)
+        self._actions += self._identity.on_barrier_done(done, self._state.map)
         self._actions += self._quorum.handle(done, self._state, now)
 
     def _adopt_state(self, state: MapState, now: float, is_forced_by_us: bool = False) -> None:
@@ -396,9 +400,9 @@ class Coordinator:
 
     def _deliver_outcomes(self, state: MapState, now: float) -> None:
         """Tell the components and operators whose commands are decided in ``state`` the outcome."""
-        for decision in self._proposer.applied(state, now):
-            self._tiers.decided(decision.command, decision.outcome)
-            self._losses.decided(decision.command, now)
+        for decision in self._proposer.pop_decided(state, now):
+            self._tiers.record_outcome(decision.command, decision.outcome)
+            self._losses.record_outcome(decision.command, now)
             self._log(
                 "info",
                 "decided",
@@ -529,7 +533,7 @@ class Coordinator:
         self._quorum.record_peer_version(ping.map_version, ping.node)
 
         # Record how far the member has got with copying entries.
-        self._rebalance.note(
+        self._rebalance.record_sync_state(
             ping.node,
             ping.incarnation,
             ping.map_version,
@@ -689,7 +693,7 @@ class Coordinator:
         me = tier_map.member(self._settings.id) if is_active_member else None
 
         jitter = self._jitter()
-        self._tiers.use_member(me, now, jitter)
+        self._tiers.sync_with_map(me, now, jitter)
         tiers_to_probe, proposals = self._tiers.tick(now, jitter)
 
         proposals += loss_reports
@@ -724,7 +728,7 @@ class Coordinator:
         """Return the proposals about this node's replicas, and about the copies on its own disk."""
         tier_map = self._state.map
         if not self._quorum.has_quorum:
-            self._replicas.without_quorum(now)
+            self._replicas.record_missing_quorum(now)
 
         others_are_synced = self._rebalance.are_serving_members_synced(tier_map)
         timeout_multiplier = self._detector.timeout_multiplier
@@ -755,7 +759,7 @@ class Coordinator:
         The machine may have been suspended. Then the shard, the disk and other members on the
         machine could not work either, and giving up on them would lose entries needlessly.
         """
-        paused_s = now - self._last_ran_at - LONG_TURN_S
+        paused_s = now - self._last_ran_at - MAX_NORMAL_PAUSE_S
         self._last_ran_at = now
         if paused_s <= 0:
             return
@@ -805,7 +809,7 @@ class Coordinator:
         are_keys_moving = bool(tier_map.old_ring) or is_being_drained
 
         if self._is_idle and not are_keys_moving and self._tiers.is_well and self._admin.is_idle:
-            self._skip_checks_until = now + REST_S
+            self._skip_checks_until = now + SKIP_CHECKS_S
         else:
             self._skip_checks_until = None
 
@@ -820,7 +824,7 @@ class Coordinator:
             return TICK_S
 
         until_member_times_out_s = max(0.0, self._detector.next_silence() - now)
-        return min(until_member_times_out_s, CALM_S)
+        return min(until_member_times_out_s, IDLE_TICK_S)
 
     def _take_actions(self) -> list[Action]:
         """Return the collected actions, and start a new list."""
@@ -854,7 +858,7 @@ class Coordinator:
         has_keys_to_hand_over = self._rebalance.has_to_hand_over(tier_map)
         quorum_lost_s = self._quorum.quorum_lost_s(now)
         silent_members = self._detector.withheld
-        self._actions += self._lifecycle.hand_over(
+        self._actions += self._lifecycle.advance_handover(
             tier_map, has_keys_to_hand_over, quorum_lost_s, now
         )
         self._actions += self._lifecycle.dismiss_shard(silent_members, quorum_lost_s, now)
@@ -881,7 +885,7 @@ class Coordinator:
 
     def _propose(self, proposals: list[Proposal], now: float, wall: float) -> None:
         """Send the wanted commands that are due, and log each one the first time."""
-        for command, is_new in self._proposer.due(proposals, now, wall):
+        for command, is_new in self._proposer.commands_to_send(proposals, now, wall):
             self._actions.append(ProposeFrame(encode_command(command)))
             if is_new:
                 name = type(command).__name__
@@ -889,7 +893,7 @@ class Coordinator:
 
     def _log_finished_failovers(self, now: float) -> None:
         """Count and log the tier failovers that have succeeded or failed since the last tick."""
-        for failover in self._tiers.ended(self._state.map, now):
+        for failover in self._tiers.pop_finished_failovers(self._state.map, now):
             has_succeeded = failover.verdict.ok
             if has_succeeded:
                 self.counters["failovers_done"] += 1
@@ -916,7 +920,7 @@ class Coordinator:
 
     def _request_barrier_if_due(self, now: float) -> None:
         """Request a no-op commit if one is due, until one proves that the tier map is current."""
-        barrier_id = self._quorum.barrier_wanted(now)
+        barrier_id = self._quorum.next_barrier_id(now)
         if barrier_id is not None:
             self._actions.append(AskBarrier(barrier_id))
 

@@ -1,6 +1,6 @@
 """Decides whether this node's disk counts as a copy of its data ("placed") or not ("unplaced").
 
-    placed --it takes no writes, UNPLACE_AFTER_S after it first took none--> DiskUnplaced
+    placed --it takes no writes, LONG_OUTAGE_S after it first took none--> DiskUnplaced
     unplaced --it works, and this node has all its copies--> DiskPlaced
 
 While the disk is unplaced, the next members hold its copies (`cluster/protocol/routing.py`). Ceph
@@ -27,8 +27,9 @@ from tiercluster.tiermap import (
     refusal_of_unplacing,
 )
 
-UNPLACE_AFTER_S = 15.0  # a shorter outage is not worth copying a whole disk
-CALM_S = 60.0  # failures that are closer together count as one outage, to catch a flapping disk
+LONG_OUTAGE_S = 15.0  # a shorter outage is not worth copying a whole disk
+# Failures that are closer together count as one outage, to catch a flapping disk.
+MIN_HEALTHY_PERIOD_S = 60.0
 SUBJECT = "placement"  # of this module's proposals
 
 
@@ -93,13 +94,13 @@ class DiskPlacement:
 
         Called at every tick at which the disk accepts no writes.
         """
-        is_new_outage = now > self._last_unwritable_at + CALM_S
+        is_new_outage = now > self._last_unwritable_at + MIN_HEALTHY_PERIOD_S
         if is_new_outage:
             self._outage_began_at = now
         self._last_unwritable_at = now
 
         outage_s = now - self._outage_began_at
-        if not me.is_placed or outage_s < UNPLACE_AFTER_S:
+        if not me.is_placed or outage_s < LONG_OUTAGE_S:
             return []
         if refusal_of_unplacing(tier_map, me.id):  # The command would only be refused.
             return []

@@ -18,7 +18,7 @@ Once the members keep ledgers, a grantor that hears no majority of the grantors 
 member could get a lease afterwards, and the silent ones may return with disks that are current.
 
 A member whose map stays behind this node's cannot serve, because grants under a newer map do not
-count for it. After STUCK_S its pings are ignored, so it is reported like a silent member.
+count for it. After MAX_MAP_LAG_S its pings are ignored, so it is reported like a silent member.
 
 Whether *our* pings and writes reach a member is another question, which `membership.contact`
 answers (docs/design/leases.md#silent-members).
@@ -43,10 +43,13 @@ from tiercluster.tiermap import (
     evidence,
 )
 
-LOST = 4.0  # after this many timeouts a member is reported as lost, which bypasses the guard
-LEAD_S = 0.05  # how long grants are withheld before the report
-STUCK_S = 5.0  # enough for a subscriber to give up on two members and get the map from a third
-BATCH_WINDOW = 0.5  # silences that began within this fraction of the timeout are reported together
+# After this many timeouts a member is reported as lost, which bypasses the guard.
+TIMEOUTS_UNTIL_LOST = 4.0
+LEASE_MARGIN_S = 0.05  # how long grants are withheld before the report
+# Enough for a subscriber to give up on two members and get the map from a third.
+MAX_MAP_LAG_S = 5.0
+# Silences that began within this fraction of the timeout are reported together.
+BATCH_WINDOW_FRACTION = 0.5
 MAX_BATCH_SIZE = 256  # members in one command; with the longest ids that is 50 of its 64 KiB
 
 _Report = ReportUnreachable | ReportReachable
@@ -107,7 +110,7 @@ class FailureDetector:
         An idle control worker wakes up by then, so that its rare ticks do not delay a failover.
         """
         heard_at = min((peer.heard_at for peer in self._peers.values()), default=math.inf)
-        return heard_at + self._timeout_s - LEAD_S
+        return heard_at + self._timeout_s - LEASE_MARGIN_S
 
     # --- the shard's reports --------------------------------------------------------------------
 
@@ -115,7 +118,7 @@ class FailureDetector:
         """Restart a member's silence timer, and record the lease that was granted in reply.
 
         ``is_behind`` says that the member's map is older than this node's. A member that is stuck
-        at such a map cannot serve, so its pings stop counting after STUCK_S seconds.
+        at such a map cannot serve, so its pings stop counting after MAX_MAP_LAG_S seconds.
         """
         peer = self._peers.get(ping.node)
         if peer is None or peer.incarnation != ping.incarnation:
@@ -125,7 +128,7 @@ class FailureDetector:
             peer.is_leaving = True
         _track_map_lag(peer, ping, is_behind)
 
-        stuck_limit_s = STUCK_S * self._timeout_multiplier.factor(ping.at)
+        stuck_limit_s = MAX_MAP_LAG_S * self._timeout_multiplier.factor(ping.at)
         is_stuck = peer.behind_since is not None and ping.at - peer.behind_since > stuck_limit_s
         if is_stuck:
             # A reply that granted no lease must not delay reporting the member.
@@ -139,7 +142,7 @@ class FailureDetector:
         peer.leased_until = max(peer.leased_until, ping.leased_until)
         peer.is_silent = False
 
-    def shard_turned(self, turn: ShardTurn) -> float:
+    def record_shard_report(self, turn: ShardTurn) -> float:
         """Record an iteration of the shard's loop, and return for how many seconds it was stalled.
 
         Pings arrive through that loop, so a stalled shard makes all members look silent.
@@ -256,7 +259,7 @@ class FailureDetector:
         other_live_grantors = [
             member
             for member in self._monitored
-            if member.id in grantors and not self._is_overdue(member, now)
+            if member.id in grantors and not self._may_declare_gone(member, now)
         ]
         live_count = len(other_live_grantors) + 1  # including this node
         return live_count <= len(grantors) / 2
@@ -272,7 +275,7 @@ class FailureDetector:
             return False
 
         # Members that were last heard within this window have probably failed together.
-        window_s = BATCH_WINDOW * self._timeout_s
+        window_s = BATCH_WINDOW_FRACTION * self._timeout_s
         window_start = min(self._peers[node].heard_at for node in newly_silent)
         window_end = window_start + window_s
 
@@ -284,7 +287,7 @@ class FailureDetector:
             for peer in self._peers.values()
         )
 
-    def _is_overdue(self, member: Member, now: float) -> bool:
+    def _may_declare_gone(self, member: Member, now: float) -> bool:
         """Return whether a member may be declared gone.
 
         It must have timed out with its last lease ended, or announced its exit without a handover.
@@ -296,7 +299,7 @@ class FailureDetector:
         # Silence alone is not enough: the timeout may have become shorter since this node granted
         # a long lease.
         has_timed_out = now - peer.heard_at > self._timeout_s
-        has_lease_ended = now > peer.leased_until + LEAD_S
+        has_lease_ended = now > peer.leased_until + LEASE_MARGIN_S
         return has_timed_out and has_lease_ended
 
     def _must_deny_lease(self, member: Member, now: float, in_flight: frozenset[str]) -> bool:
@@ -305,7 +308,7 @@ class FailureDetector:
         ``in_flight`` has the members about which this node has proposed a report that is undecided.
         """
         silent_s = now - self._peers[member.id].heard_at
-        is_about_to_time_out = silent_s > self._timeout_s - LEAD_S
+        is_about_to_time_out = silent_s > self._timeout_s - LEASE_MARGIN_S
 
         # While our report is in flight or in the map, even a ping must not earn a lease:
         # 1. We report A. The proposal is delayed, or it is committed but has no majority yet.
@@ -314,7 +317,7 @@ class FailureDetector:
         # 4. A has not received that map, and serves the same keys on our lease.
         is_reported = member.id in in_flight or self._node in member.unreachable_by
 
-        return self._is_overdue(member, now) or is_about_to_time_out or is_reported
+        return self._may_declare_gone(member, now) or is_about_to_time_out or is_reported
 
     def _choose_command_about(self, member: Member, now: float) -> _Command | None:
         """Return the command to propose about a member that is denied leases, if one is needed.
@@ -323,7 +326,7 @@ class FailureDetector:
         """
         peer = self._peers[member.id]
 
-        if self._is_overdue(member, now):
+        if self._may_declare_gone(member, now):
             if peer.is_leaving:
                 # Every node that received the member's last ping proposes this on its behalf.
                 return NodeStopped(
@@ -347,7 +350,7 @@ class FailureDetector:
         """
         peer = self._peers[member.id]
         silent_s = now - peer.heard_at
-        is_lost = silent_s > LOST * self._timeout_s
+        is_lost = silent_s > TIMEOUTS_UNTIL_LOST * self._timeout_s
 
         is_reported = self._node in member.unreachable_by
         is_newly_lost = is_lost and self._node not in member.lost_by

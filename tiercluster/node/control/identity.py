@@ -39,10 +39,10 @@ from tiercluster.tiermap import (
 from tiercluster.tiermap.raft import BarrierDone
 
 from .actions import Action, AskBarrier, log
-from .quorum import BARRIER_AGAIN_S
+from .quorum import BARRIER_TIMEOUT_S
 
-WAITING_S = 10.0  # without catching up for this long, log advice for the operator
-LOG_EACH_S = 60.0  # between repetitions of that line
+WARN_AFTER_S = 10.0  # without catching up for this long, log advice for the operator
+LOG_INTERVAL_S = 60.0  # between repetitions of that line
 
 OTHER_NODE = (
     "--data {data} belongs to node {owner}, but this is {node}: start it with --id {owner}, or "
@@ -67,7 +67,7 @@ NOT_FOUNDED = (
     "then run `tiercluster voter recover {node}`. To start a new cluster, stop the old one's nodes "
     "and empty {data}, or use another --listen"
 )
-STRANGER = (
+FOREIGN_CLUSTER = (
     "{address} is the address of a member of the cluster at {sender}, but {data} belongs to "
     "another cluster. To rejoin, empty {data} and start this node with --join {sender}; if it was "
     "the only voter, then run `tiercluster voter recover {node}`. To keep both clusters, use "
@@ -259,7 +259,7 @@ class Identity:
         self._settings = settings
         self._process_id = process_id
         self._started_at = now
-        self._next_log_at = now + WAITING_S
+        self._next_log_at = now + WARN_AFTER_S
         self.refusal: str | None = None
         self.rollback: SplitBrainDetected | None = None
 
@@ -375,7 +375,7 @@ class Identity:
         self._foreign_incarnations[node] = member.incarnation
         return [log("critical", "stranger_met", member=node, address=member.address)]
 
-    def barrier_done(self, result: BarrierDone, tier_map: TierMap) -> list[Action]:
+    def on_barrier_done(self, result: BarrierDone, tier_map: TierMap) -> list[Action]:
         """Use the result of a barrier (a no-op commit) to finish a pending test of the Raft log.
 
         A barrier sees every map version that was committed before it was requested.
@@ -462,7 +462,7 @@ class Identity:
         is_only_member = len(tier_map.present) == 1
         expects_this_node = sender.expects == self._settings.id
         if is_only_member or (sender.has_quorum and expects_this_node):
-            self._refuse(STRANGER, sender.address)
+            self._refuse(FOREIGN_CLUSTER, sender.address)
 
     def _refuse(self, text: str, sender: str) -> None:
         """Set `refusal` from a message template. The coordinator then stops the node."""
@@ -484,7 +484,7 @@ class Identity:
             self._log_check = check._replace(asked_at=now)
             return [AskBarrier(check.barrier_id)]
 
-        has_timed_out = now > check.asked_at + BARRIER_AGAIN_S
+        has_timed_out = now > check.asked_at + BARRIER_TIMEOUT_S
         if has_timed_out:
             self._log_check = None  # The next `ClusterInfo` starts a new test.
         return []
@@ -494,7 +494,7 @@ class Identity:
         voters = tier_map.raft_voters or self._settings.peers
         if now < self._next_log_at or not voters:
             return []
-        self._next_log_at = now + LOG_EACH_S
+        self._next_log_at = now + LOG_INTERVAL_S
 
         template = WAITING if tier_map.raft_voters else WAITING_AS_NEW
         remedy = template.format(voters=listed(dict(voters), MAX_VOTERS))

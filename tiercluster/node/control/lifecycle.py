@@ -9,7 +9,7 @@ The process has a unique id, and each join makes it a new incarnation ``process_
 A clean stop is announced with NodeStopping, and then goes one of two ways:
 
     others stay --its keys are handed over, or no progress for HAND_OVER_S--> the shard stops
-        --NodeStopped applied, or STOPPED_S over--> Finish
+        --NodeStopped applied, or EXIT_TIMEOUT_S over--> Finish
     the cluster stops --> the shard saves, NodeSaved --all have, and are DOWN--> dismissed, Finish
 
 A handover does not time out while it waits for a member whose disk is drained and has no stand-in.
@@ -32,7 +32,7 @@ from tiercluster.node.common.messages import (
     StopServing,
     StoreClosed,
 )
-from tiercluster.node.common.proposals import AGAIN_S, Proposal
+from tiercluster.node.common.proposals import RESEND_INTERVAL_S, Proposal
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     AdminState,
@@ -56,16 +56,17 @@ from .actions import Action, BecomeReady, Finish, TellShard, log
 from .handovers import HandoverDeadline
 
 REJOIN_PAUSE_S = 1.0  # between two joins of one process
-FREE_FAILURES = 2  # a node may fail this often within LATELY_S, and still rejoin at once
-LATELY_S = 300.0
+# A node may fail this often within FAILURE_WINDOW_S, and still rejoin at once.
+TOLERATED_FAILURES = 2
+FAILURE_WINDOW_S = 300.0
 READY_TIMEOUT_S = 2.0  # after joining, announce readiness by then even if the shard does not serve
 # The longest wait for a disk that loses nothing by opening after the join.
 MISSED_CHANGES_WAIT_S = 5.0
-LOG_EACH_S = 10.0  # between two log lines about a wait
-ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
+LOG_INTERVAL_S = 10.0  # between two log lines about a wait
+MAX_ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
 SILENT_SHARD_S = 30.0  # a stopping shard that reports no turn for this long counts as hung
-STOPPED_S = 1.0  # how long an exiting process waits for NodeStopped to be committed
-GATHER_S = 0.3  # delay of a handover, in case other members are about to be stopped too
+EXIT_TIMEOUT_S = 1.0  # how long an exiting process waits for NodeStopped to be committed
+OTHER_STOPS_WAIT_S = 0.3  # delay of a handover, in case other members are about to be stopped too
 LINGER_S = 0.3  # delay of the exit after a cluster stop, so that all members get the last map
 ORDERED_LINGER_S = 1.0  # the same after an operator's command, which waits for that map too
 SUBJECT = "membership"  # of this module's proposals
@@ -104,7 +105,7 @@ class Lifecycle:
         weight: The weight to join with. `RoomCheck` may reset it to the member's old weight.
         cold: The cold store's report from startup; None until it arrives.
         missed_changes: Takes the place of that report, for a ledger whose disk has not opened.
-        awaits_cold_until: How long the join waits for a cold process that is starting or opening.
+        wait_for_disk_until: How long the join waits for a cold process that is starting or opening.
         stop_orders: The stop orders sent to the shard so far, kept in case one is lost.
         is_signalled: Whether this process itself was asked to stop, rather than through the map.
     """
@@ -141,7 +142,7 @@ class Lifecycle:
         # Waiting for the disk. The timeouts count from when this node caught up with the map.
         self.cold: ColdReady | None = None
         self.missed_changes: MissedChangesFound | None = None
-        self.awaits_cold_until = now
+        self.wait_for_disk_until = now
         self._caught_up_at = now
         self._has_logged_missing_disk = False
 
@@ -190,7 +191,7 @@ class Lifecycle:
 
         Otherwise a suspended machine would give up entries as soon as it woke.
         """
-        self.awaits_cold_until += seconds
+        self.wait_for_disk_until += seconds
         self._caught_up_at += seconds
         self._stop_requested_at += seconds
         self._wait_for_other_stops_until += seconds
@@ -255,8 +256,8 @@ class Lifecycle:
         # the announcement was probably lost, so allow time for it to be repeated.
         same_machine = [member for member in tier_map.serving if member.machine == me.machine]
         if not all(member.stopping for member in same_machine):
-            return AGAIN_S + GATHER_S
-        return GATHER_S
+            return RESEND_INTERVAL_S + OTHER_STOPS_WAIT_S
+        return OTHER_STOPS_WAIT_S
 
     @property
     def _own_member(self) -> Member | None:
@@ -404,10 +405,10 @@ class Lifecycle:
         return 0.0
 
     def _log_wait_for_disk(self, now: float) -> list[Action]:
-        """Tell the operator, every LOG_EACH_S seconds, that this node is waiting for its disk."""
+        """Tell the operator periodically that this node is waiting for its disk."""
         if now < self._next_log_at:
             return []
-        self._next_log_at = now + LOG_EACH_S
+        self._next_log_at = now + LOG_INTERVAL_S
 
         remaining_s = self._caught_up_at + self._disk_wait_s - now
         return [log("warning", "waits_for_disk", left_s=round(remaining_s))]
@@ -472,7 +473,7 @@ class Lifecycle:
         timeout_s = self._settings.cold_open_s
         if self._settings.id in self._map.awaited:  # A stopped cluster is waiting for this node.
             timeout_s = max(timeout_s, self._settings.start_wait_s)
-        deadline = max(self._caught_up_at + timeout_s, self.awaits_cold_until)
+        deadline = max(self._caught_up_at + timeout_s, self.wait_for_disk_until)
 
         # A disk whose missed changes are recorded loses nothing by opening after the join.
         if self._crashed_incarnation:
@@ -662,11 +663,11 @@ class Lifecycle:
         if self.is_stopping:
             return []
         self.deadline = HandoverDeadline(now)
-        self._next_log_at = now + LOG_EACH_S
+        self._next_log_at = now + LOG_INTERVAL_S
         self._stop_requested_at = now
         return [TellShard(HandOver()), log("info", "asked_to_stop")]
 
-    def hand_over(
+    def advance_handover(
         self, tier_map: TierMap, has_keys_to_hand_over: bool, quorum_lost_s: float, now: float
     ) -> list[Action]:
         """Tell the shard to stop serving, once other members have copied this node's entries.
@@ -678,7 +679,7 @@ class Lifecycle:
         if deadline is None or is_shard_stopping:
             return []
 
-        can_commit = quorum_lost_s <= ELECTION_S
+        can_commit = quorum_lost_s <= MAX_ELECTION_S
         if can_commit and not self.may_leave(now):
             return []
 
@@ -700,10 +701,10 @@ class Lifecycle:
     def _log_wait_for_copies(
         self, missing_slots: dict[str, int], drained_disks: list[TierRef], now: float
     ) -> list[Action]:
-        """Tell the operator, every LOG_EACH_S seconds, which members are still copying entries."""
+        """Tell the operator periodically which members are still copying entries."""
         if now < self._next_log_at:
             return []
-        self._next_log_at = now + LOG_EACH_S
+        self._next_log_at = now + LOG_INTERVAL_S
 
         if drained_disks:
             remedy = NO_DISK.format(disk=drained_disks[0])
@@ -737,7 +738,7 @@ class Lifecycle:
         me = self._own_member
         is_stop_unannounced = me is not None and not me.stopping
         if self._is_offering_disk or is_stop_unannounced:
-            return now > self._stop_requested_at + ELECTION_S
+            return now > self._stop_requested_at + MAX_ELECTION_S
 
         if me is None or self._map.is_stopped:
             return True
@@ -774,7 +775,7 @@ class Lifecycle:
         )
         return Proposal(SUBJECT, key=("saved", me.incarnation), command=report)
 
-    def store_closed(self, closed: StoreClosed, has_quorum: bool, now: float) -> list[Action]:
+    def on_store_closed(self, closed: StoreClosed, has_quorum: bool, now: float) -> list[Action]:
         """Record that the shard has closed its store; log how many entries were saved and lost."""
         self._store_closed = closed
         self._last_needed_at = now
@@ -825,13 +826,13 @@ class Lifecycle:
         me = self._own_member
         if me is not None and me.stopping:
             # Silent members get only this long, since it may be impossible to mark them DOWN.
-            linger_s = ELECTION_S
+            linger_s = MAX_ELECTION_S
             if _is_live_member_saving(tier_map, silent_members):
                 self._last_needed_at = now
         else:
             linger_s = _linger_after_stop_s(tier_map)
 
-        can_commit = quorum_lost_s <= ELECTION_S
+        can_commit = quorum_lost_s <= MAX_ELECTION_S
         if can_commit and now < self._last_needed_at + linger_s:
             return []
 
@@ -857,14 +858,14 @@ class Lifecycle:
                 drained_disks.append(TierRef(member.id, Tier.COLD))
         return drained_disks
 
-    def shard_turned(self, turn: ShardTurn, now: float) -> None:
+    def record_shard_report(self, turn: ShardTurn, now: float) -> None:
         """Record that the shard is alive, so that a long save is not mistaken for a hang."""
         self._shard_reported_at = now
         self._shard_report = turn
         if self._shard_stop_deadline is not None:
             self._shard_stop_deadline = now + SILENT_SHARD_S
 
-    def shard_stopped(self, error: str | None, now: float) -> list[Action]:
+    def on_shard_stopped(self, error: str | None, now: float) -> list[Action]:
         """Start the exit after the shard has ended.
 
         An end that was not ordered, or not clean, counts as a failure.
@@ -878,7 +879,7 @@ class Lifecycle:
             self._counters["shard_failures"] += 1
 
         if self._exit_deadline is None:
-            self._exit_deadline = now + STOPPED_S
+            self._exit_deadline = now + EXIT_TIMEOUT_S
         return actions
 
     def _leave_proposal(self) -> Proposal | None:
@@ -903,7 +904,7 @@ class Lifecycle:
 
         if self._exit_deadline is None:  # The shard is still running.
             if now >= self._shard_stop_deadline:
-                return self.shard_stopped("it is hung, and may have saved nothing", now)
+                return self.on_shard_stopped("it is hung, and may have saved nothing", now)
             return []
 
         has_left = self.stage is not JoinStage.JOINED
@@ -981,14 +982,17 @@ def _keeps_quorum(tier_map: TierMap) -> bool:
 def rejoin_delay_s(failures: Sequence[Event], wall: float, longest_s: float) -> float:
     """Return how much longer a node has to wait before it rejoins, from 0 to ``longest_s`` seconds.
 
-    The wait doubles with each recent failure beyond FREE_FAILURES, because each return costs all
-    members work. The events have the wall times of other machines, so the result is an estimate.
+    The wait doubles with each recent failure beyond TOLERATED_FAILURES, because each return costs
+    all members work. The events have the wall times of other machines, so the result is an
+    estimate.
     """
     last_failed_at = failures[-1].time
     current_time = max(wall, last_failed_at)  # Our clock may be behind.
 
-    recent = [failure for failure in failures if abs(current_time - failure.time) < LATELY_S]
-    excess_failures = len(recent) - FREE_FAILURES
+    recent = [
+        failure for failure in failures if abs(current_time - failure.time) < FAILURE_WINDOW_S
+    ]
+    excess_failures = len(recent) - TOLERATED_FAILURES
     if excess_failures <= 0:
         return 0.0
 

@@ -45,7 +45,7 @@ class LossReports:
 
         return proposals
 
-    def decided(self, command: Command, now: float) -> None:
+    def record_outcome(self, command: Command, now: float) -> None:
         """Record that a command of this node was committed, so that no loss is reported twice."""
         if isinstance(command, ValuesLost):
             self._reported_counts[command.cause] += command.count

@@ -7,7 +7,7 @@ to each other would learn nothing.
 
     choose --> connected --a map of our cluster--> ours --it reports a quorum--> confirmed
       ^                                                                             |
-      +---------- no quorum for SILENCE_S, disconnected, or suspected by this node -+
+      +---------- no quorum for UPSTREAM_TIMEOUT_S, disconnected, or suspected by this node -+
 
 Pure; `node/workers/map_subscriber.py` has the thread and the connection.
 """
@@ -59,10 +59,11 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent, LeaderStatus, Superseded
 
-RENEW_S = 1.0  # between renewals of the subscription, which also prove that the member is alive
-SILENCE_S = 2.5  # without news of a quorum: try another member
-PROPOSAL_S = 2.0  # a proposal without an answer is dropped; its proposer tries again
-OWN_BARRIER = "barrier:"  # id prefix of this node's own barriers
+# Between renewals of the subscription, which also prove that the member is alive.
+RENEW_INTERVAL_S = 1.0
+UPSTREAM_TIMEOUT_S = 2.5  # without news of a quorum: try another member
+PROPOSAL_TIMEOUT_S = 2.0  # a proposal without an answer is dropped; its proposer tries again
+BARRIER_ID_MARKER = "barrier:"  # id prefix of this node's own barriers
 # Any other status means that the command is undecided, and has to be proposed again.
 _OUTCOMES = {Status.REFUSED: OutcomeCode.REFUSED, Status.UNKNOWN_REF: OutcomeCode.UNKNOWN}
 
@@ -103,7 +104,7 @@ def barrier_frame(node: str, barrier_id: str) -> bytes:
 
     If it is passed to `MapSubscriber.propose`, a `BarrierDone` event with ``barrier_id`` follows.
     """
-    return encode_command(Barrier(id=f"{OWN_BARRIER}{barrier_id}", by=node))
+    return encode_command(Barrier(id=f"{BARRIER_ID_MARKER}{barrier_id}", by=node))
 
 
 class MapSubscriber:
@@ -142,8 +143,8 @@ class MapSubscriber:
         self._unanswered: dict[int, _ForwardedCommand] = {}  # by request id
         self._last_request_id = 0
 
-    def link_checked(self, is_up: bool, is_new: bool, now: float) -> None:
-        """Renew the subscription if the connection is new, and otherwise every RENEW_S.
+    def renew_if_due(self, is_up: bool, is_new: bool, now: float) -> None:
+        """Renew the subscription if the connection is new, and otherwise every RENEW_INTERVAL_S.
 
         Each renewal also asks whether the upstream still has a quorum. Without those answers,
         `tick` would replace the upstream.
@@ -154,9 +155,9 @@ class MapSubscriber:
             now: Monotonic seconds.
         """
         if not is_up:
-            self._upstream.disconnected()
+            self._upstream.record_disconnect()
 
-        is_renewal_due = is_new or now - self._renewed_at > RENEW_S
+        is_renewal_due = is_new or now - self._renewed_at > RENEW_INTERVAL_S
         if not is_renewal_due:
             return
 
@@ -240,10 +241,10 @@ class MapSubscriber:
         # Only this node's own barriers are special. An operator's barrier is an ordinary command.
         command_id = decode_command(frame).id
         barrier_id = None
-        if OWN_BARRIER in command_id:
-            _, _, barrier_id = command_id.partition(OWN_BARRIER)
+        if BARRIER_ID_MARKER in command_id:
+            _, _, barrier_id = command_id.partition(BARRIER_ID_MARKER)
 
-        deadline = now + PROPOSAL_S
+        deadline = now + PROPOSAL_TIMEOUT_S
         self._forward(_ForwardedCommand(deadline, command_id, barrier_id, frame))
 
     def _forward(self, command: _ForwardedCommand) -> None:
@@ -389,7 +390,7 @@ class MapSubscriber:
         # 2. n2 notices and subscribes to n1, which has just heard of a quorum from n2.
         # 3. Each repeats what it was told, and they assure each other of a quorum forever.
         if status.quorum:
-            self._upstream.confirmed(status.id, now)
+            self._upstream.record_quorum(status.id, now)
 
 
 def _is_of_current_voters(new: TierMap, known: TierMap) -> bool:
@@ -522,7 +523,7 @@ class Upstream:
         id_by_address = {member.address: member.id for member in other_members}
         self._upstream_id = id_by_address.get(address)
         self._is_confirmed = False
-        self.leave_at = now + SILENCE_S
+        self.leave_at = now + UPSTREAM_TIMEOUT_S
         return address
 
     def _list_candidates(self, other_members: list[Member], seeds: Sequence[str]) -> list[str]:
@@ -548,15 +549,15 @@ class Upstream:
         tie_breaker = xxh3_64_intdigest(f"{self._node} {member.id}".encode())
         return is_last_resort, is_suspected, tie_breaker
 
-    def confirmed(self, member: str, now: float) -> None:
-        """Keep the upstream for another SILENCE_S, because it has reported a quorum."""
+    def record_quorum(self, member: str, now: float) -> None:
+        """Keep the upstream for another UPSTREAM_TIMEOUT_S, because it has reported a quorum."""
         self._upstream_id = member
         self._tried_addresses = set()
         self._has_subscribed = True
         self._is_confirmed = True
-        self.leave_at = now + SILENCE_S
+        self.leave_at = now + UPSTREAM_TIMEOUT_S
 
-    def disconnected(self) -> None:
+    def record_disconnect(self) -> None:
         """Switch to another member at once if a working subscription has lost its connection.
 
         A member that has not reported a quorum yet keeps its full timeout, as it may still be
@@ -566,10 +567,10 @@ class Upstream:
             self.leave_at = -math.inf
 
     def suspected(self, member: str, now: float) -> None:
-        """Switch members at once if the silent one is the upstream, but at most once in SILENCE_S.
+        """Leave the upstream at once if it is the silent member; at most once per timeout.
 
         A node that suspects all members must still stay with one for long enough to get an answer.
         """
-        if member == self._upstream_id and now - self._suspected_at > SILENCE_S:
+        if member == self._upstream_id and now - self._suspected_at > UPSTREAM_TIMEOUT_S:
             self._suspected_at = now
             self.leave_at = -math.inf

@@ -32,12 +32,14 @@ from tiercluster.tiermap.types import MAX_COUNT
 
 from .actions import Action, ControlEvent, LeaveFeed, SubscribeToFeed, log
 
-BARRIER_AGAIN_S = 5.0
+BARRIER_TIMEOUT_S = 5.0
 # Wait before using a feed; an election is faster, and delivers the missing maps.
-LEFT_BEHIND_S = 0.5
-ALONE_S = 5.0  # without a quorum for this long, the voters may have changed without this node
+ELECTION_GRACE_S = 0.5
+# Without a quorum for this long, the voters may have changed without this node.
+LONG_QUORUM_LOSS_S = 5.0
 
-MEND_S = 10.0  # how long the Raft worker's voters may differ from the map's before `status` says so
+# How long the Raft worker's voters may differ from the map's before `status` says so.
+VOTER_MISMATCH_GRACE_S = 10.0
 
 _NO_LEADER = LeaderStatus(leader=None, is_leader=False, quorum=False, term=0)
 
@@ -84,7 +86,7 @@ class QuorumStatus:
         self._is_stalled = False
         self._is_cut_off = False
         self._is_long_without_quorum = False
-        self.is_left_behind = False
+        self.needs_subscription = False
         self._behind_since: float | None = None
 
         # The highest map version in any ping, and the member that sent it.
@@ -115,7 +117,7 @@ class QuorumStatus:
                 self._set_stalled(is_stalled, now)
                 return [self._stall_log_line()]
             case BarrierDone(barrier_id, ok):
-                has_just_caught_up = self.barrier_done(barrier_id, ok, now)
+                has_just_caught_up = self.on_barrier_done(barrier_id, ok, now)
                 if has_just_caught_up:
                     after_s = round(now - self._started_at, 3)
                     version = state.map.version
@@ -171,7 +173,7 @@ class QuorumStatus:
         ``version`` is the map version of that replacement. This node's own Raft log has been
         abandoned, so its quorum no longer counts.
         """
-        has_resubscribed_recently = now - self._resubscribed_at < ALONE_S
+        has_resubscribed_recently = now - self._resubscribed_at < LONG_QUORUM_LOSS_S
         if has_resubscribed_recently:
             return []
 
@@ -196,7 +198,7 @@ class QuorumStatus:
             self._mismatched_voters = None
         elif self._voters_differ_since is None:
             self._voters_differ_since = now
-        elif now - self._voters_differ_since > MEND_S:
+        elif now - self._voters_differ_since > VOTER_MISMATCH_GRACE_S:
             self._mismatched_voters = f"{', '.join(worker.voters)} (since version {worker.group})"
 
     def _on_leader_status(self, leader_status: LeaderStatus, now: float) -> None:
@@ -225,7 +227,7 @@ class QuorumStatus:
     @property
     def _uses_feed(self) -> bool:
         """Whether maps come from a subscription at another member, not from our Raft worker."""
-        return not self.is_voter or self._log_error is not None or self.is_left_behind
+        return not self.is_voter or self._log_error is not None or self.needs_subscription
 
     @property
     def is_voter(self) -> bool:
@@ -235,7 +237,7 @@ class QuorumStatus:
     @property
     def is_voting(self) -> bool:
         """Whether this node's own Raft worker works, and has a quorum."""
-        has_problem = self._log_error is not None or self._is_stalled or self.is_left_behind
+        has_problem = self._log_error is not None or self._is_stalled or self.needs_subscription
         return self.is_voter and not has_problem and self._worker_status.quorum
 
     @property
@@ -260,7 +262,7 @@ class QuorumStatus:
         self._clear_left_behind()
 
     def _clear_left_behind(self) -> None:
-        self.is_left_behind = False
+        self.needs_subscription = False
         self._is_cut_off = False
         self._behind_since = None
 
@@ -315,7 +317,7 @@ class QuorumStatus:
 
         actions: list[Action] = []
         was_cut_off = self._is_cut_off
-        self._is_cut_off = self._check_if_cut_off(map_version, now)
+        self._is_cut_off = self._detect_cut_off(map_version, now)
         if self._is_cut_off != was_cut_off:
             event = "left_behind" if self._is_cut_off else "hears_the_leader_again"
             actions.append(log("warning", event, map_version=map_version))
@@ -326,7 +328,7 @@ class QuorumStatus:
         """End the subscription that has delivered a forced change of voters, unless it's needed."""
         self.missed_recovery_version = None
         self._resubscribed_at = -math.inf
-        if self._log_error is not None or self.is_left_behind:
+        if self._log_error is not None or self.needs_subscription:
             return []
         return [LeaveFeed()]
 
@@ -336,12 +338,12 @@ class QuorumStatus:
         # was the leader, they may have nothing to decide except this node's own proposals.
         # If all voters hang at once, they all subscribe to each other, which does no harm: none of
         # them reports a quorum of its own, and each returns to its worker when that resumes.
-        was_left_behind = self.is_left_behind
-        self.is_left_behind = self._is_stalled or self._is_cut_off
+        needed_subscription = self.needs_subscription
+        self.needs_subscription = self._is_stalled or self._is_cut_off
 
-        if self.is_left_behind and not was_left_behind:
+        if self.needs_subscription and not needed_subscription:
             return [SubscribeToFeed(state, first=self._best_feed_address(state.map))]
-        if was_left_behind and not self.is_left_behind:
+        if needed_subscription and not self.needs_subscription:
             self._use_status(self._worker_status, now)
             return [LeaveFeed()]
         return []
@@ -354,7 +356,7 @@ class QuorumStatus:
                 return member.address
         return self._seed
 
-    def _check_if_cut_off(self, map_version: int, now: float) -> bool:
+    def _detect_cut_off(self, map_version: int, now: float) -> bool:
         """Return whether the local Raft worker has no quorum, although other members may have one.
 
         There are two signs of that: a member has a map newer than ``map_version``, or the quorum
@@ -365,7 +367,9 @@ class QuorumStatus:
             return False
 
         knows_any_address = map_version > 0 or bool(self._seed)
-        self._is_long_without_quorum = knows_any_address and self.quorum_lost_s(now) > ALONE_S
+        self._is_long_without_quorum = (
+            knows_any_address and self.quorum_lost_s(now) > LONG_QUORUM_LOSS_S
+        )
 
         if self._behind_since is None:
             if self.is_behind(map_version) or self._is_long_without_quorum:
@@ -373,7 +377,7 @@ class QuorumStatus:
             return False
 
         # Allow time for an election, which would deliver the missing maps sooner.
-        return now - self._behind_since > LEFT_BEHIND_S
+        return now - self._behind_since > ELECTION_GRACE_S
 
     def _use_status(self, leader_status: LeaderStatus, now: float) -> None:
         """Make this status the current one, and note when the quorum was lost."""
@@ -396,7 +400,7 @@ class QuorumStatus:
         """How long there has been no quorum; 0 if there is one."""
         return 0.0 if self._quorum_lost_at is None else now - self._quorum_lost_at
 
-    def barrier_done(self, barrier_id: str, ok: bool, now: float) -> bool:
+    def on_barrier_done(self, barrier_id: str, ok: bool, now: float) -> bool:
         """Record the result of the no-op commit that proves a starting node's tier map current.
 
         Return True only for the first success. After a failure, the next attempt is due at once.
@@ -410,7 +414,7 @@ class QuorumStatus:
             self.note_commit(now)
         return ok
 
-    def barrier_wanted(self, now: float) -> str | None:
+    def next_barrier_id(self, now: float) -> str | None:
         """Return the id of a barrier (a no-op commit) to send now, or None if none is due.
 
         A starting node repeats barriers until one succeeds, because only that proves that its map
@@ -420,7 +424,7 @@ class QuorumStatus:
             return None
 
         self._barriers_sent += 1
-        self._next_barrier_at = now + BARRIER_AGAIN_S
+        self._next_barrier_at = now + BARRIER_TIMEOUT_S
         return self._barrier_id
 
     @property
@@ -469,7 +473,7 @@ class QuorumStatus:
             return self.raft_problem
         if not self.is_voter:
             return f"getting the map from {self._joins_through}"
-        if self.is_left_behind and not self._is_long_without_quorum:
+        if self.needs_subscription and not self._is_long_without_quorum:
             return "no contact with the leader, getting the map from another member"
         return None
 

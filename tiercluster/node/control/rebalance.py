@@ -48,7 +48,7 @@ class Rebalancer:
         # By member, whether it is stopping with costly values for which no other member had room.
         self.keeps_last_copies: dict[str, bool] = {}
 
-    def note(
+    def record_sync_state(
         self,
         node: str,
         incarnation: str,

@@ -29,11 +29,11 @@ from tiercluster.tiermap import (
 )
 
 BACKFILL_TIMEOUT_S = 900.0  # without progress; then a member serves, and asks its replicas
-SPARED_S = 3.0  # extra time for a silent replica that may have entries that this node lacks
-REPORTS_DUE_S = 3.0  # after the quorum is back, until others have reported a node that is cut off
+SILENCE_GRACE_S = 3.0  # extra time for a silent replica that may have entries that this node lacks
+REPORT_DELAY_S = 3.0  # after the quorum is back, until others have reported a node that is cut off
 IN_SYNC_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
 MAX_IN_SYNC_AFTER_S = 60.0
-CALM_S = 300.0  # contact after which a peer's relapses are forgotten
+BACKOFF_RESET_S = 300.0  # contact after which a peer's relapses are forgotten
 
 
 class _Phase(NamedTuple):
@@ -75,7 +75,7 @@ class ReplicaHealth:
         # When the backfill last made progress, or else when the phase began.
         self._progress_at = 0.0
 
-    def shard_turned(self, turn: ShardTurn) -> None:
+    def record_shard_report(self, turn: ShardTurn) -> None:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
         self._shard_version = turn.version
         self._visits = turn.visits
@@ -95,7 +95,7 @@ class ReplicaHealth:
         """Restart the backfill's timeout. A large disk under load takes hours to fill."""
         self._progress_at = now
 
-    def without_quorum(self, now: float) -> None:
+    def record_missing_quorum(self, now: float) -> None:
         """Restart the timers of silent peers while there is no quorum.
 
         All members may have stalled together, so silence counts only from when the quorum is back.
@@ -110,7 +110,7 @@ class ReplicaHealth:
         incarnation: str,
         now: float,
         timeout_multiplier: float = 1.0,
-        others_have_all: bool = True,
+        others_are_synced: bool = True,
     ) -> list[Proposal]:
         """Return the commands that are due about this node's backfill and about its replicas.
 
@@ -122,7 +122,7 @@ class ReplicaHealth:
             incarnation: This node's incarnation.
             now: Monotonic seconds.
             timeout_multiplier: The factor by which waits are lengthened on a busy host.
-            others_have_all: Whether all serving members are fully synced. Only then does a node
+            others_are_synced: Whether all serving members are fully synced. Only then does a node
                 serve although its backfill has run out of room or time. Otherwise two such nodes
                 might push the only complete holder out of a slot.
         """
@@ -139,7 +139,7 @@ class ReplicaHealth:
             return []
 
         urgent = []
-        if self._may_end_backfill(tier_map, me, others_have_all, now):
+        if self._may_end_backfill(tier_map, me, others_are_synced, now):
             urgent.append(self._backfilled_proposal(tier_map, me))
         urgent += self._guest_replica_proposals(tier_map, me)
 
@@ -150,7 +150,7 @@ class ReplicaHealth:
             delayable.append(self._backfilled_proposal(tier_map, me))
 
         multiplier = max(timeout_multiplier, self._timeout_multiplier)
-        return urgent + self._damper.due(delayable, tier_map, multiplier, now)
+        return urgent + self._damper.select_due(delayable, tier_map, multiplier, now)
 
     def _may_end_backfill(
         self, tier_map: TierMap, me: Member, others_are_synced: bool, now: float
@@ -261,7 +261,7 @@ class ReplicaHealth:
         """
         # Normally the map shows their reports by step 2. It may not if they had no quorum either,
         # or on etcd, where this node can commit before they do.
-        had_no_quorum_recently = now < self._without_quorum_at + REPORTS_DUE_S
+        had_no_quorum_recently = now < self._without_quorum_at + REPORT_DELAY_S
         may_be_reported = bool(me.unreachable_by) or had_no_quorum_recently or tier_map.is_on_etcd
         if not may_be_reported:
             return False
@@ -285,7 +285,7 @@ class ReplicaHealth:
 
         An out-of-sync replica discards its copies, which may be the only ones.
         """
-        return not self._is_fully_synced and now < self._silent_since[node] + SPARED_S
+        return not self._is_fully_synced and now < self._silent_since[node] + SILENCE_GRACE_S
 
     def _is_reachable_again(self, node: str, now: float) -> bool:
         """Whether an out-of-sync peer has been reachable for long enough to be a replica again."""
@@ -312,7 +312,7 @@ class ReplicaHealth:
         # Forget the history of peers that have been reachable for a long time.
         for node in list(self._in_sync_after_s):
             reachable_s = now - self._unreachable_at.get(node, 0.0)
-            if reachable_s > CALM_S and node not in out_of_sync:
+            if reachable_s > BACKOFF_RESET_S and node not in out_of_sync:
                 del self._in_sync_after_s[node]
 
 
@@ -349,8 +349,8 @@ def _in_sync_proposal(replica: Member, owner: Member) -> Proposal:
 # another version. Waiting breaks this loop. It also lets the vote on a dead member finish, after
 # which no owner has to replace it.
 
-REST_S = 0.5  # how long the map must be unchanged, times the timeout multiplier
-MAX_RESTS = 8  # then a change is proposed even if the map keeps changing
+QUIET_PERIOD_S = 0.5  # how long the map must be unchanged, times the timeout multiplier
+MAX_QUIET_PERIODS = 8  # then a change is proposed even if the map keeps changing
 
 
 class ReplicaDamper:
@@ -364,7 +364,7 @@ class ReplicaDamper:
         self._map_changed_at = 0.0
         self._wanted_since: dict[tuple[str, Hashable], float] = {}
 
-    def without_quorum(self) -> None:
+    def record_missing_quorum(self) -> None:
         """Restart the delays of all wanted changes, while there is no quorum.
 
         Without a quorum the map only looks stable: the reports about dead members are still to be
@@ -372,7 +372,7 @@ class ReplicaDamper:
         """
         self._wanted_since.clear()
 
-    def due(
+    def select_due(
         self, proposals: list[Proposal], tier_map: TierMap, timeout_multiplier: float, now: float
     ) -> list[Proposal]:
         """Return those of the wanted replica changes that may be proposed now."""
@@ -391,7 +391,7 @@ class ReplicaDamper:
         if is_small_cluster:
             return proposals
 
-        quiet_s = REST_S * timeout_multiplier
+        quiet_s = QUIET_PERIOD_S * timeout_multiplier
         return [proposal for proposal in proposals if now >= self._due_at(proposal, quiet_s)]
 
     def _due_at(self, proposal: Proposal, quiet_s: float) -> float:
@@ -400,5 +400,5 @@ class ReplicaDamper:
         map_is_stable_at = max(wanted_since, self._map_changed_at) + quiet_s
 
         # The map may never settle, so the total wait is limited.
-        latest_at = wanted_since + MAX_RESTS * quiet_s
+        latest_at = wanted_since + MAX_QUIET_PERIODS * quiet_s
         return min(map_is_stable_at, latest_at)

@@ -7,9 +7,9 @@ The last members save their entries anyway, but the map still shows them as serv
 DOWN, or replacing their incarnations, would invalidate those disks. So a starting node that may
 have found such a map first listens for pings, before it reports any member or rejoins:
 
-    OPEN --the map may hide a stop--> DOUBTING --silence--> AwaitDisks
-     |  '--it may, but only grantors can tell--> DEFERRING
-     '--from any of these: pings show that it runs, or the map is stopped--> SETTLED
+    NO_SUSPICION --the map may hide a stop--> SUSPECTED --silence--> AwaitDisks
+     |  '--it may, but only grantors can tell--> CANNOT_TELL
+     '--from any of these: pings show that it runs, or the map is stopped--> CLEARED
 
 A crash of all leaves such a map, too, and so does a crash of half of the grantors or more: the
 others have no lease then, and nobody writes. So once the members keep ledgers, each grantor that
@@ -17,10 +17,10 @@ starts listens in the same way, and one ping is no longer enough. Other members 
 wait until the grantors have decided.
 
 A minority of the members may have kept running, and must not go on without the saved disks either.
-In that case any node that knows that a serving member has closed its disk is CERTAIN, and proposes
+In that case any node that knows that a serving member has closed its disk is STOPPED, and proposes
 `AwaitDisks` at once: the member's next process, or a node that got its last ping without a quorum.
 
-`RULES` says what each `Belief` allows.
+`RULES` says what each `StopVerdict` allows.
 """
 
 from __future__ import annotations
@@ -43,20 +43,20 @@ from tiercluster.tiermap import (
 )
 
 from .actions import Action, log
-from .failure_detector import LOST
+from .failure_detector import TIMEOUTS_UNTIL_LOST
 
-LOG_EACH_S = 10.0  # between two log lines about the wait
+LOG_INTERVAL_S = 10.0  # between two log lines about the wait
 SUBJECT = "start"  # of this module's proposals
 
 
-class Belief(Enum):
+class StopVerdict(Enum):
     """Whether a starting process trusts a map that shows the cluster as running."""
 
-    OPEN = auto()  # no reason to doubt it so far
-    DEFERRING = auto()  # this node may have a ledger, but gets too few pings to tell
-    DOUBTING = auto()  # the cluster may have stopped, so this node listens for pings
-    CERTAIN = auto()  # the cluster has stopped: a member has closed its disk, and few still run
-    SETTLED = auto()  # the map was found to be right; only CERTAIN can follow
+    NO_SUSPICION = auto()  # no reason to doubt it so far
+    CANNOT_TELL = auto()  # this node may have a ledger, but gets too few pings to tell
+    SUSPECTED = auto()  # the cluster may have stopped, so this node listens for pings
+    STOPPED = auto()  # the cluster has stopped: a member has closed its disk, and few still run
+    CLEARED = auto()  # the map was found to be right; only STOPPED can follow
 
 
 class StartupRules(NamedTuple):
@@ -67,21 +67,24 @@ class StartupRules(NamedTuple):
             that invalidates its disk.
         may_report: It may report members as unreachable, although their disks become invalid when
             they go DOWN.
-        patience: After so many timeouts of the failure detector, it proposes to mark the cluster as
+        timeouts_to_wait: After so many timeouts of the failure detector, it proposes to mark the
+        cluster as
             stopped (`AwaitDisks`).
     """
 
     may_join: bool
     may_report: bool
-    patience: float
+    timeouts_to_wait: float
 
 
-RULES: Mapping[Belief, StartupRules] = {
-    Belief.OPEN: StartupRules(may_join=True, may_report=True, patience=inf),
-    Belief.DEFERRING: StartupRules(may_join=False, may_report=True, patience=inf),
-    Belief.DOUBTING: StartupRules(may_join=False, may_report=False, patience=LOST),
-    Belief.CERTAIN: StartupRules(may_join=False, may_report=False, patience=0.0),
-    Belief.SETTLED: StartupRules(may_join=True, may_report=True, patience=inf),
+RULES: Mapping[StopVerdict, StartupRules] = {
+    StopVerdict.NO_SUSPICION: StartupRules(may_join=True, may_report=True, timeouts_to_wait=inf),
+    StopVerdict.CANNOT_TELL: StartupRules(may_join=False, may_report=True, timeouts_to_wait=inf),
+    StopVerdict.SUSPECTED: StartupRules(
+        may_join=False, may_report=False, timeouts_to_wait=TIMEOUTS_UNTIL_LOST
+    ),
+    StopVerdict.STOPPED: StartupRules(may_join=False, may_report=False, timeouts_to_wait=0.0),
+    StopVerdict.CLEARED: StartupRules(may_join=True, may_report=True, timeouts_to_wait=inf),
 }
 
 
@@ -98,12 +101,12 @@ class Resumption:
         # By member, the incarnation that announced its exit while there was no quorum.
         self._exited_incarnations: dict[str, str] = {}
 
-        self.belief = Belief.OPEN
-        self._believed_since = 0.0
+        self.verdict = StopVerdict.NO_SUSPICION
+        self._verdict_since = 0.0
         self.must_delay_join = False
 
         # What any map has shown so far. A later map may not show it any more.
-        self._is_settled = False
+        self._is_suspicion_cleared = False
         self._has_seen_stopped_voter = False  # while this node was a grantor
         self._suspects_stop = False  # the last members may have stopped without a quorum
 
@@ -117,11 +120,11 @@ class Resumption:
 
         Meanwhile this node must report no member.
         """
-        return not RULES[self.belief].may_report
+        return not RULES[self.verdict].may_report
 
     def extend_timeouts(self, seconds: float) -> None:
         """Extend the waits for other members by a time in which the control worker did not run."""
-        self._believed_since += seconds
+        self._verdict_since += seconds
         if self._waits_since is not None:
             self._waits_since += seconds
 
@@ -152,19 +155,21 @@ class Resumption:
             now: Monotonic seconds.
         """
         node = self._settings.id
-        belief = self._assess_cluster(tier_map, incarnation, saved_incarnation)
-        if belief is not self.belief:
-            self.belief = belief
-            self._believed_since = now
-        rules = RULES[belief]
+        verdict = self._assess_cluster(tier_map, incarnation, saved_incarnation)
+        if verdict is not self.verdict:
+            self.verdict = verdict
+            self._verdict_since = now
+        rules = RULES[verdict]
 
         would_replace_old_process = _lists_earlier_process(tier_map.member(node), incarnation)
         self.must_delay_join = would_replace_old_process and not rules.may_join
 
         # Listen for pings first, unless there is no other member that could send any.
-        wait_s = rules.patience * self._settings.detector.down_after_s * timeout_multiplier
-        has_nobody_to_hear = belief is Belief.DOUBTING and not _others_serving(tier_map, node)
-        if now < self._believed_since + wait_s and not has_nobody_to_hear:
+        wait_s = rules.timeouts_to_wait * self._settings.detector.down_after_s * timeout_multiplier
+        has_nobody_to_hear = verdict is StopVerdict.SUSPECTED and not _others_serving(
+            tier_map, node
+        )
+        if now < self._verdict_since + wait_s and not has_nobody_to_hear:
             return []
 
         command = AwaitDisks(id="", by=node, known=tier_map.version)
@@ -172,49 +177,49 @@ class Resumption:
 
     def _assess_cluster(
         self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
-    ) -> Belief:
+    ) -> StopVerdict:
         """Judge whether the cluster may have stopped, although the map shows it as running."""
-        belief = Belief.SETTLED
-        if not self._is_settled:
+        verdict = StopVerdict.CLEARED
+        if not self._is_suspicion_cleared:
             suspicion = self._assess_from_map(tier_map, incarnation, saved_incarnation)
-            self._is_settled = (
+            self._is_suspicion_cleared = (
                 tier_map.is_stopped
                 or self._is_stop_irrelevant(suspicion, tier_map, incarnation, saved_incarnation)
                 or self._do_pings_show_running_cluster(tier_map, incarnation)
             )
-            if not self._is_settled:
-                belief = suspicion
+            if not self._is_suspicion_cleared:
+                verdict = suspicion
 
         # Knowing that members have shut down overrides even a settled question.
         closed_incarnations = dict(self._exited_incarnations)
         closed_incarnations[self._settings.id] = saved_incarnation or ""
         if _is_only_minority_running(tier_map, closed_incarnations):
-            return Belief.CERTAIN
-        return belief
+            return StopVerdict.STOPPED
+        return verdict
 
     def _assess_from_map(
         self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
-    ) -> Belief:
+    ) -> StopVerdict:
         """Judge from the map and this node's disk alone whether the cluster may have stopped."""
         self._look_for_signs_of_stop(tier_map, saved_incarnation)
         if self._suspects_stop:
-            return Belief.DOUBTING
+            return StopVerdict.SUSPECTED
 
         # A crash of the cluster matters only if the members keep persistent values (ledgers).
         if not tier_map.has_ledgers:
-            return Belief.OPEN
+            return StopVerdict.NO_SUSPICION
 
         # Only grantors, the nodes that grant leases, get enough pings to decide.
         me = tier_map.member(self._settings.id)
         is_grantor = self._settings.id in tier_map.grantors
         if _lists_earlier_process(me, incarnation):
-            return Belief.DOUBTING if is_grantor else Belief.DEFERRING
+            return StopVerdict.SUSPECTED if is_grantor else StopVerdict.CANNOT_TELL
 
         # A grantor that had no keys joins at once, but must listen before it reports anybody:
         # 1. A, the only voter, is backfilling when the power fails. B serves, and has a ledger.
         # 2. Both start. B gets no pings, and waits for A to decide. A joins, and votes B out.
         is_up = _has_joined(me, incarnation) and me in tier_map.up
-        return Belief.DOUBTING if is_grantor and is_up else Belief.OPEN
+        return StopVerdict.SUSPECTED if is_grantor and is_up else StopVerdict.NO_SUSPICION
 
     def _look_for_signs_of_stop(self, tier_map: TierMap, saved_incarnation: str | None) -> None:
         """Remember any sign that the last members stopped cleanly, but could not commit that."""
@@ -235,7 +240,11 @@ class Resumption:
             self._suspects_stop = True
 
     def _is_stop_irrelevant(
-        self, belief: Belief, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
+        self,
+        verdict: StopVerdict,
+        tier_map: TierMap,
+        incarnation: str,
+        saved_incarnation: str | None,
     ) -> bool:
         """Return whether it no longer matters if the cluster has stopped without recording that.
 
@@ -245,7 +254,7 @@ class Resumption:
 
         # Without any suspicion, keep watching until this process has joined. Until then the map may
         # still show a crashed voter as serving.
-        if belief is not Belief.DOUBTING and not self._has_seen_stopped_voter:
+        if verdict is not StopVerdict.SUSPECTED and not self._has_seen_stopped_voter:
             return _has_joined(me, incarnation)
 
         # The disks of other serving members are still at stake.
@@ -295,7 +304,7 @@ class Resumption:
             missing.append(node)
         if not missing:
             return True
-        return len(missing) == 1 and _have_copies(missing[0], pings, tier_map)
+        return len(missing) == 1 and _do_others_have_copies(missing[0], pings, tier_map)
 
     def resume(
         self, tier_map: TierMap, timeout_multiplier: float, now: float
@@ -360,10 +369,10 @@ class Resumption:
     def _log_wait(
         self, late_members: tuple[str, ...], remaining_s: float, now: float
     ) -> list[Action]:
-        """Tell the operator, every LOG_EACH_S seconds, which members the cluster is waiting for."""
+        """Tell the operator periodically which members the cluster is waiting for."""
         if now < self._next_log_at:
             return []
-        self._next_log_at = now + LOG_EACH_S
+        self._next_log_at = now + LOG_INTERVAL_S
 
         names = ", ".join(late_members)
         return [log("info", "waits_for_members", members=names, left_s=round(remaining_s))]
@@ -426,7 +435,7 @@ def _is_only_minority_running(tier_map: TierMap, closed_incarnations: dict[str, 
     return has_unrecorded_shutdown and is_minority
 
 
-def _have_copies(node: str, pings: Mapping[str, PingReceived], tier_map: TierMap) -> bool:
+def _do_others_have_copies(node: str, pings: Mapping[str, PingReceived], tier_map: TierMap) -> bool:
     """Return whether the other serving members have copies of all entries of ``node``.
 
     ``pings`` has the last ping of each of those members.

@@ -36,9 +36,9 @@ from .actions import Action, AskStatuses, log
 
 # The most machines to ask. Keys are spread by hash, so those with the largest weights are a good
 # sample.
-MAX_ASKED = 5
-ROUNDING = 1.02  # default and advised weights have three digits
-DISPROPORTION = 2.0  # a weight that is off by more than this factor gets a warning
+MAX_SAMPLED_MACHINES = 5
+ROUNDING_TOLERANCE = 1.02  # default and advised weights have three digits
+MAX_DEVIATION_FACTOR = 2.0  # a weight that is off by more than this factor gets a warning
 NO_ROOM = (
     "a weight of {weight:.3g} would bring {node} costly or much-read values of up to {times:.1f} "
     "times the room on its disk, and their last copies could be evicted"
@@ -113,7 +113,7 @@ class RoomCheck:
         one_per_machine = {machine_of[member.id]: member for member in members_with_disk}
         heaviest_first = sorted(one_per_machine.values(), key=lambda member: -member.weight)
         self.stage = RoomStage.ASKING
-        return [AskStatuses(tuple(heaviest_first[:MAX_ASKED]))]
+        return [AskStatuses(tuple(heaviest_first[:MAX_SAMPLED_MACHINES]))]
 
     def _members_of_other_machines(self, tier_map: TierMap) -> list[Member]:
         """Return the members of other machines."""
@@ -142,7 +142,7 @@ class RoomCheck:
             return False
         return me in tier_map.present and self.weight > MIN_WEIGHT
 
-    def judge(self, statuses: Mapping[str, NodeStatus], tier_map: TierMap) -> list[Action]:
+    def judge_weight(self, statuses: Mapping[str, NodeStatus], tier_map: TierMap) -> list[Action]:
         """Accept or decline this node's weight, given the members' disk usage; return any warning.
 
         If no member has answered, the weight is accepted.
@@ -169,14 +169,17 @@ class RoomCheck:
         fullest_with_fallback = self._estimate_fullest_disk(fallback_weight, sample, tier_map)
         would_overflow = fullest.fill_ratio > 1
         reason = NO_ROOM.format(weight=weight, node=fullest.node, times=fullest.fill_ratio)
-        if would_overflow and fullest.fill_ratio > ROUNDING * fullest_with_fallback.fill_ratio:
+        if (
+            would_overflow
+            and fullest.fill_ratio > ROUNDING_TOLERANCE * fullest_with_fallback.fill_ratio
+        ):
             return self._decline(reason, advice, tier_map)
 
         # The weight is accepted, but may still deserve a warning.
         if would_overflow and weight < self._old_weight:
             return [log("warning", "disks_too_small", because=reason, remedy="increase --cold")]
         deviation_factor = max(weight / proportional_weight, proportional_weight / weight)
-        if deviation_factor > DISPROPORTION:
+        if deviation_factor > MAX_DEVIATION_FACTOR:
             return [log("warning", "weight_out_of_proportion", remedy=advice)]
         return []
 

@@ -23,7 +23,7 @@ from enum import StrEnum
 from math import inf
 from typing import NamedTuple
 
-from tiercluster.node.common.failures import COUNTS, FailureKind
+from tiercluster.node.common.failures import COUNTED_KINDS, FailureKind
 from tiercluster.node.settings import TierSettings
 
 BUCKETS = 10  # steps in a window
@@ -151,7 +151,7 @@ class Breaker:
             Whether this failure has opened the breaker.
         """
         is_from_earlier_epoch = epoch is not None and epoch != self.epoch
-        if kind not in COUNTS or is_from_earlier_epoch or not self._closed:
+        if kind not in COUNTED_KINDS or is_from_earlier_epoch or not self._closed:
             return False
 
         self._count_failure(now, is_write)

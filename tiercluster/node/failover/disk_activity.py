@@ -1,8 +1,8 @@
 """Tells a busy disk from a hung one, from the reports of the process that does the disk's I/O.
 
-    WORKING --no sign of life for SILENT_S--> SILENT --none for HUNG_S--> HUNG
+    WORKING --no sign of life for SILENT_S--> SILENT --none for MAX_SILENCE_S--> HUNG
        ^--------------a sign of life------------'                          ^
-       '--------------one operation has taken LONGEST_S--------------------'
+       '--------------one operation has taken MAX_OPERATION_S--------------------'
 
 Callers wait for a WORKING disk, however late it is, and go around a SILENT one. They also go around
 an idle disk on which an operation is stuck. Only a HUNG disk is taken out of service. Going around
@@ -20,8 +20,8 @@ from tiercluster.node.common.rates import RecentRate
 
 from .disk_speed import SLOWEST_BYTES_PER_S, SLOWEST_OPERATIONS_PER_S
 
-HUNG_S = 5.0
-LONGEST_S = 30.0
+MAX_SILENCE_S = 5.0
+MAX_OPERATION_S = 30.0
 LAST_COPY_FACTOR = 4  # lengthens both of those for a disk that no other can stand in for
 
 IDLE_BYTES_PER_S = 2**17  # a spinning disk moves more than this even in its smallest writes
@@ -83,9 +83,9 @@ class DiskActivity:
     @property
     def longest_s(self) -> float:
         """How long one operation may take while the disk shows signs of life."""
-        return LONGEST_S * self._timeout_factor
+        return MAX_OPERATION_S * self._timeout_factor
 
-    def verdict(self, silent_s: float, oldest_s: float) -> Failure | None:
+    def detect_hang(self, silent_s: float, oldest_s: float) -> Failure | None:
         """Return why the disk counts as hung, or None if it does not.
 
         Args:
@@ -96,11 +96,11 @@ class DiskActivity:
 
         # The limits are longer for a disk with the only copies of some values. Looking that up
         # costs time, so the basic limit is checked first.
-        if silent_s >= HUNG_S and silent_s >= HUNG_S * self._timeout_factor:
+        if silent_s >= MAX_SILENCE_S and silent_s >= MAX_SILENCE_S * self._timeout_factor:
             detail = f"the disk has completed nothing for {silent_s:.0f} s"
             return Failure(FailureKind.TIMEOUT, detail)
 
-        if oldest_s >= LONGEST_S and oldest_s >= self.longest_s:
+        if oldest_s >= MAX_OPERATION_S and oldest_s >= self.longest_s:
             detail = f"an operation on the disk has not ended after {oldest_s:.0f} s"
             return Failure(FailureKind.TIMEOUT, detail)
         return None

@@ -29,7 +29,7 @@ from tiercluster.node.settings import RecoverySettings
 from tiercluster.tiermap import TIERS, AdminState, Health, Tier, TierRecord
 
 PROBE_TIMEOUT_S = 3.0  # a probe without an answer has failed
-CALM_S = 10.0  # reads must succeed for at least this long before the hold-down halves
+MIN_HEALTHY_PERIOD_S = 10.0  # reads must succeed for at least this long before the hold-down halves
 
 
 class Phase(StrEnum):
@@ -171,7 +171,7 @@ class Prober:
             # The map keeps a suspect tier UP, so no operator could restore it. Resume the probes.
             self._start_hold_down(state, now, jitter)
 
-    def tripped(self, tier: Tier, now: float) -> None:
+    def on_breaker_opened(self, tier: Tier, now: float) -> None:
         """Restart the wait before probing, because requests have failed in a recovering tier.
 
         That happens to a failed tier that the cluster could not spare, and that serves while it is
@@ -186,7 +186,7 @@ class Prober:
         state.success_streak = 0
         state.next_probe_at = max(state.next_probe_at, now + self.hold_down_s(tier))
 
-    def probed(self, tier: Tier, error: str | None, now: float, jitter: float) -> None:
+    def record_probe_result(self, tier: Tier, error: str | None, now: float, jitter: float) -> None:
         """Count the result of a probe that `tick` ordered. ``error`` is None after a success."""
         state = self._states[tier]
         is_result_awaited = state.phase is Phase.PROBING and state.probe_sent_at is not None
@@ -204,7 +204,7 @@ class Prober:
         state.last_error = None
         state.next_probe_at = now + self._settings.probe_interval_s
 
-    def denied(self, tier: Tier, wait_s: float, now: float) -> None:
+    def postpone_probe(self, tier: Tier, wait_s: float, now: float) -> None:
         """Postpone a probe that did not run, because the breaker is open for another ``wait_s``.
 
         Some other probe must have failed, so successes are counted from zero again.
@@ -218,7 +218,7 @@ class Prober:
         state.success_streak = 0
         state.next_probe_at = now + wait_s
 
-    def traffic(self, tier: Tier, hits: int, now: float) -> None:
+    def record_hits(self, tier: Tier, hits: int, now: float) -> None:
         """Halve the hold-down of a recovered tier that has been answering reads for a while.
 
         The hold-down is the wait between a failure and the first probe. ``hits`` is the tier's
@@ -231,7 +231,7 @@ class Prober:
         is_recently_recovered = state.phase is Phase.IN_USE and state.has_recovered
         if not is_recently_recovered or not has_new_hits:
             return
-        if now - state.healthy_since < max(CALM_S, self.hold_down_s(tier)):
+        if now - state.healthy_since < max(MIN_HEALTHY_PERIOD_S, self.hold_down_s(tier)):
             return
 
         state.healthy_since = now
@@ -245,7 +245,7 @@ class Prober:
         for state in self._states.values():
             sent_at = state.probe_sent_at
             if sent_at is not None and now - sent_at > PROBE_TIMEOUT_S:
-                self.probed(state.tier, "the probe was not answered", now, jitter)
+                self.record_probe_result(state.tier, "the probe was not answered", now, jitter)
 
         steps: list[Step] = []
         for state in self._states.values():

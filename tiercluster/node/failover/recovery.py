@@ -290,7 +290,7 @@ class Recovery(Job):
 
     # --- DEGRADE --------------------------------------------------------------------------------
 
-    def reads_are_proven(self, tier_index: TierIndex, failure: Failure | None, now: float) -> None:
+    def handle_test_read(self, tier_index: TierIndex, failure: Failure | None, now: float) -> None:
         """Handle the result of a test read on a tier that has just been made read-only.
 
         If the read has failed too, take the tier out of service.

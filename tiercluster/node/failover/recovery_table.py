@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import assert_never
 
-from tiercluster.node.common.failures import COUNTS, FailureKind
+from tiercluster.node.common.failures import COUNTED_KINDS, FailureKind
 from tiercluster.tiermap import Health, Member, NodeState, OutcomeCode, Tier, TierMap, TierRef
 
 SHRINK_TO = 0.9  # of the bytes that the tier holds
@@ -110,7 +110,7 @@ def opens_breaker(strategy: Strategy, kind: FailureKind, context: RecoveryContex
     if strategy is not Strategy.TIER_FAILOVER:
         return is_fatal
 
-    if kind not in COUNTS:  # Overload is no evidence against the tier.
+    if kind not in COUNTED_KINDS:  # Overload is no evidence against the tier.
         return False
     return is_fatal or context.is_tripped or _is_hopeless(kind, context)
 
@@ -146,7 +146,7 @@ class FailoverAttempt:
     deadline: float
 
 
-def attempt_recovery(
+def judge_failover(
     attempt: FailoverAttempt, tier_map: TierMap, outcome: OutcomeCode | None, now: float
 ) -> AttemptResult | None:
     """Judge whether a failover has succeeded or failed.

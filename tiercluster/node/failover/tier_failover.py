@@ -43,10 +43,11 @@ from tiercluster.tiermap import (
 )
 
 from .prober import ProbeNow, Prober, ProposeFailed, ProposeRecovered, ProposeRecovering, Step
-from .recovery_table import AttemptResult, FailoverAttempt, attempt_recovery
+from .recovery_table import AttemptResult, FailoverAttempt, judge_failover
 from .tier_health import is_trip_over
 
-OPEN_STATS = 3  # after this many reports of an open breaker in a row, assume a lost TierTripped
+# After this many reports of an open breaker in a row, assume a lost TierTripped.
+MAX_UNEXPLAINED_REPORTS = 3
 MAX_ERROR_LENGTH = 200  # of the text that describes a failed probe
 
 
@@ -63,14 +64,14 @@ class TripReport:
 class _Trip:
     """A tier that the shard avoids until the map shows its recovery.
 
-    ``record`` and ``incarnation`` are from the map at the time of the trip. ``was_seen_out`` says
+    ``record`` and ``incarnation`` are from the map at the time of the trip. ``was_seen_down`` says
     that this map or a later one showed the tier as not UP.
     """
 
     report: TripReport
     record: TierRecord
     incarnation: str | None
-    was_seen_out: bool
+    was_seen_down: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +121,7 @@ class TierFailover:
 
     # --- events ---------------------------------------------------------------------------------
 
-    def use_member(self, member: Member | None, now: float, jitter: float) -> None:
+    def sync_with_map(self, member: Member | None, now: float, jitter: float) -> None:
         """Take this node's tier states from the tier map; forget outages and drains that are over.
 
         Args:
@@ -149,8 +150,8 @@ class TierFailover:
             return
 
         if record.health is not Health.UP:
-            trip.was_seen_out = True
-        if is_trip_over(record, trip.record, trip.was_seen_out):
+            trip.was_seen_down = True
+        if is_trip_over(record, trip.record, trip.was_seen_down):
             del self._trips[record.tier]
 
     def _note_slow_disk(self, record: TierRecord, now: float) -> None:
@@ -163,7 +164,7 @@ class TierFailover:
                 Tier.COLD, TripReport("slow", record.evidence, keeps_data=True), now
             )
 
-    def tripped(self, report: TierTripped, now: float) -> None:
+    def on_breaker_opened(self, report: TierTripped, now: float) -> None:
         """Begin the failover of a tier whose breaker has opened.
 
         If the cause was corruption, the tier will not keep its entries when it returns.
@@ -189,7 +190,7 @@ class TierFailover:
             incarnation = self._member.incarnation
 
         is_already_out = record.health is not Health.UP
-        self._trips[tier] = _Trip(report, record, incarnation, was_seen_out=is_already_out)
+        self._trips[tier] = _Trip(report, record, incarnation, was_seen_down=is_already_out)
         self._attempts[tier] = FailoverAttempt(
             ref=TierRef(self._node, tier),
             generation=record.generation,
@@ -197,12 +198,12 @@ class TierFailover:
             deadline=now + self._timeout_s,
         )
         self._failure_outcomes.pop(tier, None)
-        self.prober.tripped(tier, now)
+        self.prober.on_breaker_opened(tier, now)
 
     def stats(self, stats: ShardStats, now: float) -> None:
         """Pass on each tier's cache hits and breaker state from the shard's periodic statistics."""
         for tier, tier_stats, breaker_state in zip(TIERS, stats.tiers, stats.breakers, strict=True):
-            self.prober.traffic(tier, tier_stats.hits, now)
+            self.prober.record_hits(tier, tier_stats.hits, now)
             self._detect_unreported_trip(tier, breaker_state, now)
 
     def _detect_unreported_trip(self, tier: Tier, breaker_state: str, now: float) -> None:
@@ -216,7 +217,7 @@ class TierFailover:
             return
 
         self._unexplained_open_counts[tier] += 1
-        if self._unexplained_open_counts[tier] >= OPEN_STATS:
+        if self._unexplained_open_counts[tier] >= MAX_UNEXPLAINED_REPORTS:
             facts = evidence(breaker=breaker_state, note="its report was lost")
             report = TripReport(
                 "breaker open", facts, keeps_data=self._is_disk_from_before_restart(tier)
@@ -226,7 +227,7 @@ class TierFailover:
     def _is_up(self, tier: Tier) -> bool:
         return self._member is not None and self._member.tier(tier).health is Health.UP
 
-    def probed(self, report: Probed, now: float, jitter: float) -> None:
+    def record_probe_result(self, report: Probed, now: float, jitter: float) -> None:
         """Pass a probe's result to the prober, and note if the tier has lost its entries.
 
         Args:
@@ -241,18 +242,18 @@ class TierFailover:
         error = None
         if report.failure is not None:
             error = brief(f"{report.failure.kind}: {report.failure.detail}", MAX_ERROR_LENGTH)
-        self.prober.probed(report.tier, error, now, jitter)
+        self.prober.record_probe_result(report.tier, error, now, jitter)
 
-    def denied(self, report: ProbeDenied, now: float) -> None:
-        self.prober.denied(report.tier, report.wait_s, now)
+    def postpone_probe(self, report: ProbeDenied, now: float) -> None:
+        self.prober.postpone_probe(report.tier, report.wait_s, now)
 
     def drained(self, report: DrainDone) -> None:
         """Record that the shard has finished a drain, so that `tick` proposes `Drained`."""
         facts = evidence(moved=report.moved, left_behind=report.left_behind)
         self._finished_drains.update(dict.fromkeys(report.tiers, facts))
 
-    def decided(self, command: Command, outcome: Outcome) -> None:
-        """Record the outcome of a `TierFailed`, by which `ended` judges the failover."""
+    def record_outcome(self, command: Command, outcome: Outcome) -> None:
+        """Record the outcome of a `TierFailed`, by which the failover is judged later."""
         if isinstance(command, TierFailed):
             self._failure_outcomes[command.ref.tier] = outcome.code
 
@@ -422,12 +423,12 @@ class TierFailover:
             proposals.append(Proposal(f"drained:{tier}", key, command))
         return proposals
 
-    def ended(self, tier_map: TierMap, now: float) -> list[FailoverEnded]:
+    def pop_finished_failovers(self, tier_map: TierMap, now: float) -> list[FailoverEnded]:
         """Remove and return the failovers that have succeeded or failed since the last call."""
         finished = []
         for tier, attempt in list(self._attempts.items()):
             outcome = self._failure_outcomes.get(tier)
-            verdict = attempt_recovery(attempt, tier_map, outcome, now)
+            verdict = judge_failover(attempt, tier_map, outcome, now)
             if verdict is None:
                 continue  # The failover is still in progress.
 

@@ -31,11 +31,11 @@ class LocalTier:
     tier: Tier
     breaker: Breaker
     record: TierRecord | None = None
-    tripped_in: TierRecord | None = None  # the record when the breaker opened
-    was_seen_out: bool = False  # some map since then showed it not UP
-    closed_generation: int | None = None  # the generation whose drain has ended
+    record_at_trip: TierRecord | None = None  # the record when the breaker opened
+    was_seen_down: bool = False  # some map since then showed it not UP
+    drained_generation: int | None = None  # the generation whose drain has ended
     is_read_only: bool = False  # serves what it holds, takes nothing new
-    is_doubted: bool = False  # needs a probe soon
+    needs_probe: bool = False
     # The I/O errors and corrupt reads since the tier was last quiet. They may be too rare for the
     # breaker, and replicas hide them from clients, so only this count tells the operator.
     errors: int = 0
@@ -44,7 +44,7 @@ class LocalTier:
     @property
     def is_barred(self) -> bool:
         """Whether this node avoids the tier: its breaker has opened, or its drain has ended."""
-        return self.tripped_in is not None or self.closed_generation is not None
+        return self.record_at_trip is not None or self.drained_generation is not None
 
     @property
     def is_readable(self) -> bool:
@@ -64,17 +64,17 @@ class LocalTier:
     def is_closing(self) -> bool:
         """Whether this node has finished the tier's drain, but the map does not show that yet."""
         is_asked = self.record is not None and self.record.admin is AdminState.DRAINING
-        return is_asked and self.closed_generation is not None
+        return is_asked and self.drained_generation is not None
 
-    def doubt(self) -> None:
+    def request_probe(self) -> None:
         """Ask for a probe soon."""
-        self.is_doubted = True
+        self.needs_probe = True
 
-    def take_doubt(self) -> bool:
+    def take_probe_request(self) -> bool:
         """Return whether a probe was asked for since the last call."""
-        was_doubted = self.is_doubted
-        self.is_doubted = False
-        return was_doubted
+        was_requested = self.needs_probe
+        self.needs_probe = False
+        return was_requested
 
     def recent_errors(self, now: float) -> int:
         return self.errors if now < self.error_at + ERRORS_QUIET_S else 0
@@ -85,34 +85,34 @@ class LocalTier:
             self.errors = self.recent_errors(now) + 1
             self.error_at = now
 
-    def use(self, record: TierRecord | None, now: float) -> None:
+    def apply_record(self, record: TierRecord | None, now: float) -> None:
         """Adopt the tier's record from a new map, which may put the tier back into service."""
         self.record = record
         if record is None:
             return
 
         # A tier that was closed after a drain opens again with its next generation.
-        if record.generation != self.closed_generation:
-            self.closed_generation = None
+        if record.generation != self.drained_generation:
+            self.drained_generation = None
 
-        if self.tripped_in is None:  # The breaker has not opened.
+        if self.record_at_trip is None:  # The breaker has not opened.
             return
         if record.health is not Health.UP:
-            self.was_seen_out = True
-        if is_trip_over(record, self.tripped_in, self.was_seen_out):
+            self.was_seen_down = True
+        if is_trip_over(record, self.record_at_trip, self.was_seen_down):
             self._end_trip(now)
 
     def _end_trip(self, now: float) -> None:
         """Close the breaker, because the map has put the tier back into service."""
-        self.tripped_in = None
+        self.record_at_trip = None
         self.breaker.reset(now)
         self.errors = 0
         # A join makes a tier usable without any probe, even if its store did not open. So a tier
         # that was never seen out of service needs a probe now.
-        self.is_doubted = not self.was_seen_out
+        self.needs_probe = not self.was_seen_down
 
 
-def is_trip_over(record: TierRecord, tripped_in: TierRecord, was_seen_out: bool) -> bool:
+def is_trip_over(record: TierRecord, record_at_trip: TierRecord, was_seen_down: bool) -> bool:
     """Whether the map has put a tier back into service since its breaker opened.
 
     UP alone does not prove that, because the failure may not be committed yet. The shard and the
@@ -120,18 +120,18 @@ def is_trip_over(record: TierRecord, tripped_in: TierRecord, was_seen_out: bool)
 
     Args:
         record: The tier in the current map.
-        tripped_in: The tier in the map when the breaker opened.
-        was_seen_out: Whether some map since then showed the tier as not UP.
+        record_at_trip: The tier in the map when the breaker opened.
+        was_seen_down: Whether some map since then showed the tier as not UP.
     """
     if record.health is not Health.UP or record.suspect:
         return False
-    if was_seen_out or record.generation != tripped_in.generation:
+    if was_seen_down or record.generation != record_at_trip.generation:
         return True
 
     # The tier may have gone DOWN and come back between two maps that this node saw. That changes
     # its record, but so does a drain, which is not a recovery.
-    has_record_changed = record.since_version > tripped_in.since_version
-    return has_record_changed and record.admin is tripped_in.admin
+    has_record_changed = record.since_version > record_at_trip.since_version
+    return has_record_changed and record.admin is record_at_trip.admin
 
 
 class TierHealth:
@@ -170,7 +170,7 @@ class TierHealth:
         member = self._view.me
         for local in self.tiers:
             record = member.tier(local.tier) if member is not None else None
-            local.use(record, now)
+            local.apply_record(record, now)
         self._refresh()
 
     def _refresh(self) -> None:
@@ -244,7 +244,7 @@ class TierHealth:
         """
         local = self.tiers[tier_index]
         if failure.counts:
-            local.is_doubted = True
+            local.needs_probe = True
         local.count_error(failure, now)
 
         has_breaker_opened = local.breaker.record_failure(now, failure.kind, is_write=is_write)
@@ -260,8 +260,8 @@ class TierHealth:
     def _take_out(self, local: LocalTier, failure: Failure) -> None:
         """Stop using a tier whose breaker has just opened, and tell the control worker."""
         record = local.record or TierRecord(local.tier)
-        local.tripped_in = record
-        local.was_seen_out = record.health is not Health.UP
+        local.record_at_trip = record
+        local.was_seen_down = record.health is not Health.UP
         self._refresh()
         self._on_trip()
 
@@ -282,21 +282,21 @@ class TierHealth:
 
     def close(self, tier_index: TierIndex) -> None:
         """Stop reading and writing a drained tier, until the tier map brings it back empty."""
-        self.tiers[tier_index].closed_generation = self.generation(tier_index)
+        self.tiers[tier_index].drained_generation = self.generation(tier_index)
         self._refresh()
 
     def is_called_off(self, tier_index: TierIndex) -> bool:
         """Return whether the tier's drain was cancelled after this node had closed the tier."""
         local = self.tiers[tier_index]
-        if local.record is None or local.closed_generation is None:
+        if local.record is None or local.drained_generation is None:
             return False
 
-        is_same_generation = local.record.generation == local.closed_generation
+        is_same_generation = local.record.generation == local.drained_generation
         return is_same_generation and local.record.admin is AdminState.IN
 
     def reopen(self, tier_index: TierIndex) -> None:
         """Allow reads and writes again in a tier that was closed at the end of a drain."""
-        self.tiers[tier_index].closed_generation = None
+        self.tiers[tier_index].drained_generation = None
         self._refresh()
 
     def is_drained(self, tier_index: TierIndex) -> bool:

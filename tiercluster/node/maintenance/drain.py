@@ -197,7 +197,7 @@ class Drains(Job):
 
         self._is_emptying_closed_tier = False
         for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
-            is_open = tier.closed_generation is None
+            is_open = tier.drained_generation is None
             if is_open:
                 self._close_if_already_drained(tier_index, now)
                 continue

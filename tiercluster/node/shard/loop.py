@@ -37,7 +37,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.access.backpressure import UnreadAnswers
 from tiercluster.node.access.check import (
     ANYBODY,
-    BOUND,
+    KINDS_WITH_SENDER,
     AccessCheck,
     Credential,
     bind,
@@ -310,7 +310,7 @@ class ShardLoop:
                 return
 
             # Some requests must carry their sender along, for checks that are made later.
-            if request.kind in BOUND:
+            if request.kind in KINDS_WITH_SENDER:
                 request = bind(sender, request)
             else:
                 request = without_denied_claims(sender, request)

@@ -163,12 +163,12 @@ class Probes:
         """Report a probe's result to the tier's circuit breaker and to the control worker."""
         health = self.store.tier_health.tiers[tier_index]
         if failure is not None and failure.counts:
-            health.doubt()
+            health.request_probe()
         if probe_id is not None:
             has_succeeded = failure is None
             health.breaker.probe_result(probe_id, has_succeeded, now)
 
-        if tier_index == COLD and health.closed_generation is not None:
+        if tier_index == COLD and health.drained_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
             self.cold_queue.close_store(now)
 
@@ -224,7 +224,7 @@ class RoutineProbes(Job):
     def tick(self, now: float) -> None:
         """Start a probe of each tier in service whose next probe is due."""
         for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
-            has_operation_failed = tier.take_doubt()
+            has_operation_failed = tier.take_probe_request()
             if not tier.is_readable:
                 self._records.pop(tier_index, None)
                 continue
@@ -355,7 +355,7 @@ class ReadOnlyProber(Job):
         if self._probe_at is None or is_busy:
             return
         self._was_read_tested = True
-        self._recovery.reads_are_proven(COLD, failure, now)
+        self._recovery.handle_test_read(COLD, failure, now)
 
     def _handle_test_write(self, outcome: ColdResult, now: float) -> None:
         """End the read-only mode if the test write has succeeded."""

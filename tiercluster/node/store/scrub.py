@@ -185,7 +185,7 @@ class DeepScrub(_Scrub):
         return self.read_bytes < self._hurried_until and self._may_read
 
     def _is_due(self) -> bool:
-        is_ready = self._is_trusted() and not (self._tier.is_doubted or self._store.is_loading)
+        is_ready = self._is_trusted() and not (self._tier.needs_probe or self._store.is_loading)
         return is_ready and super()._is_due()
 
     def tick(self, now: float) -> None:
@@ -268,7 +268,7 @@ class DeepScrub(_Scrub):
 
             is_damaged = isinstance(outcome, Failure) and outcome.kind is FailureKind.CORRUPT
             if is_damaged and self._may_read:
-                self._tier.doubt()
+                self._tier.request_probe()
                 self._files.discard_damaged([held])
 
     # --- rows -------------------------------------------------------------------------------------
@@ -292,7 +292,7 @@ class DeepScrub(_Scrub):
             self._count_read(counted_bytes, work_of(size_bytes, len(page)))
 
             if outcome.damaged:
-                self._tier.doubt()
+                self._tier.request_probe()
             elif ledger.is_evicting:
                 continue  # absent rows may just have been evicted, which the commit will report
 

@@ -39,9 +39,10 @@ from tiercluster.node.store.tables.packed_index import SIZES, Leaf, PackedIndex
 from tiercluster.values.keys import is_internal, namespace_of
 
 SAMPLE_ENTRIES = 50_000  # of the index; a smaller one is counted in full
-MAX_TALLIED = 2048  # namespaces; then the smaller half loses its names
+MAX_TRACKED_NAMESPACES = 2048  # namespaces; then the smaller half loses its names
 MAX_NAMED = 2 * MAX_NAMESPACES  # some turn out to be the tags or locks of others
-NAMED_SHARE = 1000  # among still more, only those with 1 / NAMED_SHARE of the bytes are named
+# Among still more, only those with 1 / MIN_NAMED_DIVISOR of the bytes are named.
+MIN_NAMED_DIVISOR = 1000
 
 # Work is measured in microseconds, as estimated from the number of things looked at.
 STEP_US = 2000  # in one turn
@@ -59,7 +60,7 @@ WAITING_FOR_DISK = inf
 Steps = Generator[float, None, None]  # yields the microseconds of each step, or WAITING_FOR_DISK
 
 
-class Wish(IntEnum):
+class Demand(IntEnum):
     """What a count of stored entries should find: nothing, totals, or also the largest values.
 
     The totals are the entries and bytes of each namespace.
@@ -85,7 +86,7 @@ class Census(Job):
     """Counts the node's entries by namespace: on request, and periodically if they have changed.
 
     Attributes:
-        big: The keys and sizes of the largest values, from the last count with `Wish.KEYS`.
+        big: The keys and sizes of the largest values, from the last count with `Demand.KEYS`.
     """
 
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
@@ -93,7 +94,7 @@ class Census(Job):
         self._reads = reads
         self._owned = b""  # the owned slots, for which `_count` and `_result` are valid
         self._count: _Count | None = None  # under way
-        self._wish = Wish.NOTHING  # for the next count
+        self._demand = Demand.NOTHING  # for the next count
         self._step_at = 0.0  # the earliest time for the next step of `_count`
         self._routine_count_at = 0.0  # the earliest time for the next routine count
         self._names: dict[int, bytes] = {}  # namespaces by hash, kept to save disk reads
@@ -105,9 +106,9 @@ class Census(Job):
     @property
     def is_busy(self) -> bool:
         """Whether a caller is waiting for a count, which is either queued or in progress."""
-        if self._wish:
+        if self._demand:
             return True
-        return self._count is not None and self._count.wish is not Wish.NOTHING
+        return self._count is not None and self._count.demand is not Demand.NOTHING
 
     @property
     def _store_state(self) -> _StoreState:
@@ -125,14 +126,14 @@ class Census(Job):
             tier_liveness=tuple(store.tier_health.live),
         )
 
-    def recount(self, wish: Wish) -> None:
+    def recount(self, demand: Demand) -> None:
         """Have the node's entries counted by namespace again, as soon as possible.
 
         A count in progress may have missed the caller's latest writes, so it is abandoned, unless
         another caller waits for it.
         """
-        self._wish = max(self._wish, wish)
-        if self._count is not None and self._count.wish is Wish.NOTHING:
+        self._demand = max(self._demand, demand)
+        if self._count is not None and self._count.demand is Demand.NOTHING:
             self._count = None
 
     def report(self, now: float) -> NodeUsage:
@@ -156,7 +157,7 @@ class Census(Job):
         self._routine_count_at = now + STABLE_AFTER_S
         if self._count is not None:
             # If a caller was waiting for that count, it gets a new one.
-            self._wish = max(self._wish, self._count.wish)
+            self._demand = max(self._demand, self._count.demand)
 
         self._count = None
         self._result = None
@@ -172,7 +173,7 @@ class Census(Job):
         if count is None or now < self._step_at:
             return
 
-        is_caller_waiting = count.wish is not Wish.NOTHING
+        is_caller_waiting = count.demand is not Demand.NOTHING
         pause_s = HURRIED_PAUSE_S if is_caller_waiting else PAUSE_S
         self._step_at = now + pause_s
 
@@ -184,7 +185,7 @@ class Census(Job):
         """Return whether a caller has asked for a count, or the last one is old and outdated."""
         if self._store.is_loading:
             return False
-        if self._wish is not Wish.NOTHING:
+        if self._demand is not Demand.NOTHING:
             return True
         return now >= self._routine_count_at and self._is_outdated
 
@@ -194,11 +195,11 @@ class Census(Job):
             store=self._store,
             reads=self._reads,
             names=self._names,
-            wish=self._wish,
+            demand=self._demand,
             state=self._store_state,
             now=now,
         )
-        self._wish = Wish.NOTHING
+        self._demand = Demand.NOTHING
         self._step_at = min(self._step_at, now + HURRIED_PAUSE_S)
 
     @property
@@ -212,7 +213,7 @@ class Census(Job):
         self._names = count.names
         self._counted_at = count.began
         self._counted_state = count.state
-        if count.wish is Wish.KEYS:
+        if count.demand is Demand.KEYS:
             self.big = count.big
 
         # The more work a count takes, the less often it is repeated.
@@ -269,7 +270,7 @@ class _Count:
 
     Attributes:
         names: The names of namespaces, by their hash in the index.
-        wish: What the caller wants from this count.
+        demand: What the caller wants from this count.
         state: `Census._store_state` when the count began; None if the count must be repeated.
         work_us: The work done so far, in estimated microseconds.
         big: The keys and sizes of the largest values, once the count has finished.
@@ -280,7 +281,7 @@ class _Count:
         store: EntryStore,
         reads: BlockReads,
         names: dict[int, bytes],
-        wish: Wish,
+        demand: Demand,
         state: _StoreState,
         now: float,
     ) -> None:
@@ -288,7 +289,7 @@ class _Count:
         self._packed = store.packed
         self._reads = reads
         self.names = names
-        self.wish = wish
+        self.demand = demand
         self.state: _StoreState | None = state
         self.began = now
         self._now = now
@@ -309,7 +310,7 @@ class _Count:
 
         # The largest values so far, as a heap, and the size that a new one has to exceed.
         self._candidates: list[_Candidate] = []
-        self._min_candidate_bytes = -1.0 if wish is Wish.KEYS else inf
+        self._min_candidate_bytes = -1.0 if demand is Demand.KEYS else inf
         self.big: tuple[tuple[bytes, int], ...] = ()
 
         self._steps = self._all_steps()
@@ -344,7 +345,7 @@ class _Count:
             yield from self._count_parts(value)
 
         yield from self._read_namespace_names()
-        if self.wish is Wish.KEYS:
+        if self.demand is Demand.KEYS:
             yield from self._read_largest_keys()
 
     # --- sums -------------------------------------------------------------------------------------
@@ -355,10 +356,10 @@ class _Count:
             return _Totals()  # Whatever the caller adds to these is thrown away.
 
         if namespace_hash not in self._totals:
-            if len(self._totals) >= MAX_TALLIED:
+            if len(self._totals) >= MAX_TRACKED_NAMESPACES:
                 # The result is no longer exact: a dropped namespace may appear again, from zero.
                 self._is_sampled = True
-                self._keep_largest(MAX_TALLIED // 2)
+                self._keep_largest(MAX_TRACKED_NAMESPACES // 2)
             self._totals[namespace_hash] = _Totals(name=self.names.get(namespace_hash))
 
         return self._totals[namespace_hash]
@@ -476,7 +477,7 @@ class _Count:
                 self._count_range(index, slot, leaf, start, end)
 
             examined_count = 0
-            if self.wish is Wish.KEYS:
+            if self.demand is Demand.KEYS:
                 examined_count = self._find_candidates(index, slot, leaf)
 
             sampling_us = ENTRY_US * (1 + len(ranges))
@@ -625,7 +626,7 @@ class _Count:
         """
         all_totals = (self._unnamed_totals, *self._totals.values())
         total_bytes = sum(totals.size_bytes for totals in all_totals)
-        self._keep_largest(MAX_NAMED, min_bytes=total_bytes / NAMED_SHARE)
+        self._keep_largest(MAX_NAMED, min_bytes=total_bytes / MIN_NAMED_DIVISOR)
 
     def _read_largest_keys(self) -> Steps:
         """Read the keys of the largest values, one at a time so as to leave the disk to clients."""

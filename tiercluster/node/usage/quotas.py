@@ -59,17 +59,17 @@ MAX_KEPT_ENTRIES = 50_000  # of one kind, from the count to the eviction; more a
 ENTRY_US = 0.5
 WORTH_US = 2
 LOOKUP_US = 5
-WRITER_US = 10_000  # that one write may have to do
+MAX_WORK_PER_WRITE_US = 10_000  # that one write may have to do
 PERIOD_S = 1.0  # at least, between two routine rounds of one namespace
-TIME_SHARE = 0.02  # that all routine rounds together may take
-LISTED_KEYS = 256  # in a page of the shared namespaces
+MAX_TIME_FRACTION = 0.02  # that all routine rounds together may take
+KEYS_PER_PAGE = 256  # in a page of the shared namespaces
 # How far writes may exceed a quota, in multiples of `Account.slack_bytes`.
 SLACKS_BEFORE_ROUND = 1
 SLACKS_BEFORE_REFUSAL = 2
 
 _CHARGED_BYTES = tuple(size + ENTRY_BYTES for size in SIZES)
-_PINNED = 1 << 63  # added to the rank of an entry that is to be evicted last
-_MERITS_PER_OCTAVE = 1024
+_PROTECTED_RANK = 1 << 63  # added to the rank of an entry that is to be evicted last
+_SCORE_PER_DOUBLING = 1024
 
 # An entry's address or rank, its key hash and its size class, as `PackedIndex` lists them.
 _IndexEntry = tuple[int, int, int]
@@ -232,14 +232,15 @@ class Quotas(Job):
     def admits(self, keys: Sequence[bytes], now: float) -> bool:
         """Return whether the quotas let a client write these encoded keys now.
 
-        If a namespace is over its quota, this call first does up to WRITER_US of eviction work.
+        If a namespace is over its quota, this call first does up to MAX_WORK_PER_WRITE_US of
+        eviction work.
         """
         # Hot path: this gives each account once, and None for keys without a quota.
         for account in dict.fromkeys(map(self._accounts.of, keys)):
             if account is None or not self._may_be_over_quota(account, SLACKS_BEFORE_ROUND):
                 continue
 
-            self._advance_round(account, WRITER_US, now)
+            self._advance_round(account, MAX_WORK_PER_WRITE_US, now)
             if self._may_be_over_quota(account, SLACKS_BEFORE_REFUSAL):
                 account.note_refused()
                 return False
@@ -327,7 +328,7 @@ class Quotas(Job):
         written_bytes = account.written_bytes
 
         entries = _Entries(self._store, account, clock=lambda: self._now)
-        work_us = yield from entries.choose_spared()
+        work_us = yield from entries.choose_protection_cutoff()
 
         areas = _Areas(
             packed=_Ranking(entries.packed, MAX_KEPT_ENTRIES),
@@ -346,9 +347,9 @@ class Quotas(Job):
             account.note_over(since=inf)
             self._last_rounds[account] = _LastRound(began_at, store_state)
 
-        # Pause for so long that routine rounds take only TIME_SHARE of the time.
+        # Pause for so long that routine rounds take only MAX_TIME_FRACTION of the time.
         work_s = work_us / 1e6
-        self._routine_at = self._now + work_s / TIME_SHARE
+        self._routine_at = self._now + work_s / MAX_TIME_FRACTION
 
     def _evict_excess(self, account: Account, areas: _Areas) -> Steps:
         """Bring a namespace below its quota, by evicting first large values and then entries."""
@@ -383,7 +384,7 @@ class Quotas(Job):
                     self._store.kept_slots,
                     position,
                     metadata_only=False,
-                    max_entries=LISTED_KEYS,
+                    max_entries=KEYS_PER_PAGE,
                 )
                 finished_at: list[float] = []  # The callback appends the time when it has read.
                 self._walk.read(page, finished_at.append, self._now)
@@ -420,7 +421,7 @@ def _evict(
         fixed_bytes: The size of further entries that cannot be evicted.
     """
     # Protected entries, which are expensive to recompute or frequently read, get their room first.
-    protected_bytes = {area: min(area.pinned_bytes, SPARED_SHARE * max_bytes) for area in lower}
+    protected_bytes = {area: min(area.protected_bytes, SPARED_SHARE * max_bytes) for area in lower}
     unprotected_room = max_bytes - sum(protected_bytes.values())
 
     # The hot tier comes next, because it has the newest and most frequently read entries.
@@ -475,7 +476,7 @@ class _Ranking:
         self._saved_chunks = list[_Chunk]()
         self._sample: list[tuple[int, float]] = []  # the rank and the size of some entries
         self.size_bytes = 0.0
-        self.pinned_bytes = 0.0
+        self.protected_bytes = 0.0
 
     def count(self) -> Generator[float, None, float]:
         """Sum the entries' sizes, and sample their eviction priorities to choose a cutoff later.
@@ -495,8 +496,10 @@ class _Ranking:
                 sample_stride *= 2
 
             self.size_bytes += sum(chunk.sizes)
-            # Hot path: sums the sizes of the entries whose rank is at least _PINNED.
-            self.pinned_bytes += sum(compress(chunk.sizes, map(_PINNED.__le__, chunk.ranks)))
+            # Hot path: sums the sizes of the entries whose rank is at least _PROTECTED_RANK.
+            self.protected_bytes += sum(
+                compress(chunk.sizes, map(_PROTECTED_RANK.__le__, chunk.ranks))
+            )
 
             entry_count += len(chunk.ranks)
             if entry_count <= self._max_saved_entries:
@@ -590,13 +593,14 @@ class _Entries:
         self._is_hot_counted = False
         self._expired_bytes = 0.0
         self._last_row = store.ledger_index.last_row
-        self._spared_above = inf  # ledger rows with a higher `_merit` are evicted last
+        self._protected_above = inf  # ledger rows with a higher `_retention_score` are evicted last
 
-    def choose_spared(self) -> Generator[float, None, float]:
+    def choose_protection_cutoff(self) -> Generator[float, None, float]:
         """Choose the score above which a namespace's persistent entries are evicted last.
 
-        The score (`_merit`) favors recent entries that save much computing time. The cutoff is set
-        so that the protected entries fill at most SPARED_SHARE of the namespace's room.
+        The score (`_retention_score`) favors recent entries that save much computing time. The
+        cutoff is set so that the protected entries fill at most SPARED_SHARE of the namespace's
+        room.
 
         Returns:
             The work done, in estimated microseconds.
@@ -612,7 +616,7 @@ class _Entries:
 
         if valuable_entries.size_bytes > 0:
             max_protected_bytes = SPARED_SHARE * self._room_bytes
-            self._spared_above = valuable_entries.estimate_cutoff(max_protected_bytes)
+            self._protected_above = valuable_entries.estimate_cutoff(max_protected_bytes)
         return work_us
 
     def _list_valuable(self) -> Iterator[_Chunk]:
@@ -629,18 +633,18 @@ class _Entries:
                 if leaf in ledger_index.index.leaves.get(slot, ()):
                     rows = ledger_index.index.unexpired(leaf, [self._user_hashes], self._clock())
 
-                merits: list[int] = []
+                scores: list[int] = []
                 sizes: list[float] = []
                 for row_number, _key_hash, size_class in rows:
-                    merit = self._merit(slot << ROW_BITS | row_number)
-                    if merit is not None:
-                        merits.append(merit)
+                    score = self._retention_score(slot << ROW_BITS | row_number)
+                    if score is not None:
+                        scores.append(score)
                         sizes.append(_CHARGED_BYTES[size_class])
 
                 work_us = LOOKUP_US + WORTH_US * len(rows)
-                yield _Chunk(merits, sizes, handles=(), evict=self._forget, work_us=work_us)
+                yield _Chunk(scores, sizes, handles=(), evict=self._forget, work_us=work_us)
 
-    def _merit(self, row_id: int) -> int | None:
+    def _retention_score(self, row_id: int) -> int | None:
         """Score how much a persistent entry deserves to be kept when its namespace is over quota.
 
         The score is the logarithm of the computing time that the entry saves per byte, divided by
@@ -658,31 +662,31 @@ class _Entries:
         row_number = row_id & ROW_MASK
         age = max(self._last_row - row_number, 1)
         log2_worth = band / BANDS_AN_OCTAVE
-        return round(_MERITS_PER_OCTAVE * (log2_worth - log2(age)))
+        return round(_SCORE_PER_DOUBLING * (log2_worth - log2(age)))
 
     @property
-    def _spares_any(self) -> bool:
-        return self._spared_above < inf
+    def _protects_any(self) -> bool:
+        return self._protected_above < inf
 
-    def _is_spared(self, row_id: int) -> bool:
+    def _is_protected_row(self, row_id: int) -> bool:
         """Return whether a persistent entry is valuable enough to be evicted last."""
-        merit = self._merit(row_id)
-        return merit is not None and merit > self._spared_above
+        score = self._retention_score(row_id)
+        return score is not None and score > self._protected_above
 
-    def _is_pinned(self, key: bytes, flags: int, value: bytes) -> bool:
+    def _is_protected_in_hot(self, key: bytes, flags: int, value: bytes) -> bool:
         """Return whether this hot entry is to be evicted only after all ordinary entries."""
         if pinned_for(key, flags, value):
             return True
 
         # Otherwise only a user's persistent value can be protected, if it is valuable enough.
-        if not (self._spares_any and flags & PERSISTENT and key.startswith(self._user_prefix)):
+        if not (self._protects_any and flags & PERSISTENT and key.startswith(self._user_prefix)):
             return False
 
         row = self._store.ledger_index.find(key, slot_of(key))
         if row is None:
             return False
         row_id, _expires = row
-        return self._is_spared(row_id)
+        return self._is_protected_row(row_id)
 
     def hot(self) -> Iterator[_Chunk]:
         """Yield the namespace's entries in the hot tier, to evict the least recently used first."""
@@ -726,20 +730,20 @@ class _Entries:
         values = self._store.hot.values
         flags = self._store.hot.flags
         used_at = self._store.accounts.used_at
-        is_pinned = self._is_pinned
+        is_protected = self._is_protected_in_hot
 
         ranks = []
         sizes = []
         for key, position in zip(keys, positions, strict=True):
             value = values[position]
             rank = used_at[position]
-            if is_pinned(key, flags[position], value):
-                rank += _PINNED
+            if is_protected(key, flags[position], value):
+                rank += _PROTECTED_RANK
             ranks.append(rank)
             sizes.append(len(key) + len(value) + ENTRY_BYTES)
 
         filtering_us = BATCH_KEYS / 10
-        us_per_entry = KEY_US + LOOKUP_US if self._spares_any else KEY_US
+        us_per_entry = KEY_US + LOOKUP_US if self._protects_any else KEY_US
         work_us = filtering_us + us_per_entry * len(keys)
         return _Chunk(ranks, sizes, handles=keys, evict=self._evict_hot, work_us=work_us)
 
@@ -753,7 +757,7 @@ class _Entries:
         if position <= 0:
             return False  # It is no longer in the hot tier.
 
-        used_at_when_chosen = rank % _PINNED
+        used_at_when_chosen = rank % _PROTECTED_RANK
         if self._store.accounts.used_at[position] != used_at_when_chosen:
             return False
 
@@ -768,9 +772,9 @@ class _Entries:
         sizes_by_key = self._account.shared
         all_keys = list(sizes_by_key)
 
-        for start in range(0, len(all_keys), LISTED_KEYS):
+        for start in range(0, len(all_keys), KEYS_PER_PAGE):
             # Some keys may have been removed since the last step.
-            batch = [key for key in all_keys[start : start + LISTED_KEYS] if key in sizes_by_key]
+            batch = [key for key in all_keys[start : start + KEYS_PER_PAGE] if key in sizes_by_key]
             keys = self._select_shared_below_hot(batch)
             yield _Chunk(
                 ranks=range(start, start + len(keys)),
@@ -838,7 +842,7 @@ class _Entries:
             if not ledger_index.is_open:
                 return False
 
-            row_number = rank % _PINNED
+            row_number = rank % _PROTECTED_RANK
             address = address_of(slot << ROW_BITS | row_number)
             # The row is only hidden until the disk has removed it, which keeps invariant I8.
             return ledger_index.discard(slot, address, range(key_hash, key_hash + 1))
@@ -880,7 +884,7 @@ class _Entries:
         us_per_entry = ENTRY_US
         if index is self._store.ledger_index.index:
             entries = self._rank_persistent(slot, entries)
-            if self._spares_any:
+            if self._protects_any:
                 us_per_entry += WORTH_US
 
         # Hot path: `zip` turns the list of entries into one sequence for each field.
@@ -899,7 +903,7 @@ class _Entries:
         Entries that are also in the hot tier are left out, because they are counted there.
         """
         is_copied_to_hot = self._store.ledger_index.is_copied
-        spares_any = self._spares_any
+        spares_any = self._protects_any
         first_row_id = slot << ROW_BITS
 
         entries = []
@@ -909,8 +913,8 @@ class _Entries:
                 continue
 
             rank = row_number
-            if spares_any and key_hash in self._user_hashes and self._is_spared(row_id):
-                rank += _PINNED
+            if spares_any and key_hash in self._user_hashes and self._is_protected_row(row_id):
+                rank += _PROTECTED_RANK
             entries.append((rank, key_hash, size_class))
 
         return entries

@@ -139,7 +139,7 @@ class MapSubscriberWorker:
         previous_epoch = link.epoch
         link.read_monitor(now)
         has_connection_changed = link.epoch != previous_epoch
-        self._subscriber.link_checked(link.is_up, has_connection_changed, now)
+        self._subscriber.renew_if_due(link.is_up, has_connection_changed, now)
 
         if isinstance(link.refusal, Unauthorized) and now >= self._next_key_error_at:
             self._next_key_error_at = now + LOG_INTERVAL_S

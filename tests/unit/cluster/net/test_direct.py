@@ -15,7 +15,7 @@ from tiercluster.cluster.net import direct as direct_module
 from tiercluster.cluster.net.direct import DOUBT_S, GREETING_S, SILENT_S, Direct
 from tiercluster.cluster.net.tls import PinnedStream, TlsStream, server_context
 from tiercluster.cluster.protocol.framing import LARGE_BYTES, Body
-from tiercluster.node.access.backpressure import SLOW_S
+from tiercluster.node.access.backpressure import CLIENT_TIMEOUT_S
 from tiercluster.node.workers.certificate import new_certificate
 
 MIB = 2**20
@@ -76,7 +76,7 @@ def test_a_silent_connection_gives_its_place_up(node: Node) -> None:
     client = node.ready()
     with socket.create_connection(("127.0.0.1", node.number), 2) as silent:
         soon(lambda: node.turn() is None and len(node.port) == 2)
-        node.port.turn({}, node.now + SLOW_S + 1.0)
+        node.port.turn({}, node.now + CLIENT_TIMEOUT_S + 1.0)
         assert silent.recv(1) == b""
     assert len(node.port) == 1
     assert client.send([b"still there"])

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.cluster.protocol.speeds import AVOIDED_S, SUSPECTED_S, Measurement, Speeds
+from tiercluster.cluster.protocol.speeds import (
+    MEASUREMENT_TTL_S,
+    SUSPICION_TTL_S,
+    Measurement,
+    Speeds,
+)
 
 
 def read_at(mb_per_s: float, seconds: float = 1.0, is_far: bool = False) -> Measurement:
@@ -48,16 +53,16 @@ def test_a_slow_member_is_tried_again_and_one_read_decides(
 ) -> None:
     speeds = Speeds()
     speeds.note("n1", read_at(10), 0.0)
-    assert speeds.is_avoided("n1", ["n2"], AVOIDED_S - 1)
-    assert not speeds.is_avoided("n1", ["n2"], AVOIDED_S)
-    speeds.note("n1", read_at(mb_per_s, seconds=0.1), AVOIDED_S)
-    assert speeds.is_avoided("n1", ["n2"], AVOIDED_S + 1) == is_avoided
+    assert speeds.is_avoided("n1", ["n2"], MEASUREMENT_TTL_S - 1)
+    assert not speeds.is_avoided("n1", ["n2"], MEASUREMENT_TTL_S)
+    speeds.note("n1", read_at(mb_per_s, seconds=0.1), MEASUREMENT_TTL_S)
+    assert speeds.is_avoided("n1", ["n2"], MEASUREMENT_TTL_S + 1) == is_avoided
 
 
 def test_a_member_that_is_not_read_from_ceases_to_be_a_suspect() -> None:
     speeds = Speeds()
     speeds.note("n1", read_at(5), 0.0)
-    assert not speeds.is_avoided("n1", ["n2"], SUSPECTED_S)
+    assert not speeds.is_avoided("n1", ["n2"], SUSPICION_TTL_S)
     assert not speeds.suspects
 
 

@@ -86,7 +86,7 @@ def test_a_read_whose_answer_is_arriving_neither_ends_nor_is_repeated() -> None:
     assert (read.is_done, len(world.asked)) == (False, 1)
     world.passes(0.4)
     assert read.error is not None
-    assert read.operation.waived_s == pytest.approx(30.0)
+    assert read.operation.extra_time_s == pytest.approx(30.0)
 
 
 def test_a_far_member_gets_its_slack() -> None:

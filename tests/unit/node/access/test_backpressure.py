@@ -10,14 +10,14 @@ import pytest
 from tiercluster.node import memory_budget
 from tiercluster.node.access import backpressure
 from tiercluster.node.access.backpressure import (
+    CLIENT_TIMEOUT_S,
     CLOGGED_BYTES,
-    CROWDED_SLOW_S,
-    FAIR_BYTES,
+    CROWDED_TIMEOUT_S,
     HEARTBEAT_BYTES_PER_S,
     MAX_JOINED_BYTES,
     OVERFLOW_FACTOR,
     RECEIPT_BYTES,
-    SLOW_S,
+    SMALL_CONNECTION_BYTES,
     Connection,
     ConnectionLimits,
     Output,
@@ -54,8 +54,8 @@ class TcpWorld:
 def test_answers_do_not_extend_the_time_to_authenticate(is_identified: bool) -> None:
     world = TcpWorld()
     connection = world.connect(is_identified=is_identified)
-    connection.sent(b"a refusal", 9, SLOW_S - 1)
-    world.limits.drop_slow(SLOW_S + 1)
+    connection.sent(b"a refusal", 9, CLIENT_TIMEOUT_S - 1)
+    world.limits.drop_slow(CLIENT_TIMEOUT_S + 1)
     assert world.dropped == ([] if is_identified else [(connection, "unknown")])
 
 
@@ -81,9 +81,9 @@ def test_a_client_is_dropped_once_it_has_read_nothing_for_long() -> None:
     world = TcpWorld()
     connection = world.connect()
     connection.sent(b"a long answer", 1, 5.0)
-    world.limits.drop_slow(5.0 + SLOW_S)
+    world.limits.drop_slow(5.0 + CLIENT_TIMEOUT_S)
     assert not world.dropped
-    world.limits.drop_slow(6.0 + SLOW_S)
+    world.limits.drop_slow(6.0 + CLIENT_TIMEOUT_S)
     assert world.dropped == [(connection, "not_reading")]
 
 
@@ -94,15 +94,15 @@ def test_unsent_answers_on_the_direct_port_hold_up_reads_until_their_client_is_d
     world.limits.count_memory(connection)
     assert [world.answers.is_crowded(application) for application in (1, 2)] == [True, False]
 
-    world.limits.drop_slow(CROWDED_SLOW_S + 1)
+    world.limits.drop_slow(CROWDED_TIMEOUT_S + 1)
     assert world.dropped == [(connection, "not_reading")]
     assert world.answers.size_bytes == 0
 
 
 def test_unidentified_clients_are_dropped_for_memory_first_and_modest_ones_never() -> None:
     world = TcpWorld()
-    world.connect(is_identified=False, held_bytes=FAIR_BYTES)
-    unidentified = world.connect(is_identified=False, held_bytes=FAIR_BYTES + 1)
+    world.connect(is_identified=False, held_bytes=SMALL_CONNECTION_BYTES)
+    unidentified = world.connect(is_identified=False, held_bytes=SMALL_CONNECTION_BYTES + 1)
     largest = world.connect(held_bytes=MAX_DIRECT_PORT_BYTES)
     assert world.dropped == [(unidentified, "memory"), (largest, "memory")]
 
@@ -124,17 +124,17 @@ def test_the_unread_answers_of_one_application_hold_up_only_its_own_reads() -> N
     for identity in identities.values():
         unread.sent(identity, CLOGGED_BYTES, Mock(done=False), 0.0)
     assert [unread.is_clogged(one) for one in (b"\1new", b"\2")] == [True, False]
-    unread.recount(CROWDED_SLOW_S + 1)
+    unread.recount(CROWDED_TIMEOUT_S + 1)
     assert list(identities) == [99]
 
 
 def test_many_small_connections_of_one_application_give_way_to_a_large_one_of_another() -> None:
     world = TcpWorld()
     small = [
-        world.connect(held_bytes=FAIR_BYTES, application=1)
-        for _ in range(MAX_DIRECT_PORT_BYTES // FAIR_BYTES)
+        world.connect(held_bytes=SMALL_CONNECTION_BYTES, application=1)
+        for _ in range(MAX_DIRECT_PORT_BYTES // SMALL_CONNECTION_BYTES)
     ]
-    world.connect(held_bytes=2 * FAIR_BYTES, application=2)
+    world.connect(held_bytes=2 * SMALL_CONNECTION_BYTES, application=2)
     assert world.dropped == [(one, "memory") for one in small[:2]]
 
 
@@ -154,7 +154,7 @@ def test_above_the_limit_the_connection_with_most_unread_requests_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world, half = RequestsWorld(), MAX_UNREAD_REQUEST_BYTES // 2
-    monkeypatch.setattr(backpressure, "COUNTED_AT_ONCE", 1)
+    monkeypatch.setattr(backpressure, "RECOUNT_BATCH_SIZE", 1)
     world.received.update({1: half, 2: half + 1})
     world.unread.recount(0.0)
     assert not world.hang_up.called

@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.voters import with_voters_ready
 from tiercluster.cluster.protocol.node_status import NodeStatus
-from tiercluster.node.control.autopilot import MAX_PAUSE, Autopilot
+from tiercluster.node.control.autopilot import MAX_BACKOFF_FACTOR, Autopilot
 from tiercluster.node.monitoring.health.findings import findings
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.settings import NodeSettings
@@ -121,12 +121,16 @@ def test_there_are_never_two_voters_while_one_candidate_cannot_vote(node: str) -
     cluster.walled_in = {node}
     cluster.run(400 * STABLE_S)
     assert cluster.counts == [1]
-    assert MAX_PAUSE <= (cluster.offers[-1] - cluster.offers[-2]) / STABLE_S < MAX_PAUSE + 4
+    assert (
+        MAX_BACKOFF_FACTOR
+        <= (cluster.offers[-1] - cluster.offers[-2]) / STABLE_S
+        < MAX_BACKOFF_FACTOR + 4
+    )
     statuses = {n: NodeStatus(note=pilot.obstacle or "") for n, pilot in cluster.pilots.items()}
     texts = [one.text for one in findings(View(cluster.state.map, statuses))]
     assert any(f"single point of failure; {node} {OBSTACLE}" in text for text in texts)
     cluster.walled_in = set()
-    cluster.run((MAX_PAUSE + 4) * STABLE_S)
+    cluster.run((MAX_BACKOFF_FACTOR + 4) * STABLE_S)
     assert cluster.counts == [1, 2, 3]
 
 

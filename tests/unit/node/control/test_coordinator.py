@@ -15,8 +15,8 @@ from tiercluster.node.common.messages import (
     Withhold,
 )
 from tiercluster.node.control.actions import AskBarrier, BecomeReady, ProposeFrame, TellShard
-from tiercluster.node.control.coordinator import CALM_S, TICK_S, Coordinator
-from tiercluster.node.control.failure_detector import LEAD_S
+from tiercluster.node.control.coordinator import IDLE_TICK_S, TICK_S, Coordinator
+from tiercluster.node.control.failure_detector import LEASE_MARGIN_S
 from tiercluster.tiermap import (
     Health,
     MapState,
@@ -205,11 +205,11 @@ def test_a_node_rejoins_when_another_process_takes_its_id() -> None:
 def test_an_idle_coordinator_sleeps_until_the_next_possible_silence() -> None:
     world = World("n2", "n3")
     world.run(5.0)
-    assert world.node.pause_s(world.now) == CALM_S
+    assert world.node.pause_s(world.now) == IDLE_TICK_S
     world.silent = {"n2", "n3"}
     world.run(0.4)
     pause_s = world.node.pause_s(world.now)
-    assert pause_s == pytest.approx(SETTINGS.detector.down_after_s - LEAD_S - 0.4)
+    assert pause_s == pytest.approx(SETTINGS.detector.down_after_s - LEASE_MARGIN_S - 0.4)
     assert not world.withheld
     world.now += pause_s + 0.001
     world.tick()

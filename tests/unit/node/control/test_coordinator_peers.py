@@ -10,7 +10,7 @@ from tiercluster.node.common.messages import (
     Withhold,
     may_wait,
 )
-from tiercluster.node.control.failure_detector import LOST
+from tiercluster.node.control.failure_detector import TIMEOUTS_UNTIL_LOST
 from tiercluster.tiermap import NodeState, ReasonCode, ReportUnreachable
 
 
@@ -46,7 +46,7 @@ def test_a_stall_of_either_worker_is_logged_and_counted() -> None:
 def test_a_silent_member_is_called_lost_only_after_a_much_longer_silence() -> None:
     world = World("n2", "n3", "n4")
     world.silent = {"n2"}
-    world.run(LOST * SETTINGS.detector.down_after_s - 0.1)
+    world.run(TIMEOUTS_UNTIL_LOST * SETTINGS.detector.down_after_s - 0.1)
     assert [one.lost for one in world.of(ReportUnreachable)] == [False]
     world.run(0.3)
     assert [one.lost for one in world.of(ReportUnreachable)] == [False, True]

@@ -28,7 +28,7 @@ from tiercluster.node.control.actions import (
     UseVoters,
 )
 from tiercluster.node.control.handovers import HAND_OVER_S
-from tiercluster.node.control.lifecycle import ELECTION_S, SILENT_SHARD_S
+from tiercluster.node.control.lifecycle import MAX_ELECTION_S, SILENT_SHARD_S
 from tiercluster.node.control.quorum import QuorumStatus
 from tiercluster.node.store.progress import Progress
 from tiercluster.tiermap import (
@@ -280,7 +280,7 @@ def test_a_stop_finishes_without_a_quorum() -> None:
     world.tell(LOST)
     world.commits = False
     world.tell(StopRequested())
-    world.run(ELECTION_S + 0.1)
+    world.run(MAX_ELECTION_S + 0.1)
     world.tell(ShardStopped())
     world.run(0.9)
     assert not world.of(Finish)
@@ -367,16 +367,16 @@ def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:
 def test_a_node_that_has_just_joined_hands_over_before_it_is_told_of_the_quorum() -> None:
     world = World(leads=LOST, cold=None)
     world.commits = False
-    world.run(2 * ELECTION_S)
+    world.run(2 * MAX_ELECTION_S)
     world.commits = True
     world.commit(replace(join("n1"), incarnation="t#1"))
     for node in ("n2", "n3"):
         world.commit(join(node))
         world.others.append(node)
     world.tell(StopRequested())
-    world.run(0.5 * ELECTION_S)
+    world.run(0.5 * MAX_ELECTION_S)
     assert not world.of(StopServing)
-    world.run(ELECTION_S)
+    world.run(MAX_ELECTION_S)
     assert world.logged("others_lack_copies") == [{"slots": {}, "quorum": False}]
 
 

@@ -27,7 +27,7 @@ from tiercluster.node.common.messages import (
     ShardStats,
     TierStats,
 )
-from tiercluster.node.control.admin_requests import DECIDE_S, PROBE_S
+from tiercluster.node.control.admin_requests import DECISION_TIMEOUT_S, PROBE_RESULT_TIMEOUT_S
 from tiercluster.tiermap import (
     AdminState,
     Drain,
@@ -199,7 +199,7 @@ def test_a_missing_quorum_is_reported_soon_and_at_once_if_long_known() -> None:
     world = World("n2", "n3")
     world.commits = False
     ask(world, Drain(id="a", by="op", node="n1", tiers=(Tier.HOT,)), 1)
-    world.run(DECIDE_S - 0.1)
+    world.run(DECISION_TIMEOUT_S - 0.1)
     assert not answers(world)
     world.run(0.2)
     text = answers(world)[1]
@@ -287,7 +287,7 @@ def test_each_operator_whose_probe_is_never_answered_gets_a_timeout() -> None:
     world = World()
     for request_id in (1, 2):
         ask_probe(world, request_id)
-    world.run(PROBE_S + 0.1)
+    world.run(PROBE_RESULT_TIMEOUT_S + 0.1)
     assert {t: said["failure"] for t, said in reports(world).items()} == {
         1: "timeout",
         2: "timeout",

@@ -8,7 +8,11 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.node.common.messages import ShardTurn
-from tiercluster.node.control.disk_placement import CALM_S, UNPLACE_AFTER_S, DiskPlacement
+from tiercluster.node.control.disk_placement import (
+    LONG_OUTAGE_S,
+    MIN_HEALTHY_PERIOD_S,
+    DiskPlacement,
+)
 from tiercluster.tiermap import (
     DiskPlaced,
     DiskReadOnly,
@@ -35,7 +39,7 @@ def proposed(
 
 
 def test_a_disk_that_takes_no_writes_leaves_after_a_while() -> None:
-    assert proposed(lambda now: now < 100) == (100 + UNPLACE_AFTER_S, DiskUnplaced)
+    assert proposed(lambda now: now < 100) == (100 + LONG_OUTAGE_S, DiskUnplaced)
 
 
 def test_the_map_is_told_at_once_and_only_once_whether_a_disk_is_read_only() -> None:
@@ -55,7 +59,7 @@ def test_a_disk_that_flaps_leaves_as_soon() -> None:
 
 
 def test_short_outages_far_apart_move_nothing() -> None:
-    assert proposed(lambda now: now % (CALM_S + 20) >= 10) is None
+    assert proposed(lambda now: now % (MIN_HEALTHY_PERIOD_S + 20) >= 10) is None
 
 
 @pytest.mark.parametrize("has_all", [True, False])

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiercluster.node.common.messages import PingReceived, ShardTurn
-from tiercluster.node.control.failure_detector import LEAD_S, FailureDetector
+from tiercluster.node.control.failure_detector import LEASE_MARGIN_S, FailureDetector
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import (
     Command,
@@ -56,7 +56,7 @@ class Run:
     def tick(self, undecided: frozenset[str] = NOBODY) -> tuple[Command, ...]:
         """A tick, then a turn of the shard, which obeys."""
         self.stalled_s = self.detector.tick(self.now, self.map, undecided)
-        self.detector.shard_turned(ShardTurn(self.now, self.detector.withheld))
+        self.detector.record_shard_report(ShardTurn(self.now, self.detector.withheld))
         return tuple(proposal.command for proposal in self.detector.proposals)
 
     def run(self, seconds: float, *heard: str) -> tuple[Command, ...]:
@@ -106,8 +106,8 @@ def test_a_node_that_is_no_grantor_reports_nobody() -> None:
 
 def test_grants_stop_before_the_report() -> None:
     run = Run(a_map(N2))
-    run.run(RULES.down_after_s - 2 * LEAD_S)
-    run.now += 1.5 * LEAD_S
+    run.run(RULES.down_after_s - 2 * LEASE_MARGIN_S)
+    run.now += 1.5 * LEASE_MARGIN_S
     run.detector.ping_received(ping("n9", "n9#1", run.now, False))
     assert run.tick() == ()
     assert run.detector.withheld == {"n2"}
@@ -222,7 +222,7 @@ class Reporter:
         undecided = frozenset({"n2"}) if is_report else NOBODY
         self.detector.tick(now, self.state.map, undecided)
         self.withheld = self.detector.withheld
-        self.detector.shard_turned(ShardTurn(now, self.withheld))
+        self.detector.record_shard_report(ShardTurn(now, self.withheld))
         for proposal in self.detector.proposals:
             if self.pending is None:
                 self.count += 1
@@ -291,7 +291,7 @@ def test_a_stall_of_the_shard_restarts_the_timers() -> None:
     for _ in range(10):  # the shard is stuck, the control worker is not
         run.now += 0.05
         run.detector.tick(run.now, run.map, NOBODY)
-    assert run.detector.shard_turned(ShardTurn(run.now, frozenset({"n2"}))) > RULES.stall_s
+    assert run.detector.record_shard_report(ShardTurn(run.now, frozenset({"n2"}))) > RULES.stall_s
     assert run.run(0.4) == ()
     assert len(run.run(0.2)) == 1
 

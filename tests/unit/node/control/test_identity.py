@@ -12,7 +12,7 @@ from tests.harness.joins import committed
 from tiercluster.cluster.protocol.messages import ClusterInfo
 from tiercluster.node.common.messages import ClusterHeard, ConsensusReport, ShardStopped, Withhold
 from tiercluster.node.control.actions import Finish
-from tiercluster.node.control.identity import WAITING_S, DataFound, Identity, plan_start
+from tiercluster.node.control.identity import WARN_AFTER_S, DataFound, Identity, plan_start
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     NO_STATE,
@@ -96,15 +96,15 @@ def test_a_node_moves_from_etcd_back_to_raft() -> None:
 
 def test_a_node_that_cannot_catch_up_says_what_to_do() -> None:
     identity = Identity(SETTINGS, "t", THREE.map, 0.0)
-    assert identity.tick(THREE.map, False, WAITING_S - 1) == []
-    (line,) = identity.tick(THREE.map, False, WAITING_S)
+    assert identity.tick(THREE.map, False, WARN_AFTER_S - 1) == []
+    (line,) = identity.tick(THREE.map, False, WARN_AFTER_S)
     assert "start a majority of the voters (n1, n2, n3)" in str(line)
-    assert identity.tick(THREE.map, False, WAITING_S + 1) == []
+    assert identity.tick(THREE.map, False, WARN_AFTER_S + 1) == []
 
 
 def test_a_new_node_whose_peers_do_not_answer_says_what_to_do() -> None:
     identity = Identity(FLAGS["peer"], "t", NO_STATE.map, 0.0)
-    assert "start it with --join" in str(identity.tick(NO_STATE.map, False, WAITING_S))
+    assert "start it with --join" in str(identity.tick(NO_STATE.map, False, WARN_AFTER_S))
 
 
 def test_the_old_flags_are_accepted_after_a_crash_during_a_recovery() -> None:

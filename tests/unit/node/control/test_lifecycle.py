@@ -29,8 +29,8 @@ class Process:
         return self._lifecycle.is_stopping
 
     def finish(self) -> Finish:
-        self._lifecycle.hand_over(TierMap(), False, 0.0, 2.0)
-        self._lifecycle.shard_stopped(None, 2.0)
+        self._lifecycle.advance_handover(TierMap(), False, 0.0, 2.0)
+        self._lifecycle.on_shard_stopped(None, 2.0)
         finish = self._lifecycle.finish(2.0)[-1]
         assert isinstance(finish, Finish)
         return finish
@@ -57,9 +57,9 @@ def test_on_etcd_the_last_node_stays_so_that_it_can_be_restored() -> None:
 
 def test_a_node_does_not_join_while_its_shard_is_busy_with_the_index_of_its_disk() -> None:
     lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0)
-    lifecycle.shard_turned(ShardTurn(1.0, frozenset()), 1.0)
+    lifecycle.record_shard_report(ShardTurn(1.0, frozenset()), 1.0)
     assert not lifecycle.proposals(MapState(), True, 9.0, 0)[0]
-    lifecycle.shard_turned(ShardTurn(9.0, frozenset()), 9.0)
+    lifecycle.record_shard_report(ShardTurn(9.0, frozenset()), 9.0)
     assert lifecycle.proposals(MapState(), True, 9.0, 0)[0]
 
 
@@ -85,7 +85,7 @@ def test_a_node_with_a_longer_deadline_for_its_disk_waits_longer_for_it_to_open(
 
 def test_a_node_does_not_join_while_its_disk_has_time_to_read_its_marker() -> None:
     lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0)
-    lifecycle.awaits_cold_until = 100.0
+    lifecycle.wait_for_disk_until = 100.0
     assert not lifecycle.proposals(MapState(), True, 99.0, 0)[0]
     assert lifecycle.proposals(MapState(), True, 101.0, 0)[0]
 

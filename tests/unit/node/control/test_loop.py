@@ -62,7 +62,7 @@ def test_a_slow_raft_worker_is_a_warning_only_after_the_start() -> None:
     quorum = QuorumStatus("token", "", 0.0)
     stalled = Stalled(is_stalled=True)
     assert quorum.handle(stalled, MapState(), 1.0) == [log("info", "waits_for_raft")]
-    assert quorum.barrier_done(quorum.barrier_wanted(2.0), ok=True, now=2.0)
+    assert quorum.on_barrier_done(quorum.next_barrier_id(2.0), ok=True, now=2.0)
     assert quorum.handle(Stalled(is_stalled=False), MapState(), 2.0) == [
         log("info", "raft_resumed")
     ]

@@ -20,7 +20,12 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Subscribe,
 )
-from tiercluster.node.control.map_subscription import PROPOSAL_S, RENEW_S, SILENCE_S, MapSubscriber
+from tiercluster.node.control.map_subscription import (
+    PROPOSAL_TIMEOUT_S,
+    RENEW_INTERVAL_S,
+    UPSTREAM_TIMEOUT_S,
+    MapSubscriber,
+)
 from tiercluster.tiermap import (
     Barrier,
     Event,
@@ -89,7 +94,7 @@ class World:
     def stays(self) -> bool:
         """Whether it still follows the member when its first time with it is over."""
         before = len(self.addresses)
-        self.pass_by(self.connected_at + SILENCE_S + 0.1 - self.now)
+        self.pass_by(self.connected_at + UPSTREAM_TIMEOUT_S + 0.1 - self.now)
         return len(self.addresses) == before
 
     def propose(self, frame: bytes) -> int | None:
@@ -147,7 +152,7 @@ def test_a_subscriber_tries_every_address_of_its_seed() -> None:
     """The first of them may be this node itself, which has no map yet."""
     world = World(TierMap(), "cluster:7701")
     for _ in range(2):
-        world.pass_by(SILENCE_S + 0.1)
+        world.pass_by(UPSTREAM_TIMEOUT_S + 0.1)
     assert world.addresses == [member.address for member in MEMBERS]
 
 
@@ -208,10 +213,10 @@ def test_only_a_gap_in_the_versions_renews_the_subscription_at_once(
     world: World, base: int, asks_again: bool
 ) -> None:
     world.receive_map(OURS)
-    world.subscriber.link_checked(True, True, world.now)
+    world.subscriber.renew_if_due(True, True, world.now)
     change = diff(replace(OURS, version=base), replace(OURS, version=base + 1))
     world.receive(Kind.MAP_PUSH, MapUpdate(base, encode_delta(change)))
-    world.subscriber.link_checked(True, False, world.now + RENEW_S / 2)
+    world.subscriber.renew_if_due(True, False, world.now + RENEW_INTERVAL_S / 2)
     assert sum(isinstance(fields, Subscribe) for _, fields in world.sent) == 1 + asks_again
 
 
@@ -220,7 +225,7 @@ def test_a_proposal_is_not_repeated_while_the_member_has_it(world: World) -> Non
     assert world.proposes()
     assert not world.proposes()
     world.receive_status(quorum=True, voting=True)
-    world.pass_by(PROPOSAL_S + 0.1)
+    world.pass_by(PROPOSAL_TIMEOUT_S + 0.1)
     assert world.proposes()
 
 
@@ -235,7 +240,7 @@ def test_a_subscriber_is_superseded_when_most_voters_are_of_another_cluster(base
         for _ in range(2):
             world.receive(Kind.SUBSCRIBE, update)
         assert world.delivered == 2 * delivered
-        world.pass_by(SILENCE_S + 0.1)
+        world.pass_by(UPSTREAM_TIMEOUT_S + 0.1)
     assert world.foreign == world.addresses[:2]
 
 
@@ -243,7 +248,7 @@ def test_a_cluster_with_another_name_supersedes_nobody() -> None:
     world = World(replace(OURS, members=tuple(replace(one, raft="r:1") for one in MEMBERS)))
     for _ in range(2):
         world.receive_map(replace(FOREIGN, cluster="another"))
-        world.pass_by(SILENCE_S + 0.1)
+        world.pass_by(UPSTREAM_TIMEOUT_S + 0.1)
     assert world.foreign == world.addresses[:2]
     assert not any(isinstance(event, Superseded) for event in world.delivered)
 

@@ -9,17 +9,19 @@ import pytest
 from tests.unit.node.control.coordinator_world import LEADS, SETTINGS
 from tiercluster.node.control.actions import SubscribeToFeed
 from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.control.quorum import BARRIER_AGAIN_S, QuorumStatus
+from tiercluster.node.control.quorum import BARRIER_TIMEOUT_S, QuorumStatus
 from tiercluster.tiermap import MapState
 from tiercluster.tiermap.raft import LeaderStatus, RaftCounters, Sick
 
 
 def test_a_barrier_is_asked_for_at_intervals_until_one_succeeds() -> None:
     status = QuorumStatus("t", "", 0.0, "")
-    assert status.barrier_wanted(0.0)
-    assert not status.barrier_wanted(BARRIER_AGAIN_S / 2)
-    assert status.barrier_done(status.barrier_wanted(BARRIER_AGAIN_S), True, BARRIER_AGAIN_S)
-    assert not status.barrier_wanted(100.0)
+    assert status.next_barrier_id(0.0)
+    assert not status.next_barrier_id(BARRIER_TIMEOUT_S / 2)
+    assert status.on_barrier_done(
+        status.next_barrier_id(BARRIER_TIMEOUT_S), True, BARRIER_TIMEOUT_S
+    )
+    assert not status.next_barrier_id(100.0)
 
 
 def test_a_sick_raft_worker_reports_no_first_hand_quorum() -> None:
@@ -48,7 +50,7 @@ def test_a_committed_barrier_tells_a_non_voter_that_there_is_a_quorum(
     ok: bool, lost_s: float
 ) -> None:
     status = QuorumStatus("t", "seed:7701", 0.0)
-    status.barrier_done(status.barrier_wanted(8.0), ok, 8.0)
+    status.on_barrier_done(status.next_barrier_id(8.0), ok, 8.0)
     assert (status.quorum_lost_s(10.0), status.report(0).quorum) == (lost_s, ok)
     status.handle(LeaderStatus(None, False, False, 0), MapState(), 10.0)
     assert not status.has_quorum
@@ -56,5 +58,5 @@ def test_a_committed_barrier_tells_a_non_voter_that_there_is_a_quorum(
 
 def test_a_voter_counts_the_time_without_a_quorum_from_its_last_commit() -> None:
     status = QuorumStatus("t", "", 0.0)
-    status.barrier_done(status.barrier_wanted(8.0), True, 8.0)
+    status.on_barrier_done(status.next_barrier_id(8.0), True, 8.0)
     assert status.quorum_lost_s(10.0) == 2.0

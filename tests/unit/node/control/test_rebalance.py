@@ -9,7 +9,7 @@ import pytest
 from tests.unit.node.control.coordinator_world import World
 from tiercluster.node.common.messages import PingReceived
 from tiercluster.node.control.actions import StopRequested
-from tiercluster.node.control.lifecycle import ELECTION_S
+from tiercluster.node.control.lifecycle import MAX_ELECTION_S
 from tiercluster.node.control.rebalance import Rebalancer
 from tiercluster.tiermap import HandedOver, MapState, Member, TierMap
 from tiercluster.tiermap.raft import Applied
@@ -21,7 +21,7 @@ def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], mov
     members = Member("n1", "a:1"), Member("n2", "b:1"), new
     rebalancer = Rebalancer("n1")
     for member in members:
-        rebalancer.note(member.id, member.incarnation, 9, is_fully_synced=True)
+        rebalancer.record_sync_state(member.id, member.incarnation, 9, is_fully_synced=True)
     tier_map = TierMap("c", 9, 9, members, old_ring=(("n1", 1.0, 0, 0), ("n2", 1.0, 0, 0)))
     assert bool(rebalancer.proposals(tier_map)) is moves
 
@@ -49,7 +49,7 @@ def test_a_stopping_node_hands_over_once_all_others_are_fully_synced(
     world.tell(Applied(MapState(tier_map)))
     said = PingReceived("n2", "i", world.now, 9, tier_map.digest, leaving=False, fully_synced=True)
     world.tell(StopRequested())
-    until = world.now + ELECTION_S + 0.1  # its NodeStopping is not committed
+    until = world.now + MAX_ELECTION_S + 0.1  # its NodeStopping is not committed
     while world.now < until:
         world.now += 0.1
         for node in ("n2", "n3"):
@@ -68,6 +68,8 @@ def test_an_unplaced_member_is_waited_for_only_if_no_other_is_left(
     members = [Member(node, "b:1", unplaced_in=5 if node == "n2" else 0) for node in others]
     rebalancer = Rebalancer("n1")
     for member in members:
-        rebalancer.note(member.id, member.incarnation, 9, is_fully_synced=member.is_placed)
+        rebalancer.record_sync_state(
+            member.id, member.incarnation, 9, is_fully_synced=member.is_placed
+        )
     tier_map = TierMap("c", 9, 9, (stopping, *members))
     assert bool(rebalancer.hand_over_proposals(tier_map, is_stopping=True)) is hands_over

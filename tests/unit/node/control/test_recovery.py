@@ -15,8 +15,8 @@ from tiercluster.node.common.messages import (
     Withhold,
 )
 from tiercluster.node.control.actions import LeaveFeed, SubscribeToFeed, UseVoters
-from tiercluster.node.control.coordinator import REST_S
-from tiercluster.node.control.quorum import ALONE_S, MEND_S
+from tiercluster.node.control.coordinator import SKIP_CHECKS_S
+from tiercluster.node.control.quorum import LONG_QUORUM_LOSS_S, VOTER_MISMATCH_GRACE_S
 from tiercluster.tiermap import RecoverVoters, ResolveSplitBrain, apply
 from tiercluster.tiermap.raft import Applied, RaftCounters
 
@@ -31,9 +31,9 @@ def recovery(world: World, node: str) -> RecoverVoters:
 @pytest.mark.parametrize(
     ("node", "lost_s", "status"),
     [
-        ("n1", ALONE_S + 0.1, Status.OK),
-        ("n1", ALONE_S - 0.1, Status.REFUSED),
-        ("n2", ALONE_S + 0.1, Status.REFUSED),
+        ("n1", LONG_QUORUM_LOSS_S + 0.1, Status.OK),
+        ("n1", LONG_QUORUM_LOSS_S - 0.1, Status.REFUSED),
+        ("n2", LONG_QUORUM_LOSS_S + 0.1, Status.REFUSED),
     ],
 )
 def test_a_node_makes_itself_the_only_voter_once_its_quorum_is_long_gone(
@@ -87,10 +87,10 @@ def test_a_raft_worker_that_goes_on_counting_other_voters_than_the_map_is_report
     world.commit(recovery(world, "n1"))
     group = world.state.map.voters_since
     world.tell(RaftCounters(group=group - behind, voters=voters))
-    world.run(MEND_S - 0.5)
+    world.run(VOTER_MISMATCH_GRACE_S - 0.5)
     assert not world.of(ConsensusReport)[-1].other_voters
-    world.run(1 + REST_S)
+    world.run(1 + SKIP_CHECKS_S)
     assert world.of(ConsensusReport)[-1].other_voters.startswith(", ".join(voters))
     world.tell(RaftCounters(group=group, voters=("n1",)))
-    world.run(REST_S + 0.5)
+    world.run(SKIP_CHECKS_S + 0.5)
     assert not world.of(ConsensusReport)[-1].other_voters

@@ -9,7 +9,7 @@ from tests.unit.node.control.coordinator_world import WALL, World, vote_out
 from tiercluster.node.common.messages import ShardStopped
 from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
 from tiercluster.node.control.lifecycle import (
-    LATELY_S,
+    FAILURE_WINDOW_S,
     READY_TIMEOUT_S,
     failures_of,
     rejoin_delay_s,
@@ -54,7 +54,7 @@ def test_the_rejoin_wait_counts_from_the_last_loss(ago_s: float, wait_s: float) 
         event(change="UP LEFT"),
         event(change="DOWN UP"),
         event(node="n2"),
-        event(LATELY_S),
+        event(FAILURE_WINDOW_S),
         event(-3600.0),
     ],
 )

@@ -35,12 +35,13 @@ def test_among_many_it_waits_for_the_map_to_rest_but_not_for_ever(
     damper = ReplicaDamper()
     maps = ((step / 4, map_of(others, min(step, 4 * maps_until_s))) for step in range(400))
     assert (
-        next(now for now, new in maps if damper.due(WANTED, new, timeout_multiplier, now)) == due_s
+        next(now for now, new in maps if damper.select_due(WANTED, new, timeout_multiplier, now))
+        == due_s
     )
 
 
 def test_a_replica_that_caught_up_in_between_is_given_the_whole_time_again() -> None:
     damper, many = ReplicaDamper(), map_of(MAX_SMALL_CLUSTER_PEERS + 1)
-    assert not damper.due(WANTED, many, 1, 0.0)
-    assert not damper.due([], many, 1, 0.25)
-    assert not damper.due(WANTED, many, 1, 60.0)
+    assert not damper.select_due(WANTED, many, 1, 0.0)
+    assert not damper.select_due([], many, 1, 0.25)
+    assert not damper.select_due(WANTED, many, 1, 60.0)

@@ -9,11 +9,11 @@ import pytest
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.control.replica_health import (
     BACKFILL_TIMEOUT_S,
-    CALM_S,
+    BACKOFF_RESET_S,
     IN_SYNC_AFTER_S,
     MAX_IN_SYNC_AFTER_S,
-    REPORTS_DUE_S,
-    SPARED_S,
+    REPORT_DELAY_S,
+    SILENCE_GRACE_S,
     ReplicaHealth,
 )
 from tiercluster.tiermap import (
@@ -48,9 +48,9 @@ def wanted(
 
 def test_a_backfilling_node_serves_once_it_is_fully_synced() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3)
-    health.shard_turned(turn(1.0))
+    health.record_shard_report(turn(1.0))
     assert wanted(health, tier_map, 1.0) == []
-    health.shard_turned(turn(2.0, fully_synced=True))
+    health.record_shard_report(turn(2.0, fully_synced=True))
     [backfilled] = wanted(health, tier_map, 2.0)
     assert isinstance(backfilled, NodeBackfilled)
     assert (backfilled.node, backfilled.incarnation, backfilled.evidence) == (
@@ -63,22 +63,22 @@ def test_a_backfilling_node_serves_once_it_is_fully_synced() -> None:
 
 def test_a_node_has_caught_up_only_once_it_is_fully_synced_however_long_that_takes() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(replace(N1, catching_up=("n2",)), N2, N3)
-    health.shard_turned(turn(1.0))
+    health.record_shard_report(turn(1.0))
     assert wanted(health, tier_map, 1.0) == wanted(health, tier_map, 2 * BACKFILL_TIMEOUT_S) == []
-    health.shard_turned(turn(2 * BACKFILL_TIMEOUT_S, fully_synced=True))
+    health.record_shard_report(turn(2 * BACKFILL_TIMEOUT_S, fully_synced=True))
     [backfilled] = wanted(health, tier_map, 2 * BACKFILL_TIMEOUT_S)
     assert isinstance(backfilled, NodeBackfilled)
 
 
 def test_a_node_that_holds_no_slots_does_not_say_that_it_has_caught_up() -> None:
     health, drained = ReplicaHealth("n1"), replace(N1, catching_up=("n2",), handed_over=True)
-    health.shard_turned(turn(1.0, fully_synced=True))
+    health.record_shard_report(turn(1.0, fully_synced=True))
     assert wanted(health, map_of(drained, N2, N3), 1.0) == []
 
 
 def test_a_node_that_cannot_be_backfilled_serves_after_a_timeout() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3)
-    health.shard_turned(turn(10.0))
+    health.record_shard_report(turn(10.0))
     assert wanted(health, tier_map, 10.0) == []
     assert wanted(health, tier_map, 10.0 + BACKFILL_TIMEOUT_S) == []
     [backfilled] = wanted(health, tier_map, 10.1 + BACKFILL_TIMEOUT_S)
@@ -88,7 +88,7 @@ def test_a_node_that_cannot_be_backfilled_serves_after_a_timeout() -> None:
 
 def test_without_replicas_a_node_backfills_for_as_long_as_it_takes() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3, replicas=1)
-    health.shard_turned(turn(10.0))
+    health.record_shard_report(turn(10.0))
     assert wanted(health, tier_map, 10.0) == wanted(health, tier_map, 2 * BACKFILL_TIMEOUT_S) == []
 
 
@@ -101,24 +101,24 @@ def test_the_backfill_timeout_restarts_with_each_incarnation() -> None:
 
 def test_a_node_that_lacks_entries_waits_before_it_gives_up_a_replica() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
-    for now, count in (1.0, 0), (0.9 + SPARED_S, 0), (1.0 + SPARED_S, 1):
-        health.shard_turned(turn(now, "n2", fully_synced=False))
+    for now, count in (1.0, 0), (0.9 + SILENCE_GRACE_S, 0), (1.0 + SILENCE_GRACE_S, 1):
+        health.record_shard_report(turn(now, "n2", fully_synced=False))
         assert len(wanted(health, tier_map, now)) == count
 
 
 def test_the_wait_of_an_incomplete_owner_begins_when_the_quorum_is_back() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
-    health.shard_turned(turn(1.0, "n2", fully_synced=False))
-    health.without_quorum(9.0)
-    assert wanted(health, tier_map, 8.9 + SPARED_S) == []
-    assert len(wanted(health, tier_map, 9.0 + SPARED_S)) == 1
+    health.record_shard_report(turn(1.0, "n2", fully_synced=False))
+    health.record_missing_quorum(9.0)
+    assert wanted(health, tier_map, 8.9 + SILENCE_GRACE_S) == []
+    assert len(wanted(health, tier_map, 9.0 + SILENCE_GRACE_S)) == 1
 
 
 def test_a_silent_replica_is_marked_out_of_sync_and_taken_back_after_a_while_without_silence() -> (
     None
 ):
     health = ReplicaHealth("n1")
-    health.shard_turned(turn(5.0, "n2"))
+    health.record_shard_report(turn(5.0, "n2"))
     [out_of_sync] = wanted(health, map_of(N1, N2, N3), 5.0)
     assert isinstance(out_of_sync, ReplicaOutOfSync)
     assert (
@@ -133,20 +133,20 @@ def test_a_silent_replica_is_marked_out_of_sync_and_taken_back_after_a_while_wit
         "i1",
     )
     assert wanted(health, map_of(N1, OUT_OF_SYNC, N3), 5.1) == []
-    health.shard_turned(turn(6.0))
+    health.record_shard_report(turn(6.0))
     assert wanted(health, map_of(N1, OUT_OF_SYNC, N3), 5.0 + IN_SYNC_AFTER_S) == []
     [in_sync] = wanted(health, map_of(N1, OUT_OF_SYNC, N3), 5.1 + IN_SYNC_AFTER_S)
     assert isinstance(in_sync, ReplicaInSync)
-    health.shard_turned(turn(6.2, "n2"))
+    health.record_shard_report(turn(6.2, "n2"))
     assert wanted(health, map_of(N1, OUT_OF_SYNC, N3), 6.2) == []
     assert wanted(health, map_of(N1, N2, N3), 6.3) != []
 
 
 def quiet_until_in_sync(health: ReplicaHealth, at: float) -> float:
     """Seconds from the last silence, at ``at``, until n2 is proposed as together again."""
-    health.shard_turned(turn(at, "n2"))
+    health.record_shard_report(turn(at, "n2"))
     wanted(health, map_of(N1, N2, N3), at)
-    health.shard_turned(turn(at + 0.01))
+    health.record_shard_report(turn(at + 0.01))
     waits = [0.25 * i for i in range(1, 400)]
     found = next(w for w in waits if wanted(health, map_of(N1, OUT_OF_SYNC, N3), at + w))
     wanted(health, map_of(N1, N2, N3), at + found)
@@ -159,13 +159,13 @@ def test_a_flapping_peer_is_taken_back_later_each_time_until_it_has_been_calm() 
         waits.append(quiet_until_in_sync(health, at) - 0.25)
         at += 100.0
     assert waits == [IN_SYNC_AFTER_S * 2**i for i in range(6)] + [MAX_IN_SYNC_AFTER_S] * 2
-    wanted(health, map_of(N1, N2, N3), at + CALM_S)
-    assert quiet_until_in_sync(health, at + CALM_S) - 0.25 == IN_SYNC_AFTER_S
+    wanted(health, map_of(N1, N2, N3), at + BACKOFF_RESET_S)
+    assert quiet_until_in_sync(health, at + BACKOFF_RESET_S) - 0.25 == IN_SYNC_AFTER_S
 
 
 def test_members_that_are_down_or_out_of_sync_with_other_owners_get_no_proposal() -> None:
     health = ReplicaHealth("n1")
-    health.shard_turned(turn(5.0, "n2"))
+    health.record_shard_report(turn(5.0, "n2"))
     assert wanted(health, map_of(N1, replace(N2, state=NodeState.DOWN), N3), 5.0) == []
     assert wanted(health, map_of(N1, N2, replace(N3, out_of_sync=("n2",))), 9.0) != []
     other = replace(N3, out_of_sync=("n2",))
@@ -174,7 +174,7 @@ def test_members_that_are_down_or_out_of_sync_with_other_owners_get_no_proposal(
 
 def test_nothing_is_proposed_for_another_incarnation() -> None:
     health = ReplicaHealth("n1")
-    health.shard_turned(turn(5.0, "n2", fully_synced=True))
+    health.record_shard_report(turn(5.0, "n2", fully_synced=True))
     assert wanted(health, map_of(BACKFILLING, N2, N3), 5.0, "i1b") == []
     assert wanted(health, map_of(N2, N3), 5.0) == []
 
@@ -183,44 +183,44 @@ def test_nothing_is_proposed_for_another_incarnation() -> None:
 def test_a_node_that_is_cut_off_keeps_its_replicas(me: Member) -> None:
     """It may reach etcd or the leader without its peers, and they may still vote it out."""
     health, tier_map = ReplicaHealth("n1"), map_of(me, N2, N3)
-    health.shard_turned(turn(1.0, "n2", "n3"))
+    health.record_shard_report(turn(1.0, "n2", "n3"))
     assert wanted(health, tier_map, 1.0) == []
-    health.shard_turned(turn(2.0, "n2"))
+    health.record_shard_report(turn(2.0, "n2"))
     assert [command.node for command in wanted(health, tier_map, 2.0)] == ["n2"]
 
 
 def test_a_node_that_is_cut_off_keeps_its_replicas_until_they_had_a_quorum_to_report_it() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
-    health.shard_turned(turn(1.0, "n2", "n3"))
-    health.without_quorum(9.0)
-    assert wanted(health, tier_map, 8.9 + REPORTS_DUE_S) == []
-    assert len(wanted(health, tier_map, 9.0 + REPORTS_DUE_S)) == 2
+    health.record_shard_report(turn(1.0, "n2", "n3"))
+    health.record_missing_quorum(9.0)
+    assert wanted(health, tier_map, 8.9 + REPORT_DELAY_S) == []
+    assert len(wanted(health, tier_map, 9.0 + REPORT_DELAY_S)) == 2
 
 
 def test_a_node_that_nobody_reports_replaces_all_replicas_that_confirm_nothing() -> None:
     health = ReplicaHealth("n1")
-    health.shard_turned(turn(1.0, "n2", "n3"))
+    health.record_shard_report(turn(1.0, "n2", "n3"))
     assert len(wanted(health, map_of(N1, N2, N3), 1.0)) == 2
 
 
 def test_a_node_without_room_serves_only_if_those_that_serve_lack_nothing() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3)
-    health.shard_turned(replace(turn(10.0), is_full=True))
+    health.record_shard_report(replace(turn(10.0), is_full=True))
     for now in (10.0, 11.0 + BACKFILL_TIMEOUT_S):
-        assert health.proposals(tier_map, "i1", now, others_have_all=False) == []
+        assert health.proposals(tier_map, "i1", now, others_are_synced=False) == []
         assert len(wanted(health, tier_map, now)) == 1
 
 
 def test_without_replicas_a_node_without_room_leaves_its_keys_with_the_others() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3, replicas=1)
-    health.shard_turned(replace(turn(10.0), is_full=True))
+    health.record_shard_report(replace(turn(10.0), is_full=True))
     assert wanted(health, tier_map, 10.0) == []
 
 
 def test_the_timeout_of_a_backfill_counts_from_its_last_progress() -> None:
     health = ReplicaHealth("n1")
     tier_map = map_of(BACKFILLING, N2, N3)
-    health.shard_turned(turn(10.0))
+    health.record_shard_report(turn(10.0))
     assert wanted(health, tier_map, 10.0) == []
     health.note_progress(500.0)
     assert wanted(health, tier_map, 500.0 + BACKFILL_TIMEOUT_S) == []

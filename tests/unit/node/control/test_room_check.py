@@ -8,7 +8,7 @@ import pytest
 
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.node.control.actions import AskStatuses, StatusesHeard
-from tiercluster.node.control.room_check import MAX_ASKED, RoomCheck, RoomStage
+from tiercluster.node.control.room_check import MAX_SAMPLED_MACHINES, RoomCheck, RoomStage
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import MIN_WEIGHT, MapState, Member, NodeJoined, TierMap
 
@@ -66,7 +66,7 @@ def test_an_unchanged_member_or_its_new_shard_is_not_checked(node: str) -> None:
 
 
 def test_only_the_heaviest_members_are_asked() -> None:
-    members = tuple(Member(f"m{n}", "a:1", weight=1 + n) for n in range(MAX_ASKED + 1))
+    members = tuple(Member(f"m{n}", "a:1", weight=1 + n) for n in range(MAX_SAMPLED_MACHINES + 1))
     asked = RoomCheck(SETTINGS, RoomStage.DUE).begin(TierMap(members=members))
     assert asked == [AskStatuses(members[:0:-1])]
 

@@ -18,10 +18,10 @@ from tiercluster.node.common.messages import (
     StoreClosed,
     TierStats,
 )
-from tiercluster.node.common.proposals import AGAIN_S
+from tiercluster.node.common.proposals import RESEND_INTERVAL_S
 from tiercluster.node.control.actions import Finish, StopRequested
-from tiercluster.node.control.lifecycle import ELECTION_S, GATHER_S
-from tiercluster.node.failover.tier_failover import OPEN_STATS
+from tiercluster.node.control.lifecycle import MAX_ELECTION_S, OTHER_STOPS_WAIT_S
+from tiercluster.node.failover.tier_failover import MAX_UNEXPLAINED_REPORTS
 from tiercluster.tiermap import (
     AdminState,
     AwaitDisks,
@@ -192,7 +192,7 @@ def saving() -> World:
 def test_a_node_keeps_its_vote_until_the_others_have_saved() -> None:
     world = saving()
     assert world.logged("entries_not_saved")[0]["entries"] == 1
-    world.run(2 * ELECTION_S)
+    world.run(2 * MAX_ELECTION_S)
     assert not world.of(Dismiss)
     for node in ("n2", "n3"):
         world.commit(command(NodeSaved, node, entries=1, lost=0))
@@ -209,7 +209,7 @@ def test_a_node_that_would_be_restarted_stays_until_its_signal(
     world = World()
     world.commit(command(StopCluster))
     world.tell(StoreClosed(7, 0))
-    world.run(2 * ELECTION_S)
+    world.run(2 * MAX_ELECTION_S)
     assert (world.state.map.why_stopped, world.of(Dismiss)) == ("the cluster is stopped", [])
     world.tell(StopRequested())
     assert world.of(Dismiss)
@@ -218,7 +218,7 @@ def test_a_node_that_would_be_restarted_stays_until_its_signal(
 def test_a_node_does_not_wait_for_ever_for_members_that_died_in_the_stop() -> None:
     world = saving()
     world.silent, world.commits = {"n2", "n3"}, False
-    world.run(ELECTION_S + 1.0)
+    world.run(MAX_ELECTION_S + 1.0)
     assert world.of(Dismiss)
 
 
@@ -244,9 +244,9 @@ def test_a_member_waits_until_another_of_its_machine_could_repeat_a_lost_announc
         world.commit(command(NodeBackfilled, node, known=world.state.map.version))
     world.commit(command(Rebalanced, known=world.state.map.version))
     world.tell(StopRequested())
-    world.run(AGAIN_S + 0.2)
+    world.run(RESEND_INTERVAL_S + 0.2)
     assert bool(world.of(HandedOver)) is not waits
-    world.run(GATHER_S)
+    world.run(OTHER_STOPS_WAIT_S)
     assert world.of(HandedOver)
 
 
@@ -465,7 +465,7 @@ def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_join() -> None:
     world = restarted_with_ledger()
     world.trip()
     world.run(3.0)
-    for _ in range(OPEN_STATS):
+    for _ in range(MAX_UNEXPLAINED_REPORTS):
         world.tell(ShardStats((TierStats(0, 0, 1, 0, 0),) * 3, (), ("closed", "closed", "open")))
     world.answer_probes(10)
     assert [one.keep for one in world.of(TierRecovered)] == [True]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tiercluster.node.common.messages import PingReceived
-from tiercluster.node.control.failure_detector import STUCK_S
+from tiercluster.node.control.failure_detector import MAX_MAP_LAG_S
 from tiercluster.tiermap import Drain, ReportReachable, ReportUnreachable, Tier
 
 from .coordinator_world import LOST, World
@@ -18,7 +18,7 @@ def with_n2_stuck() -> World:
 
 def test_a_member_that_stays_at_its_map_is_reported_until_it_follows_again() -> None:
     world = with_n2_stuck()
-    world.run(STUCK_S)
+    world.run(MAX_MAP_LAG_S)
     assert not world.withheld
     world.run(0.7)
     assert [report.node for report in world.of(ReportUnreachable)] == ["n2"]
@@ -30,7 +30,7 @@ def test_a_member_that_stays_at_its_map_is_reported_until_it_follows_again() -> 
 
 def test_a_stuck_member_is_not_reported_while_a_grant_to_it_lasts() -> None:
     world = with_n2_stuck()
-    world.run(STUCK_S + 0.2)
+    world.run(MAX_MAP_LAG_S + 0.2)
     version = world.stuck["n2"].version
     world.tell(PingReceived("n2", "n2-t#1", world.now, version, "", False, False, world.now + 2))
     world.run(2)
@@ -42,15 +42,15 @@ def test_a_stuck_member_is_not_reported_while_a_grant_to_it_lasts() -> None:
 def test_a_member_that_is_always_late_but_goes_on_is_not_reported() -> None:
     world = with_n2_stuck()
     for tier in (Tier.HOT, Tier.COLD):
-        world.run(STUCK_S - 1)
+        world.run(MAX_MAP_LAG_S - 1)
         world.stuck["n2"] = world.state.map
         world.commit(Drain(id=tier, by="operator", node="n1", tiers=(tier,), force=True))
-    world.run(STUCK_S - 1)
+    world.run(MAX_MAP_LAG_S - 1)
     assert not world.of(ReportUnreachable)
 
 
 def test_a_stuck_member_still_gets_grants_without_a_quorum() -> None:
     world = with_n2_stuck()
     world.tell(LOST)
-    world.run(2 * STUCK_S)
+    world.run(2 * MAX_MAP_LAG_S)
     assert not world.withheld

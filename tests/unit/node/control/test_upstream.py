@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tiercluster.node.control.map_subscription import SILENCE_S, Upstream
+from tiercluster.node.control.map_subscription import UPSTREAM_TIMEOUT_S, Upstream
 from tiercluster.tiermap import Member, TierMap
 
 MAP = TierMap(
@@ -19,7 +19,7 @@ SEEDS = ("another-name-of-n1:1",)
 def following_n1(node: str = "n100") -> Upstream:
     upstream = Upstream(node)
     assert upstream.choose(MAP, SEEDS, 0.0) == SEEDS[0]
-    upstream.confirmed("n1", 0.0)
+    upstream.record_quorum("n1", 0.0)
     return upstream
 
 
@@ -44,20 +44,20 @@ def test_voters_are_tried_in_every_round_and_the_others_in_turn() -> None:
 
 def test_a_lost_connection_is_left_at_once_and_a_new_one_is_given_time() -> None:
     upstream = following_n1()
-    upstream.disconnected()
+    upstream.record_disconnect()
     assert upstream.leave_at < 0
     upstream.choose(MAP, SEEDS, 1.0)
-    upstream.disconnected()
-    assert upstream.leave_at == 1.0 + SILENCE_S
+    upstream.record_disconnect()
+    assert upstream.leave_at == 1.0 + UPSTREAM_TIMEOUT_S
 
 
 def test_a_node_that_suspects_everybody_leaves_only_the_first() -> None:
     upstream = following_n1()
     upstream.suspected("n2", 1.0)
-    assert upstream.leave_at == SILENCE_S
+    assert upstream.leave_at == UPSTREAM_TIMEOUT_S
     upstream.suspected("n1", 1.0)
     assert upstream.leave_at < 0
     upstream.choose(MAP, SEEDS, 1.0)
     for member in MAP.members:
         upstream.suspected(member.id, 1.1)
-    assert upstream.leave_at == 1.0 + SILENCE_S
+    assert upstream.leave_at == 1.0 + UPSTREAM_TIMEOUT_S

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.common.failures import COUNTS, FailureKind
+from tiercluster.node.common.failures import COUNTED_KINDS, FailureKind
 from tiercluster.node.failover.breaker import BUCKETS, Breaker, BreakerState
 from tiercluster.node.settings import MiB, TierSettings
 
@@ -113,7 +113,7 @@ def test_successes_older_than_the_window_do_not_hide_an_outage() -> None:
     assert [breaker.record_failure(11.0, IO) for _ in range(5)][-1]
 
 
-@pytest.mark.parametrize("kind", sorted(set(FailureKind) - COUNTS))
+@pytest.mark.parametrize("kind", sorted(set(FailureKind) - COUNTED_KINDS))
 def test_overload_never_trips(kind: FailureKind) -> None:
     breaker = Breaker(RULES)
     assert not any(breaker.record_failure(0.0, kind) for _ in range(1000))

@@ -26,24 +26,24 @@ def cold(**local: object) -> LocalTier:
 def test_the_shard_ends_a_trip_by_the_same_rule_as_the_control_plane(
     maps: list[dict[str, object]], is_back: bool
 ) -> None:
-    tier = cold(tripped_in=RECORD)
+    tier = cold(record_at_trip=RECORD)
     for changes in maps:
-        tier.use(replace(RECORD, **changes), 1.0)
+        tier.apply_record(replace(RECORD, **changes), 1.0)
     assert tier.is_usable is is_back
 
 
 @pytest.mark.parametrize("admin", AdminState)
 def test_a_tier_is_draining_while_the_map_says_so_and_it_can_be_read(admin: AdminState) -> None:
-    for tier in (cold(), cold(tripped_in=RECORD)):
-        tier.use(replace(RECORD, admin=admin), 1.0)
-        assert tier.is_draining is (admin is AdminState.DRAINING and not tier.tripped_in)
+    for tier in (cold(), cold(record_at_trip=RECORD)):
+        tier.apply_record(replace(RECORD, admin=admin), 1.0)
+        assert tier.is_draining is (admin is AdminState.DRAINING and not tier.record_at_trip)
 
 
 def test_a_tier_whose_drain_has_ended_stays_closed_until_its_next_generation() -> None:
-    tier = cold(closed_generation=RECORD.generation)
-    tier.use(RECORD, 1.0)
+    tier = cold(drained_generation=RECORD.generation)
+    tier.apply_record(RECORD, 1.0)
     assert not tier.is_readable
-    tier.use(replace(RECORD, generation=RECORD.generation + 1), 2.0)
+    tier.apply_record(replace(RECORD, generation=RECORD.generation + 1), 2.0)
     assert tier.is_readable
 
 
@@ -52,7 +52,7 @@ def test_a_failure_that_does_not_count_calls_off_no_probe() -> None:
     harmless = next(one for kind in FailureKind if not (one := Failure(kind, "")).counts)
     for failure in (Failure(FailureKind.IO_ERROR, ""), harmless):
         health.failed(0, failure, 1.0)
-    assert health.tiers[0].is_doubted
+    assert health.tiers[0].needs_probe
 
 
 @pytest.mark.parametrize("admin", AdminState)
@@ -61,5 +61,5 @@ def test_a_drain_that_has_ended_here_is_called_off_if_the_map_has_the_tier_in(
 ) -> None:
     health = alone().shard.tier_health
     health.close(0)
-    health.tiers[0].use(replace(health.tiers[0].record, admin=admin), 1.0)
+    health.tiers[0].apply_record(replace(health.tiers[0].record, admin=admin), 1.0)
     assert health.is_called_off(0) is (admin is AdminState.IN)

@@ -58,7 +58,7 @@ class World:
                 self.probes.append(self.now)
                 if self.answers:
                     failure = None if self.disk_works else "EIO"
-                    self.prober.probed(tier, failure, self.now, 0.5)
+                    self.prober.record_probe_result(tier, failure, self.now, 0.5)
             case ProposeRecovering():
                 self.change(health=Health.RECOVERING, evidence=(("probe", "ok"),))
             case ProposeRecovered():
@@ -108,7 +108,7 @@ def test_a_failed_request_during_the_probes_makes_the_tier_start_over() -> None:
         world.run(TICK)
 
     tripped_at = world.now
-    world.prober.tripped(Tier.COLD, tripped_at)
+    world.prober.on_breaker_opened(Tier.COLD, tripped_at)
     world.run(10)
     (recovered_at,) = world.recovered
     assert recovered_at >= tripped_at + RULES.hold_down_s + RULES.stable_s
@@ -141,12 +141,12 @@ def test_time_alone_does_not_shrink_the_hold_down_but_successful_reads_do() -> N
         world.run(30)
     assert world.prober.hold_down_s(Tier.COLD) == 4.0
     for _ in range(60):
-        world.prober.traffic(Tier.COLD, world.hits, world.now)
+        world.prober.record_hits(Tier.COLD, world.hits, world.now)
         world.run(10)
     assert world.prober.hold_down_s(Tier.COLD) == 4.0
     for _ in range(60):
         world.hits += 10
-        world.prober.traffic(Tier.COLD, world.hits, world.now)
+        world.prober.record_hits(Tier.COLD, world.hits, world.now)
         world.run(1)
     assert world.prober.hold_down_s(Tier.COLD) == 1.0
 
@@ -203,7 +203,7 @@ def test_a_suspect_tier_that_trips_is_held_down_from_then_on(suspect_s: float) -
     world.change(suspect=True)
     world.run(suspect_s)
     world.is_tripped, tripped_at = True, world.now
-    world.prober.tripped(Tier.COLD, tripped_at)
+    world.prober.on_breaker_opened(Tier.COLD, tripped_at)
     world.run(20)
     assert world.recovered[0] >= tripped_at + RULES.hold_down_s + RULES.stable_s - 1e-9
 
@@ -268,7 +268,7 @@ def test_an_unexpected_probe_result_is_ignored() -> None:
     world.run(1.1)
     assert world.phase is Phase.PROBING
     for _ in range(10):
-        world.prober.probed(Tier.COLD, None, world.now, 0.5)
+        world.prober.record_probe_result(Tier.COLD, None, world.now, 0.5)
     world.run(0.9)
     assert not world.recovered
 
@@ -279,7 +279,7 @@ def test_a_denied_probe_is_repeated_when_the_breaker_is_half_open_and_is_no_rela
     world.fail()
     world.run(1.05)
     assert len(world.probes) == 1
-    world.prober.denied(Tier.COLD, 0.7, world.now)
+    world.prober.postpone_probe(Tier.COLD, 0.7, world.now)
     world.answers = True
     world.run(0.65)
     assert len(world.probes) == 1
@@ -297,7 +297,7 @@ def test_successes_before_a_denied_probe_do_not_count() -> None:
     assert len(world.probes) == 2
     world.answers = False
     world.run(0.5)
-    world.prober.denied(Tier.COLD, 0.2, world.now)
+    world.prober.postpone_probe(Tier.COLD, 0.2, world.now)
     world.answers = True
     again = world.now + 0.2
     world.run(5)

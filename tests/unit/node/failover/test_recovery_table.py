@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiercluster.node.common.failures import COUNTS, FailureKind
+from tiercluster.node.common.failures import COUNTED_KINDS, FailureKind
 from tiercluster.node.failover.recovery_table import (
     RECOVERY,
     SHRINK_LIMIT,
     FailoverAttempt,
     RecoveryContext,
     Strategy,
-    attempt_recovery,
     decide,
+    judge_failover,
     opens_breaker,
     shrunk_capacity,
 )
@@ -66,7 +66,7 @@ def test_no_tier_shrinks_without_end(kind: FailureKind, shrinks: int, has_other:
     assert decide(kind, late) is (S.TIER_FAILOVER if has_other else S.EMERGENCY)
 
 
-@pytest.mark.parametrize("kind", sorted(set(FailureKind) - COUNTS))
+@pytest.mark.parametrize("kind", sorted(set(FailureKind) - COUNTED_KINDS))
 def test_overload_moves_the_operation_but_never_fails_the_tier_over(kind: FailureKind) -> None:
     worn_out = RecoveryContext(is_tripped=True, shrinks=9)
     assert decide(kind, worn_out) is S.TIER_FAILOVER
@@ -114,9 +114,9 @@ def a_map(**changes: object) -> TierMap:
 
 
 def test_a_failover_is_done_only_when_its_down_is_applied() -> None:
-    assert attempt_recovery(ATTEMPT, a_map(), None, 11.0) is None
-    assert attempt_recovery(ATTEMPT, a_map(), OutcomeCode.STALE, 11.0) is None
-    verdict = attempt_recovery(ATTEMPT, a_map(health=Health.DOWN), OutcomeCode.DONE, 11.0)
+    assert judge_failover(ATTEMPT, a_map(), None, 11.0) is None
+    assert judge_failover(ATTEMPT, a_map(), OutcomeCode.STALE, 11.0) is None
+    verdict = judge_failover(ATTEMPT, a_map(health=Health.DOWN), OutcomeCode.DONE, 11.0)
     assert verdict is not None
     assert verdict.ok
 
@@ -134,7 +134,7 @@ def test_a_failover_is_done_only_when_its_down_is_applied() -> None:
 def test_a_failover_that_does_not_complete_is_reported_as_failed(
     tier_map: TierMap, outcome: OutcomeCode | None, now: float, why: str
 ) -> None:
-    verdict = attempt_recovery(ATTEMPT, tier_map, outcome, now)
+    verdict = judge_failover(ATTEMPT, tier_map, outcome, now)
     assert verdict is not None
     assert not verdict.ok
     assert why in verdict.reason
@@ -143,8 +143,8 @@ def test_a_failover_that_does_not_complete_is_reported_as_failed(
 def test_the_last_tier_of_a_cluster_has_no_failover_target() -> None:
     down = tuple(TierRecord(t, Health.DOWN) for t in (Tier.HOT, Tier.WARM))
     alone = TierMap(members=(Member("n1", "a:1", tiers=(*down, TierRecord(Tier.COLD))),))
-    verdict = attempt_recovery(ATTEMPT, alone, None, 10.0)
+    verdict = judge_failover(ATTEMPT, alone, None, 10.0)
     assert verdict is not None
     assert not verdict.ok
     with_n2 = replace(alone, members=(*alone.members, Member("n2", "b:1")))
-    assert attempt_recovery(ATTEMPT, with_n2, None, 10.0) is None
+    assert judge_failover(ATTEMPT, with_n2, None, 10.0) is None

@@ -31,8 +31,8 @@ def with_cold(**changes: object) -> Member:
 
 def tripped() -> TierFailover:
     tiers = TierFailover("n1", SETTINGS.recovery)
-    tiers.use_member(ME, 0.0, 0.5)
-    tiers.tripped(TierTripped(Tier.COLD, 1, FailureKind.IO_ERROR, (), 0.75), 1.0)
+    tiers.sync_with_map(ME, 0.0, 0.5)
+    tiers.on_breaker_opened(TierTripped(Tier.COLD, 1, FailureKind.IO_ERROR, (), 0.75), 1.0)
     return tiers
 
 
@@ -42,21 +42,21 @@ def test_a_trip_is_over_once_the_map_has_brought_the_tier_back(
 ) -> None:
     tiers = tripped()
     for changes in maps:
-        tiers.use_member(with_cold(**changes), 2.0, 0.5)
+        tiers.sync_with_map(with_cold(**changes), 2.0, 0.5)
     assert tiers.is_tripped(Tier.COLD) is not is_back
 
 
 def test_the_failover_is_idle_only_for_a_member_whose_tiers_all_work() -> None:
     tiers = TierFailover("n1", SETTINGS.recovery)
     for member in (None, ME, with_cold(**DOWN), with_cold(suspect=True)):
-        tiers.use_member(member, 0.0, 0.5)
+        tiers.sync_with_map(member, 0.0, 0.5)
         assert tiers.is_well is (member is ME)
     assert not tripped().is_well
 
 
 def test_two_tiers_that_trip_together_are_both_proposed_with_their_evidence() -> None:
     tiers = tripped()
-    tiers.tripped(TierTripped(Tier.WARM, 1, FailureKind.CORRUPT, (), 0.5), 1.0)
+    tiers.on_breaker_opened(TierTripped(Tier.WARM, 1, FailureKind.CORRUPT, (), 0.5), 1.0)
     _, desires = tiers.tick(1.0, 0.5)
     assert {one.subject: dict(one.command.evidence) for one in desires} == {
         "n1/cold": {"kind": "io_error", "to_trip_ms": 250.0},

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.node.shard_world import World, fill, only
 from tiercluster.node.common.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.common.messages import DrainDone, Probed, ProbeDenied
-from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S
 from tiercluster.node.store.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.tiermap import TIERS, AdminState, Health, Tier
 
@@ -130,7 +130,7 @@ def test_a_drain_onto_a_disk_that_hangs_ends_and_says_what_stayed_behind() -> No
     fill(world, 20)
     world.set_tier(Tier.WARM, admin=AdminState.DRAINING)
     world.hold_cold = True
-    world.tick(0.3, 60 + round(LAST_COPY_FACTOR * HUNG_S / 0.3))
+    world.tick(0.3, 60 + round(LAST_COPY_FACTOR * MAX_SILENCE_S / 0.3))
     assert set(world.reported(DrainDone)) == {DrainDone((Tier.WARM,), 0, 20)}
 
 

@@ -37,7 +37,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Packer
 from tiercluster.node.common.cold_messages import ColdBlocks, ColdClose, ColdRead
-from tiercluster.node.failover.disk_activity import HUNG_S
+from tiercluster.node.failover.disk_activity import MAX_SILENCE_S
 from tiercluster.node.shard.events import Requested
 from tiercluster.tiermap import Health, Member, NodeState, Tier
 
@@ -168,7 +168,7 @@ def test_a_stall_of_the_shard_does_not_count_against_the_disk(
     world = World()
     world.begin(1, put(key_of("n1", "n2"), LARGE), LARGE)
     for _ in range(turns):
-        world.now += (HUNG_S + 0.1) / turns
+        world.now += (MAX_SILENCE_S + 0.1) / turns
         world.tick()
     assert (
         world.core.engine.writer.blocks_under_way == 0 or len(world.writes()) > 1

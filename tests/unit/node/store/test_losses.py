@@ -165,7 +165,7 @@ def test_each_loss_is_in_one_event_which_the_doctor_shows_for_a_week() -> None:
         turn = ShardTurn(now, frozenset(), lost=((Loss.DAMAGED, total),))
         for proposal in reports.proposals(turn, now):
             state = apply(state, replace(proposal.command, id=str(now)))
-            reports.decided(proposal.command, now)
+            reports.record_outcome(proposal.command, now)
     assert [(e.version, dict(e.evidence)["values"]) for e in state.events] == [(1, 3), (2, 2)]
     for now, is_shown in (1.0, True), (doctor.LOSS_SHOWN_S, False):
         lines = doctor.diagnose_cluster(View(state.map), state.events, now)

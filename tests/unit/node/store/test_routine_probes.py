@@ -11,7 +11,7 @@ from tests.unit.node.shard_world import World, inject, noise, only
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.common.tier_index import COLD
-from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.node.store.probes import PAUSE_S
 from tiercluster.tiermap import TIERS, AdminState, Tier
@@ -45,7 +45,7 @@ def test_a_tier_that_works_is_probed_once_in_each_interval() -> None:
 def test_a_disk_that_fails_while_nobody_uses_it_fails_over(kind: FailureKind) -> None:
     world = World()
     world.cold.failing, world.cold.silent = kind, kind is K.TIMEOUT
-    idle(world, EACH_S + (LAST_COPY_FACTOR * HUNG_S if kind is K.TIMEOUT else 7))
+    idle(world, EACH_S + (LAST_COPY_FACTOR * MAX_SILENCE_S if kind is K.TIMEOUT else 7))
     assert trips(world) == [(Tier.COLD, kind)]
 
 

@@ -171,7 +171,7 @@ def test_the_error_of_a_sample_among_many_namespaces_and_expired_rows(
 def test_countless_namespaces_are_summed_up_and_the_large_one_is_still_named(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(census, "MAX_TALLIED", 512)
+    monkeypatch.setattr(census, "MAX_TRACKED_NAMESPACES", 512)
     world = Filled()
     world.put(
         [(namespaced_key(b"%d" % n, b"k"), 500) for n in range(3000)] + some(b"large", 900, 500)

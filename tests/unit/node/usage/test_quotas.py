@@ -180,7 +180,7 @@ def test_a_ledger_whose_commits_are_late_still_counts() -> None:
 
 
 def test_a_writer_that_outruns_eviction_must_retry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "WRITER_US", 1)
+    monkeypatch.setattr(quotas, "MAX_WORK_PER_WRITE_US", 1)
     monkeypatch.setattr(quotas.Quotas, "tick", lambda self, now: None)
     node = Node(cold=32 * MiB)
     limit(node, 1)

@@ -18,7 +18,7 @@ from tests.harness import zmtp
 from tests.harness.cluster import wait_until
 from tests.harness.direct_node import APPLICATION
 from tiercluster.node import memory_budget
-from tiercluster.node.access.backpressure import CROWDED_SLOW_S, SLOW_S
+from tiercluster.node.access.backpressure import CLIENT_TIMEOUT_S, CROWDED_TIMEOUT_S
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers import client_port
@@ -90,8 +90,8 @@ def test_a_client_to_which_bytes_are_still_leaving_is_only_slow(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_port, "STUCK_S", 3600.0)
-    world.unread.recount(SLOW_S - 1)
-    world.unread.recount(2 * SLOW_S)
+    world.unread.recount(CLIENT_TIMEOUT_S - 1)
+    world.unread.recount(2 * CLIENT_TIMEOUT_S)
     assert not world.counters
 
 
@@ -104,7 +104,7 @@ def test_a_client_that_never_reads_is_hung_up_on(
     else:  # the kernel's clock cannot be moved, and by that the connection has just sent something
         monkeypatch.setattr(client_port, "STUCK_S", 0.0)
     assert world.unread.is_clogged(b"other") is is_crowded
-    timeout_s = CROWDED_SLOW_S if is_crowded else SLOW_S
+    timeout_s = CROWDED_TIMEOUT_S if is_crowded else CLIENT_TIMEOUT_S
     world.unread.recount(timeout_s - 1)
     assert not world.counters
     world.unread.recount(2 * timeout_s)

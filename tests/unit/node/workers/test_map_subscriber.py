@@ -43,8 +43,9 @@ class World:
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    monkeypatch.setattr(map_subscription, "SILENCE_S", math.inf)  # a busy machine takes its time
-    monkeypatch.setattr(map_subscription, "PROPOSAL_S", 0.0)
+    # A busy machine takes its time.
+    monkeypatch.setattr(map_subscription, "UPSTREAM_TIMEOUT_S", math.inf)
+    monkeypatch.setattr(map_subscription, "PROPOSAL_TIMEOUT_S", 0.0)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as member:
         world = World(member)
         yield world

@@ -41,7 +41,7 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tier_index import COLD
-from tiercluster.node.failover.disk_activity import HUNG_S, DiskActivity
+from tiercluster.node.failover.disk_activity import MAX_SILENCE_S, DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
 
@@ -359,7 +359,7 @@ class ColdQueue(Job):
     def _should_reads_wait(self, now: float) -> bool:
         """Return whether reads should keep waiting. A disk with last copies gets more time."""
         silent_s = self.silent_s(now)
-        return silent_s < SILENT_S or (silent_s < HUNG_S and self.disk.has_last_copies)
+        return silent_s < SILENT_S or (silent_s < MAX_SILENCE_S and self.disk.has_last_copies)
 
     def is_behind(self, now: float) -> bool:
         """Return whether commands wait for the disk, and their callers should, too."""
@@ -472,7 +472,7 @@ class ColdQueue(Job):
     def _check_for_hung_disk(self, now: float) -> None:
         """If the disk counts as hung, take the tier out of service and fail all commands."""
         silent_s = now - self.disk.heard_at if self._in_flight else 0.0
-        failure = self.disk.verdict(silent_s, self._oldest_untimed_age_s(now))
+        failure = self.disk.detect_hang(silent_s, self._oldest_untimed_age_s(now))
         if not failure:
             return
 

@@ -29,7 +29,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tasks import Done
 from tiercluster.node.common.tier_index import COLD
-from tiercluster.node.failover.disk_activity import HUNG_S
+from tiercluster.node.failover.disk_activity import MAX_SILENCE_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
@@ -144,7 +144,7 @@ class PartFiles:
         silent_s = self.cold_queue.silent_s(now)
         if silent_s < SILENT_S or not self.is_readable:
             return None
-        if silent_s < max(cost_s, patience_s, HUNG_S):
+        if silent_s < max(cost_s, patience_s, MAX_SILENCE_S):
             return PartState.BUSY
 
         self._table.note_reads(are_failing=True)

@@ -41,7 +41,7 @@ def test_a_node_is_fully_synced_only_by_a_report_under_the_map_in_which_it_backf
     """Before, it misses nothing, for it keeps nothing."""
     health = ReplicaHealth("n2")
     tier_map = with_3_replicas(6, ALL[0], replace(ALL[1], backfilling=True), ALL[2])
-    health.shard_turned(ShardTurn(1.0, frozenset(), version, fully_synced=True))
+    health.record_shard_report(ShardTurn(1.0, frozenset(), version, fully_synced=True))
     wanted = [proposal.command for proposal in health.proposals(tier_map, "n2#1", 1.0)]
     assert [type(command) for command in wanted] == [NodeBackfilled] * (version == 6)
 
@@ -49,9 +49,9 @@ def test_a_node_is_fully_synced_only_by_a_report_under_the_map_in_which_it_backf
 def test_a_peers_silence_counts_only_under_a_map_of_this_incarnation() -> None:
     health = ReplicaHealth("n2")
     silent = frozenset({"n1"})
-    health.shard_turned(ShardTurn(1.0, frozenset(), 5, True, silent))
+    health.record_shard_report(ShardTurn(1.0, frozenset(), 5, True, silent))
     assert not health.proposals(with_3_replicas(6, *ALL), "n2#1", 1.0)
-    health.shard_turned(ShardTurn(1.1, frozenset(), 6, True, silent))
+    health.record_shard_report(ShardTurn(1.1, frozenset(), 6, True, silent))
     wanted = [
         proposal.command for proposal in health.proposals(with_3_replicas(6, *ALL), "n2#1", 1.1)
     ]
@@ -82,17 +82,17 @@ def test_a_new_incarnation_does_not_inherit_the_silence_of_the_last() -> None:
     assert not streams.unreachable(9.1, 0.5)
     health = ReplicaHealth("n2")
     health.proposals(with_3_replicas(5, *ALL), "n2#1", 8.0)
-    health.shard_turned(ShardTurn(9.0, frozenset(), 5, True, frozenset({"n3"})))
+    health.record_shard_report(ShardTurn(9.0, frozenset(), 5, True, frozenset({"n3"})))
     assert not health.proposals(tier_map, "n2#1", 9.0)
 
 
 def test_a_node_that_is_out_of_sync_with_a_serving_owner_is_not_backfilled() -> None:
     health = ReplicaHealth("n2")
     backfilling = replace(ALL[1], backfilling=True, out_of_sync=("n1",))
-    health.shard_turned(ShardTurn(1.0, frozenset(), 6, True))
+    health.record_shard_report(ShardTurn(1.0, frozenset(), 6, True))
     assert not health.proposals(with_3_replicas(6, ALL[0], backfilling, ALL[2]), "n2#1", 1.0)
     assert health.proposals(with_3_replicas(6, down(ALL[0], 6), backfilling, ALL[2]), "n2#1", 1.0)
     in_sync = replace(backfilling, out_of_sync=())
     assert not health.proposals(with_3_replicas(7, ALL[0], in_sync, ALL[2]), "n2#1", 1.0)
-    health.shard_turned(ShardTurn(1.1, frozenset(), 7, True))
+    health.record_shard_report(ShardTurn(1.1, frozenset(), 7, True))
     assert health.proposals(with_3_replicas(7, ALL[0], in_sync, ALL[2]), "n2#1", 1.1)

@@ -24,7 +24,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.common.tier_index import COLD
-from tiercluster.node.failover.disk_activity import HUNG_S, LONGEST_S, DiskActivity
+from tiercluster.node.failover.disk_activity import MAX_OPERATION_S, MAX_SILENCE_S, DiskActivity
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.block_reads import PORTION_ENTRIES
 from tiercluster.node.store.entries.cold_queue import MAX_BATCH_ENTRIES, MAX_READS_IN_FLIGHT
@@ -56,7 +56,7 @@ def test_a_late_read_waits_for_a_disk_that_is_working(bytes_per_s: float) -> Non
     world = on_disk(1)
     world.hold_cold = True
     rid = world.send(Get((key(0),)), deadline=world.now + 1)
-    world.work(LONGEST_S + 5, bytes_per_s)
+    world.work(MAX_OPERATION_S + 5, bytes_per_s)
     assert rid not in world.answers
     world.release_cold()
     assert (world.answers[rid][2], failed_reads(world), trips(world)) == (b"v", 0, [])
@@ -66,13 +66,13 @@ def test_a_read_that_is_stuck_on_an_idle_disk_misses_although_the_disk_is_alive(
     world = on_disk(1)
     world.hold_cold = True
     rid = world.send(Get((key(0),)), deadline=world.now + 1)
-    world.work(HUNG_S + 0.5, bytes_per_s=0.0)
+    world.work(MAX_SILENCE_S + 0.5, bytes_per_s=0.0)
     assert world.answers[rid][1].sizes == (-1,)
-    world.work(LONGEST_S / 2, bytes_per_s=0.0)
+    world.work(MAX_OPERATION_S / 2, bytes_per_s=0.0)
     assert (failed_reads(world), trips(world)) == (0, [])
 
 
-@pytest.mark.parametrize(("has_last_copies", "limit_s"), [(False, SILENT_S), (True, HUNG_S)])
+@pytest.mark.parametrize(("has_last_copies", "limit_s"), [(False, SILENT_S), (True, MAX_SILENCE_S)])
 def test_reads_of_a_silent_disk_miss_long_before_it_is_taken_out(
     has_last_copies: bool, limit_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -119,7 +119,7 @@ def test_a_fill_is_declined_and_not_retried_while_a_silent_disk_has_its_entry() 
     world = on_disk(1)
     world.hold_cold = True
     world.send(Get((key(0),)), deadline=world.now + 1)
-    world.tick(HUNG_S + 0.2)
+    world.tick(MAX_SILENCE_S + 0.2)
     claim = claim_placeholder(1)
     add = Store(int(Mode.ADD), (key(0),), (len(claim),), bytes([ENVELOPE]), (None,))
     plain = world.send(add, claim, deadline=world.now + 1)
@@ -146,7 +146,9 @@ def test_a_hung_disk_is_taken_out_later_if_it_has_last_copies(
             world.work(0.25, longest_s=limit_s - 1 if seconds > 1 else limit_s)
 
     monkeypatch.setattr(DiskActivity, "has_last_copies", has_last_copies)
-    limit_s = (HUNG_S if hangs == "the disk" else LONGEST_S) * (4 if has_last_copies else 1)
+    limit_s = (MAX_SILENCE_S if hangs == "the disk" else MAX_OPERATION_S) * (
+        4 if has_last_copies else 1
+    )
     world = on_disk(1)
     world.hold_cold = hangs != "a flush"
     world.send(Get((key(0),)))

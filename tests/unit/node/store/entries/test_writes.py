@@ -23,7 +23,7 @@ from tiercluster.cluster.protocol.messages import (
     Touch,
     Values,
 )
-from tiercluster.node.failover.disk_activity import HUNG_S
+from tiercluster.node.failover.disk_activity import MAX_SILENCE_S
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.entry_store import VERSION_SHIFT
 from tiercluster.node.store.entries.verbs import Gathering
@@ -184,7 +184,7 @@ def test_a_counter_that_cannot_be_read_is_not_restarted() -> None:
     world.store("n", b"5")
     world.hold_cold = True
     rid = world.send(Incr(key("n"), 1, 100, None))
-    world.tick(HUNG_S + 0.1)
+    world.tick(MAX_SILENCE_S + 0.1)
     assert world.answers[rid][0] is Status.RETRY
 
 

@@ -17,7 +17,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad
 from tiercluster.node.common.failures import FailureKind
-from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR, DiskActivity
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S, DiskActivity
 from tiercluster.node.store.ledger.ledger_table import address_of
 from tiercluster.operations.selectors import Selection
 from tiercluster.tiermap import DiskReadOnly, Tier
@@ -119,7 +119,7 @@ def test_a_change_fails_rather_than_void_last_copies_that_the_map_shows_in_servi
 def test_last_copies_stay_valid_until_the_map_shows_that_their_disk_has_failed(node: Node) -> None:
     node.hangs = (ColdCommit,)
     node.send(*CHANGES["set"][0])
-    node.wait(LAST_COPY_FACTOR * HUNG_S + 1.0)
+    node.wait(LAST_COPY_FACTOR * MAX_SILENCE_S + 1.0)
     assert not node.core.engine.store.is_disk_readable
 
     rid = node.send(*CHANGES["set"][0])

@@ -25,7 +25,7 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripped
-from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR, LONGEST_S
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_OPERATION_S, MAX_SILENCE_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.events import Requested
 from tiercluster.node.store.ledger import ledger_table, writer
@@ -224,7 +224,7 @@ def test_a_disk_on_which_only_syncs_hang_is_taken_out() -> None:
     node.hangs = (ColdCommit,)
     node.set("new", b"1")
     node.is_disk_working = True
-    node.wait(LAST_COPY_FACTOR * LONGEST_S - 1)
+    node.wait(LAST_COPY_FACTOR * MAX_OPERATION_S - 1)
     assert not [one for one in node.reports if isinstance(one, TierTripped)]
     node.wait(2.0)
     assert [one.tier for one in node.reports if isinstance(one, TierTripped)] == [Tier.COLD]
@@ -282,7 +282,7 @@ def test_an_answer_that_cannot_wait_is_never_a_success(
     if limit != "deadline":
         monkeypatch.setattr(writer, limit, 0)
     sent = [*map(node.send, (Delete((key(0),)), Get((key(0),), False)))]
-    node.wait(HUNG_S + 5.2)
+    node.wait(MAX_SILENCE_S + 5.2)
     assert [*map(node.status, sent)] == [Status.UNKNOWN_OUTCOME, Status.RETRY]
 
 

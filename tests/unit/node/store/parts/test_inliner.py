@@ -12,7 +12,7 @@ from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.node.common.cold_messages import ColdFailed, ColdMovePart
 from tiercluster.node.common.failures import Failure, FailureKind
-from tiercluster.node.failover.disk_activity import HUNG_S
+from tiercluster.node.failover.disk_activity import MAX_SILENCE_S
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.reads import ReadCounts
 from tiercluster.node.store.parts import inliner
@@ -134,7 +134,7 @@ def test_reads_miss_at_once_when_the_only_disk_has_hung_for_a_while(
 ) -> None:
     hang_disk(three, monkeypatch)
     assert three.get(key) == VALUE
-    three.wait(HUNG_S + 0.2)
+    three.wait(MAX_SILENCE_S + 0.2)
     three.lose(part := three.sent_parts()[0], *{*three.having(part)} - {"n1"})
     three.steps.clear()
     assert three.get(key) is None
@@ -161,7 +161,7 @@ def test_a_recomputed_value_does_not_replace_a_file_on_its_only_and_sick_disk(
     with monkeypatch.context() as patch:
         hang_disk(one, patch, FailureKind.IO_ERROR if fault == "error" else None)
         assert one.get("k") is None
-        one.wait(HUNG_S + 0.2)
+        one.wait(MAX_SILENCE_S + 0.2)
         assert not fill("k")
         assert fill("new")
         assert fill("small") is (fault == "error")  # a silent disk cannot change its rows either
