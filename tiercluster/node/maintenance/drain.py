@@ -108,7 +108,10 @@ class Drains(Job):
         return self._is_moving and self._throttle.allows(now)
 
     def update(self, now: float) -> None:
-        """Begin the drains that the tier map asks for, and drop those that it has ended."""
+        """Begin the drains that the tier map asks for, and drop those that it has ended.
+
+        To drain a tier is to move its entries elsewhere, so that it can be taken out of service.
+        """
         me = self.view.me
         has_draining_tier = me is not None and any(
             record.admin is AdminState.DRAINING for record in me.tiers
@@ -302,7 +305,7 @@ class Drains(Job):
         return self.view.map.copies > 1 or self.view.node in self.view.map.unplaced
 
     def _is_next_in_line(self, drain: _Drain) -> bool:
-        """Return whether no other serving member is leaving, or began to drain a tier earlier."""
+        """Return whether it is this drain's turn: no other member is leaving or draining first."""
         # Drains must finish one at a time:
         # 1. A and B have the only two copies of x, on their disks. Both disks are drained.
         # 2. Each node hears from the other that it has all its entries.
@@ -376,7 +379,7 @@ class Drains(Job):
         me = self.view.me
         is_handed_over = me is not None and me.handed_over and not is_given_up
         if is_handed_over and now < drain.began_at + AFTER_HAND_OVER_S:
-            return
+            return  # Closing a tier changes the map, which would slow down the slots' new owners.
 
         is_replicated = (
             drain.tier_index == COLD

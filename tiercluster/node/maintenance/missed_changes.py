@@ -58,14 +58,16 @@ class MissedChanges(NamedTuple):
 
     @classmethod
     def of(
-        cls, store: EntryStore, header: bytes, process: str, owned: Container[int], now: float
+        cls, store: EntryStore, header: bytes, process: str, owned_slots: Container[int], now: float
     ) -> MissedChanges:
         """Collect the ledger's index and its uncommitted changes from a closed store.
 
-        This takes the index out of the store, which cannot be used afterwards.
+        This takes the index out of the store, which cannot be used afterwards. ``header`` is the
+        metadata for crash recovery, ``process`` is this process's id, and ``owned_slots`` are the
+        slots in which to count lost values.
         """
         ledger_index = store.ledger_index
-        unsaved_count = _count_unsaved(store, owned, now)
+        unsaved_count = _count_unsaved(store, owned_slots, now)
 
         # Finish the prefix deletes in progress, so that the saved index includes their effect.
         for tombstone in store.clears:

@@ -111,6 +111,7 @@ OPEN_REQUEST_ID = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 _TRANSIENT_FAILURES = FailureKind.NO_SPACE, FailureKind.TIMEOUT
 _NOT_OPEN = Failure(FailureKind.TIMEOUT, "the store has not opened")
 _EMPTY_DISK = ColdOpened(OPEN_REQUEST_ID, marker=None, index=b"", oldest=0, size_bytes=0)
+_NOTHING_TO_KEEP = ColdReady(keepable=False, incarnation="", generation=0, failure=None)
 
 
 class _Phase(Enum):
@@ -213,15 +214,18 @@ class Shutdown(Job):
         tier_map: TierMap,
         incarnation: str,
         unreplicated: Unreplicated,
-        unsettled: Mapping[int, ChangedKeys],
+        changes_in_flight: Mapping[int, ChangedKeys],
     ) -> None:
-        """Freeze the store and record its slots, so that later maps cannot discard the entries.
+        """Freeze the store before a stop, and take a snapshot of the slots that this node has.
+
+        Otherwise a later tier map would take the slots away, and discard the entries before they
+        are saved.
 
         Args:
             tier_map: The map under which this node holds the slots.
             incarnation: This node's incarnation in that map.
             unreplicated: The changes that other nodes may be missing, to be resent after the start.
-            unsettled: The keys of those changes, by slot.
+            changes_in_flight: The keys of those changes, by slot.
         """
         store = self.store
         slots = frozenset(
@@ -240,7 +244,7 @@ class Shutdown(Job):
         logged_slots = sorted(owned_slots.intersection(change_logs))
         self._change_logs = [change_logs[slot].history(slot) for slot in logged_slots]
         self._unreplicated = unreplicated
-        self._changes_in_flight = unsettled
+        self._changes_in_flight = changes_in_flight
         self._removed_before_seal = store.removed_counts.total()
 
         store.seal()
@@ -288,10 +292,10 @@ class Shutdown(Job):
         return now >= self._deadline
 
     def tick(self, now: float) -> None:
-        """Do the next step of the shutdown.
+        """Do the next step of the shutdown: drop expired entries, or save the others to disk.
 
-        If the cold store is still opening, wait for it first, so that the entries already on its
-        disk are not lost.
+        If the disk store is still opening, wait for it first, so that the entries already on it are
+        not lost.
         """
         match self._phase:
             case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
@@ -354,7 +358,7 @@ class Shutdown(Job):
             self._trim_or_close(now)
 
     def _trim_or_close(self, now: float) -> None:
-        """Shrink the block log if the disk is over its size limit, and otherwise close the store.
+        """Close the store, unless the disk is over its size limit and must be trimmed first.
 
         The log of cached blocks shares the disk with the persistent values, whose last commits may
         have exceeded the limit. The log must shrink before its index is saved, or the disk would
@@ -372,7 +376,10 @@ class Shutdown(Job):
             self.block_writer.shrink_log_for_other_data(now)
 
     def _close(self, now: float) -> None:
-        """Close the disk store, saving its index and a clean-shutdown marker if possible."""
+        """Close the disk store, saving its index and a clean-shutdown marker if possible.
+
+        The disk answers asynchronously, and `_report_closed` then finishes the shutdown.
+        """
         self._phase = _Phase.CLOSING
         self.ledger_writer.stop()
         clean_stop = self._build_marker_and_index(now)
@@ -416,7 +423,15 @@ class Shutdown(Job):
         saved_count: int,
         total_count: int,
     ) -> None:
-        """Finish the shutdown once the disk has answered the request to close."""
+        """Finish the shutdown by reporting how many entries were saved, and how many were lost.
+
+        Args:
+            outcome: The disk's answer to the request to close.
+            now: Monotonic seconds.
+            clean_stop: The marker of a clean stop and the index that the disk was asked to write.
+            saved_count: How many entries are on the disk, if it has closed successfully.
+            total_count: How many entries a stop without any loss would have saved.
+        """
         has_failed = isinstance(outcome, Failure)
         has_marker = clean_stop.marker is not None and not has_failed
         if has_failed:
@@ -432,7 +447,7 @@ class Shutdown(Job):
         else:
             missed_changes = missed_changes._replace(has_marker=has_marker)
             if not has_marker:
-                saved_count = self._committed_rows
+                saved_count = self._committed_rows  # The persistent entries survive regardless.
 
         lost_count = max(0, total_count - saved_count)
         is_intact = has_marker and lost_count == 0
@@ -449,7 +464,9 @@ class Shutdown(Job):
         self.outbox.control(self.closed)
 
     def _collect_missed_changes(self, now: float) -> MissedChanges | None:
-        """Collect what the next process needs to resume the ledger, even without its disk.
+        """Collect the changes that the database on disk (the ledger) has not received.
+
+        They are saved separately, so that the next process can resume even if the disk is missing.
 
         Returns:
             None if this process has no ledger, or the cluster does not keep missed changes.
@@ -486,12 +503,13 @@ class Shutdown(Job):
         return max(0, self.store.ledger_index.row_count - len(self.store.ledger_index.pending))
 
     def _build_marker_and_index(self, now: float) -> _CleanStop:
-        """Return the clean-stop marker and the index to write when the store is closed.
+        """Return what to write when closing the disk: a marker of a clean stop, and the index.
 
-        There are none if the disk is unreadable or the ledger is not up to date. The next process
-        then starts as after a crash.
+        The index locates the entries on the disk. Neither is written if the disk is unreadable, or
+        its database of persistent values (the ledger) is out of date. The next process then starts
+        as after a crash.
         """
-        # A store that is still opening would get an empty index, which would invalidate its ledger.
+        # A store that is still opening would get an empty index, which would invalidate its data.
         is_unopened = self.startup.is_opening or self.startup.has_crashed
         if is_unopened or self.ledger_writer.has_stale_rows:
             return _NO_CLEAN_STOP
@@ -511,7 +529,11 @@ class Shutdown(Job):
         return _CleanStop(marker, self._build_index(now))
 
     def _build_index(self, now: float) -> bytes:
-        """Encode the index of the entries on disk, without blocks that are still being written."""
+        """Encode the index of the entries on disk, from which the next process can reload them.
+
+        Its header says which slots the node stored, and which of them are missing entries. Blocks
+        that are still being written are left out.
+        """
         store = self.store
         entries_on_disk = store.log.count + self._committed_rows
         if store.held > entries_on_disk:
@@ -541,7 +563,7 @@ class _Ownership(NamedTuple):
     is_owned: bytes
 
     def encode_as_snapshot(self) -> bytes:
-        """Encode the owned slots as a `SlotSnapshot` in which all of them are incomplete."""
+        """Encode the owned slots, all marked incomplete: a crash loses non-persistent entries."""
         owned_slots = frozenset(compress(range(SLOTS), self.is_owned))
         snapshot = SlotSnapshot(
             map=self.tier_map,
@@ -579,8 +601,8 @@ class LedgerHeaders:
     def make(self, now: float) -> NewHeader | None:
         """Return the crash-recovery metadata to save with the ledger's next commit.
 
-        The result is None if this node has not stored any slot yet. The header lists all owned
-        slots as incomplete, because a crash loses the entries that are not persistent.
+        The header tells the next process which slots this node owned, and which keys it must not
+        trust. The result is None if this node has not stored any slot yet.
         """
         if self._ownership is None:
             return None
@@ -588,10 +610,13 @@ class LedgerHeaders:
         if self._encoded_snapshot is None:
             self._encoded_snapshot = self._ownership.encode_as_snapshot()
 
-        unsettled_keys = self._peering.changes_in_flight(only_persistent=True)
+        # After a crash, keys whose last change was still being replicated cannot be trusted.
+        keys_in_flight = self._peering.changes_in_flight(only_persistent=True)
         stamp = self._wall.stamp(now)
-        header = Header.of(self._store, self._encoded_snapshot, stamp, unsettled_keys)
-        is_provisional = bool(unsettled_keys) and not self._store.is_sealed
+        header = Header.of(self._store, self._encoded_snapshot, stamp, keys_in_flight)
+
+        # Unless the node is stopping, those changes will soon arrive, and call for a new header.
+        is_provisional = bool(keys_in_flight) and not self._store.is_sealed
         return NewHeader(header.encode(), self._ownership.tier_map, is_provisional)
 
 
@@ -869,7 +894,11 @@ class Startup(Job):
             self._empty_log(now)
 
     def _use_opened_disk(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
-        """Combine the opened disk with the changes saved by the last stop, if they belong to it."""
+        """Combine the opened disk with the changes that the last stop could not write to it.
+
+        Such missed changes were saved in a separate file. They are discarded unless they belong to
+        ``ledger``, the database of persistent values that was found on the disk.
+        """
         missed_changes = self.missed_changes
         if ledger is None or missed_changes is None:
             self.missed_changes = None
@@ -878,40 +907,56 @@ class Startup(Job):
             if not missed_changes.belong_to(ledger):
                 self.missed_changes = None
             elif _has_outdated_marker(opened, missed_changes):
-                # Opening the disk has removed the marker, so a second attempt finds only the
-                # ledger.
+                # The disk's clean-stop marker is out of date. Opening the disk has removed it, so
+                # open the disk again, and recover from the ledger alone.
                 self.begin()
                 return
 
         self._record_disk_contents(opened, ledger)
 
     def _record_disk_contents(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
-        """Remember what the disk has, for `adopt_or_wipe`, and report it to the control worker."""
+        """Remember what the previous process has left on the disk, and tell the control worker.
+
+        Whether to reuse it is decided later, once this node has joined (`adopt_or_wipe`).
+        ``ledger`` describes the disk's database of persistent values, if it has one.
+        """
         self._reopen_at = inf
         self._found_ledger = ledger
-        report = ColdReady(keepable=False, incarnation="", generation=0, failure=None)
+        self.found_on_disk = opened
 
-        if opened.marker is not None:
-            self.state = DiskState.SAVED
-            incarnation, generation = opened.marker
-            report = replace(report, keepable=True, incarnation=incarnation, generation=generation)
-            if opened.index:
-                self.saved_entry_count = read_snapshot(opened.index).entries
+        if opened.marker is not None:  # Only a clean stop leaves a marker.
+            report = self._record_clean_stop(opened.marker, opened.index)
         elif ledger is not None and ledger.header:
             # After a crash, the ledger's header takes the place of the saved index.
-            self.state = DiskState.CRASHED
-            opened = replace(opened, index=ledger.header)
-            header = read_header(ledger.header)
-            self.saved_entry_count = header.rows
-            saved_map = SlotSnapshot.decode(header.snapshot).map
-            report = replace(report, ledger_map=saved_map, processes=tuple(ledger.processes))
+            self.found_on_disk = replace(opened, index=ledger.header)
+            report = self._record_crash(ledger)
         else:
             self.state = DiskState.BARE
+            report = _NOTHING_TO_KEEP
 
-        self.found_on_disk = opened
-        if opened.index:
-            self._prepare_index(opened.index, ledger)
+        if self.found_on_disk.index:
+            self._prepare_index(self.found_on_disk.index, ledger)
         self.outbox.control(report)
+
+    def _record_clean_stop(self, marker: tuple[str, int], index: bytes) -> ColdReady:
+        """Note that the disk was closed cleanly, and return the report for the control worker."""
+        self.state = DiskState.SAVED
+        if index:
+            self.saved_entry_count = read_snapshot(index).entries
+
+        incarnation, generation = marker
+        return ColdReady(
+            keepable=True, incarnation=incarnation, generation=generation, failure=None
+        )
+
+    def _record_crash(self, ledger: FoundLedger) -> ColdReady:
+        """Note that only a ledger has survived, and return the report for the control worker."""
+        self.state = DiskState.CRASHED
+        header = read_header(ledger.header)
+        self.saved_entry_count = header.rows
+
+        saved_map = SlotSnapshot.decode(header.snapshot).map
+        return replace(_NOTHING_TO_KEEP, ledger_map=saved_map, processes=tuple(ledger.processes))
 
     def _prepare_index(self, index: bytes, ledger: FoundLedger | None) -> None:
         """Tell the ledger's writer what was found, and decode the index before the node joins."""
@@ -926,11 +971,11 @@ class Startup(Job):
             self._decoded_index = decode_index(self.store, index, ledger)
 
     def found_empty(self, has_ledger: bool) -> bool:
-        """Handle a probe's finding that the disk has no blocks, so that its saved index is wrong.
+        """Discard the saved index, because a health probe has found the disk to be empty.
 
         Args:
-            has_ledger: Whether the ledger is still there. If so, only the cached blocks are
-                discarded.
+            has_ledger: Whether the database of persistent values (the ledger) is still there. If
+                so, only the other entries are discarded.
 
         Returns:
             Whether saved entries, or a ledger, were discarded together with the index.
@@ -962,13 +1007,14 @@ class Startup(Job):
     def adopt_or_wipe(self, ownership: SlotOwnership, now: float) -> None:
         """Decide whether to serve the entries on disk, hide them until validated, or wipe them.
 
-        The decision waits until the store is open and this incarnation is in a map that is not
-        stopped. Call this before the shard takes over the slots of that map.
+        Nothing happens until this process has joined a running cluster, because only that cluster's
+        tier map shows whether the entries are still valid. Call this before the shard takes over
+        the slots of that map.
         """
         self._resume_from_memory()
 
-        # Two empty incarnations do not match. A process that has not joined has none, and neither
-        # has a restored member in one of the old maps that a starting node applies.
+        # A process gets its incarnation (membership id) when it joins. Old maps may list this node
+        # without one, which must not count as a match.
         me = self.view.me
         if me is None or not me.incarnation or me.incarnation != ownership.incarnation:
             return
@@ -976,7 +1022,8 @@ class Startup(Job):
             return
 
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
-        if is_disk_closed and me.disk_of and me.has_crashed:
+        is_expected_to_recover = bool(me.disk_of) and me.has_crashed
+        if is_disk_closed and is_expected_to_recover:
             self._resume_unopened(now)
 
         if self.found_on_disk is not None:
@@ -993,11 +1040,17 @@ class Startup(Job):
         if sealed is None or me is None or not me.disk_of:
             return
 
-        if me.disk_of == sealed.snapshot.incarnation and self._is_snapshot_valid(sealed.snapshot):
+        # `disk_of` names the earlier run of this node whose data the cluster still trusts.
+        is_trusted = me.disk_of == sealed.snapshot.incarnation
+        if is_trusted and self._is_snapshot_valid(sealed.snapshot):
             self._resume_replication(sealed.snapshot, sealed.unreplicated, self.store.min_epochs)
 
     def _decide_on_disk(self, me: Member, disk: _OpenedDisk, now: float) -> None:
-        """Reuse or discard the contents of the disk, as the table `FATES` says."""
+        """Reuse or discard what the previous process has left on the disk.
+
+        The table `FATES` decides, by how that process ended (``state``) and by how far the tier map
+        still trusts its entries (their standing).
+        """
         standing = self._judge_standing(me, disk)
         has_only_copies = self.saved_entry_count > 0 and self.view.map.copies == 1
         if has_only_copies and not me.is_placed:
@@ -1046,7 +1099,11 @@ class Startup(Job):
         self._use_opened_disk(_EMPTY_DISK, self.missed_changes.ledger)
 
     def _judge_standing(self, me: Member, disk: _OpenedDisk) -> Standing:
-        """Work out from the tier map how far the entries on the disk can still be trusted."""
+        """Work out how far the entries on the disk can still be trusted.
+
+        ``me`` is this node's record in the tier map, which says whether the cluster has accepted
+        writes without this disk.
+        """
         if self._is_disk_current(me, disk):
             return Standing.CURRENT
 
@@ -1097,10 +1154,11 @@ class Startup(Job):
             self._keep_only_parts(now)
 
     def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
-        """Hide the entries of these slots until other nodes have validated them.
+        """Hide the saved entries of these slots until other nodes confirm that they are current.
 
-        Persistent values are also set aside ("suspended"), unless the cluster has declared their
-        ledger invalid. Another node's log of changed keys will show which of them can be restored.
+        Persistent values are also suspended: kept on disk, so that they can be restored if another
+        node's log shows that their keys have not changed. That is skipped if the cluster has
+        declared the disk's database (the ledger) invalid.
         """
         store = self.store
         header = disk.header
@@ -1116,14 +1174,16 @@ class Startup(Job):
         store.hide_until_checked(slots)
 
     def _find_baselines(self, snapshot: SlotSnapshot, slots: Sequence[int]) -> dict[int, Baseline]:
-        """Return, by slot, the tier map version and commit up to which this disk is current.
+        """Return, by slot, the last tier map version and commit at which the disk was up to date.
 
-        Slots that the previous process did not store are left out.
+        Other nodes later use this baseline to tell which keys have changed since. ``snapshot`` says
+        what the previous process stored, and slots that it did not store are left out.
         """
         node = self.view.node
         stopped_map = self.view.previous
 
-        # The map's record of resets (`emptied_in`) does not always show that this node was DOWN:
+        # The disk is current until the cluster's stop only if this node was still serving then.
+        # The map's record of resets (`emptied_in`) is not enough to show that:
         # 1. We are voted out before our next commit. The owner deletes the key x.
         # 2. All crash, and no other disk survives. We serve at once, so no reset is recorded.
         # 3. The new log of changes begins at the stop, so we would restore x.
@@ -1162,9 +1222,9 @@ class Startup(Job):
         )
 
     def _resume(self, disk: _OpenedDisk, now: float) -> None:
-        """Load the entries of a disk that is still current, and resume their replication.
+        """Load the entries of a disk that is still up to date, and resume replicating them.
 
-        Entries outside `_valid_slots` stay hidden until they are validated.
+        Slots whose entries could differ from another node's stay hidden until they are validated.
         """
         store = self.store
         header = disk.header
@@ -1175,10 +1235,12 @@ class Startup(Job):
         # Load the entries. If any are lost on the way, they could be from any slot.
         removed_before = store.removed_counts.total()
         self.adopt(disk.opened, range(SLOTS), now)
-        if is_ledger_missing or store.removed_counts.total() > removed_before:
+        has_lost_entries = store.removed_counts.total() > removed_before
+        if is_ledger_missing or has_lost_entries:
             snapshot = replace(snapshot, incomplete=snapshot.slots)
 
-        self._hide_until_checked(disk, [slot for slot in range(SLOTS) if slot not in valid_slots])
+        unvalidated_slots = [slot for slot in range(SLOTS) if slot not in valid_slots]
+        self._hide_until_checked(disk, unvalidated_slots)
         owned_slots = self._still_owned_slots(snapshot)
         self._inherit_change_logs(disk, owned_slots)
 
@@ -1186,7 +1248,8 @@ class Startup(Job):
         # 1. x = 2 reaches the replica but not our ledger, which has x = 1. We crash, and resume.
         # 2. A client reads x = 2, which we fetch from the replica.
         # 3. All crash before our next commit. The ledger is still valid, and has x = 1.
-        if owned_slots - valid_slots:
+        slots_taken_from_replicas = owned_slots - valid_slots
+        if slots_taken_from_replicas:
             store.ledger_index.delay_all_answers()
 
         store.resume_checks(snapshot.incomplete)
@@ -1223,7 +1286,10 @@ class Startup(Job):
         return self._held_slots_until_stop(snapshot) and not self.has_crashed
 
     def _held_slots_until_stop(self, snapshot: SlotSnapshot) -> bool:
-        """Return whether this node held the saved slots right up to the last cluster stop."""
+        """Return whether this node stored the snapshot's slots until the whole cluster stopped.
+
+        If so, no write to those slots was acknowledged without this node.
+        """
         previous_map = self.view.previous
         is_first_map_after_stop = previous_map.is_stopped and self.view.map.follows(previous_map)
         if not is_first_map_after_stop or not self._is_snapshot_valid(snapshot):
@@ -1247,27 +1313,33 @@ class Startup(Job):
         return self._valid_slots_after_clean_stop(snapshot)
 
     def _valid_slots_after_crash(self, snapshot: SlotSnapshot) -> frozenset[int]:
-        """Return the owned slots in which the ledger's values may be served after a crash.
+        """Return the owned slots whose values on disk may be served after this node has crashed.
 
-        The last writes may have reached only the ledger or only a replica. If that replica has kept
-        all its entries, its values take precedence, unless the two are known to agree.
+        The last writes may have reached only this disk, or only a replica. If that replica is
+        intact (it has kept all its entries), its values take precedence, unless the two are known
+        to agree.
         """
         saved_holders = holders_and_guests(snapshot.map)
         current_holders = holders_and_guests(self.view.map)
         intact_members = self._intact_members()
         owned_slots = self._still_owned_slots(snapshot)
 
-        # A replica that is not among the saved holders was filled after the ledger's last commit.
-        # It has everything that the ledger has, so both may stay.
+        # Only replicas that held the slot both then and now matter. A newer replica was filled
+        # after this disk's last commit, so it does not contradict the disk.
         slots_without_intact_replica = {
             slot
             for slot in owned_slots
             if not intact_members.intersection(saved_holders[slot], current_holders[slot])
         }
-        return owned_slots & (slots_without_intact_replica | self._slots_agreeing_with_replicas())
+        trusted_slots = slots_without_intact_replica | self._slots_agreeing_with_replicas()
+        return owned_slots & trusted_slots
 
     def _valid_slots_after_clean_stop(self, snapshot: SlotSnapshot) -> frozenset[int]:
-        """Return the slots, owned or replicated, that may be served after a clean stop."""
+        """Return the slots whose saved entries may be served after a clean stop.
+
+        These are the slots that this node still owns, and those replicated slots in which its copy
+        cannot contradict another node's. A member is intact if it has kept all its entries.
+        """
         saved_holders = holders_and_guests(snapshot.map)
         intact_members = self._intact_members()
 
@@ -1295,10 +1367,11 @@ class Startup(Job):
         return {member.id for member in self.view.map.members if member.whole_in}
 
     def _slots_agreeing_with_replicas(self) -> set[int]:
-        """Return the slots in which the ledger and the replicas are known to agree.
+        """Return the slots in which this disk's persistent values are known to match the replicas.
 
-        Only the changes that the last stop has saved can show that. In these slots the ledger must
-        be kept, because a replica that was filled while the disk was failing is missing values.
+        That is known only if the last process saved a record of its unfinished changes when it
+        stopped. The disk's values must be kept in these slots, because a replica that was filled
+        while the disk was failing is missing some of them.
         """
         if self.missed_changes is None:
             return set()
@@ -1308,8 +1381,8 @@ class Startup(Job):
         if process_of(me.disk_of) not in ledger.processes:
             return set()
 
-        unsettled_slots = read_header(ledger.header).unsettled
-        return set(range(SLOTS)).difference(unsettled_slots)
+        slots_with_changes_in_flight = read_header(ledger.header).unsettled
+        return set(range(SLOTS)).difference(slots_with_changes_in_flight)
 
     def _last_held_version(self, snapshot: SlotSnapshot) -> int:
         """Return the last map version under which this node certainly held the saved slots.
@@ -1328,7 +1401,13 @@ class Startup(Job):
     def _resume_replication(
         self, snapshot: SlotSnapshot, unreplicated: Unreplicated, min_epochs: Sequence[int]
     ) -> None:
-        """Resume replication of the saved slots, as if there had been no restart."""
+        """Resume replication of the saved slots, as if there had been no restart.
+
+        Args:
+            snapshot: The slots that this node stored when it stopped.
+            unreplicated: The changes that other nodes may be missing, and that must be resent.
+            min_epochs: By slot, the epoch (a local counter) below which entries stay hidden.
+        """
         store = self.store
         replica_state = self.replica_state
         new_incarnations = self._new_incarnations(snapshot)
@@ -1348,7 +1427,8 @@ class Startup(Job):
 
         self._resend_changes(unreplicated, new_incarnations)
         # Do not resend in a slot whose owner may have gone on without us: that would undo writes.
-        self.sender.uncommitted.pop(set(range(SLOTS)) - valid_slots)
+        invalid_slots = set(range(SLOTS)) - valid_slots
+        self.sender.uncommitted.pop(invalid_slots)
 
     def _new_incarnations(self, snapshot: SlotSnapshot) -> dict[str, str]:
         """Map the old incarnation of each member that is back with its disk to its new one."""
@@ -1398,7 +1478,11 @@ class Startup(Job):
             self._keep_only_parts(now)
 
     def _restore_index(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
-        """Load the saved index for these slots into the store; False if nothing was restored."""
+        """Load the saved index of the entries on disk, for these slots only.
+
+        Return False if there was nothing to restore. The database of persistent values (the ledger)
+        is used too, provided that it matches the index.
+        """
         index = self._decoded_index
         self._decoded_index = None
         if index is None:
@@ -1438,7 +1522,9 @@ class Startup(Job):
         return self.has_crashed or self._found_ledger.commit in header.ledger_commits
 
     def _adopt_ledger(self, row_count: int, shift_s: float) -> None:
-        """Start to use the ledger that was found on disk, with the changes that it has missed.
+        """Start to use the database of persistent values (the ledger) that was found on disk.
+
+        Changes that the last process could not write to it, and saved elsewhere, are applied too.
 
         Args:
             row_count: The number of persistent entries in the ledger.
@@ -1470,10 +1556,9 @@ class Startup(Job):
             self.store.abandon_ledger()
 
     def _keep_only_parts(self, now: float) -> None:
-        """Discard the entries on disk, but keep the parts of large values.
+        """Discard the entries on disk, but keep the files that make up large values (parts).
 
-        Parts are immutable, so they cannot be stale. If the ledger lists none, the whole disk is
-        wiped.
+        Parts never change, so they cannot be stale. If the disk has none, it is wiped.
         """
         ledger = self._found_ledger
         part_records = ledger.parts if ledger is not None else None

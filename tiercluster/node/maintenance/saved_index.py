@@ -254,7 +254,8 @@ def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) 
     for tombstone in store.clears:
         dead_leaves.extend(tombstone.cut)
 
-    # The table describes the arrays, which follow it as raw bytes.
+    # A leaf is one section of the key index. The table describes the leaves and the other
+    # arrays, which follow it as raw bytes.
     arrays = [getattr(store.log, name) for name in _COLUMNS]
     table = _LogTable(
         parts=store.parts.saved(),
@@ -361,17 +362,25 @@ def read_unreplicated(index: bytes, wall: WallClock, now: float) -> Unreplicated
         return []  # After a crash there is only a header.
 
     changes = []
-    for source, plain_ops, plain_clear in cbor2.loads(reader.read_section()):
-        saved_ops = [Op._make(fields) for fields in plain_ops]
-        ops = tuple(op._replace(expires=op.expires + clock_shift_s) for op in saved_ops)
-
-        prefix_delete = None
-        if plain_clear:
-            selector, slots, version = plain_clear
-            prefix_delete = Clear(selector, tuple(slots), version)
-
-        changes.append(Change(source, ops, prefix_delete))
+    for source, saved_ops, saved_clear in cbor2.loads(reader.read_section()):
+        ops = tuple(_decode_op(fields, clock_shift_s) for fields in saved_ops)
+        changes.append(Change(source, ops, _decode_clear(saved_clear)))
     return changes
+
+
+def _decode_op(fields: Sequence[Any], clock_shift_s: float) -> Op:
+    """Decode the saved change of one key, and move its expiry time to this process's clock."""
+    op = Op._make(fields)
+    return op._replace(expires=op.expires + clock_shift_s)
+
+
+def _decode_clear(fields: Sequence[Any] | None) -> Clear | None:
+    """Decode a saved prefix delete, if there is one."""
+    if not fields:
+        return None
+
+    selector, slots, version = fields
+    return Clear(selector, tuple(slots), version)
 
 
 def decode_index(store: EntryStore, index: bytes, ledger: FoundLedger | None) -> DecodedIndex:
@@ -397,9 +406,11 @@ def decode_index(store: EntryStore, index: bytes, ledger: FoundLedger | None) ->
 def restore(
     store: EntryStore, index: DecodedIndex, slots: Container[int], shift_s: float, has_ledger: bool
 ) -> bool:
-    """Install a decoded index in the store, keeping only the entries of these slots.
+    """Load a decoded index into the store, so that the entries on disk can be read again.
 
-    ``shift_s`` translates the saved expiry times to this process's clock.
+    Only the entries of ``slots`` are kept. ``shift_s`` translates the saved expiry times to this
+    process's clock. ``has_ledger`` says whether the disk also has a usable database of persistent
+    values.
 
     Returns:
         False if there is nothing to restore, or the store has already made blocks of its own.

@@ -566,7 +566,7 @@ class ShardEngine:
             tier_map=self.view.map,
             incarnation=self.replica_state.incarnation,
             unreplicated=self.sender.unreplicated(),
-            unsettled=unsettled_changes,
+            changes_in_flight=unsettled_changes,
         )
         self.backfill.stop()
 

@@ -1,5 +1,9 @@
 """Tracks the leases to serve that this node has granted, to tell when old owners have stopped.
 
+A member may answer requests only while it holds a *lease*, which a few members (the *grantors*)
+keep renewing. A slot's new owner must wait until the old owner has applied the new map, or has lost
+its lease.
+
     confirms --a new ring, other grantors, or a new incarnation of this node--> awaits
        ^--each member has applied that map, or is out and has no lease from us----'
 
@@ -85,10 +89,11 @@ class Grants:
         self._required_version = 0  # the map version that the awaited processes must apply
 
     def use_map(self, now: float) -> None:
-        """Update the lease records for a new tier map.
+        """Update the records of the leases that this node has granted, for a new tier map.
 
-        If slots may have new owners, this node stops confirming the map. It confirms again once
-        every process that may hold a lease has applied the map, or has lost its lease.
+        To *confirm* a map is to tell its new slot owners that they may start serving. If slots may
+        have moved, this node withholds that until every process that may hold a lease has applied
+        the map, or has lost its lease.
         """
         view = self._view
         if view.has_new_grantors:
@@ -202,7 +207,10 @@ class Grants:
         return [member for member in candidates if self._may_hold_unknown_lease(member)]
 
     def _may_hold_unknown_lease(self, member: Member) -> bool:
-        """Return whether this entry of a tier map describes a process that may still be serving."""
+        """Return whether a member may be serving on a lease that this process has not granted.
+
+        ``member`` comes from the current tier map or from an earlier one.
+        """
         view = self._view
         if member.id == view.node:
             # Only our previous process counts, and only if other nodes could grant it a lease.
@@ -245,14 +253,19 @@ class Grants:
         return member.address == record.address and not is_name(record.address)
 
     def _must_wait_for(self, process: _Process, now: float) -> bool:
-        """Return whether new owners must wait for a process that may still serve its old slots."""
+        """Return whether a process may still be serving slots that the new map has taken from it.
+
+        The slots' new owners must wait until the process has applied that map, or until it is out
+        of the cluster and its lease to serve has ended.
+        """
         record = self._records.get(process)
         if record is None:
             return False
 
-        # A map newer than ours does not count: it may have given the member its slots back.
-        has_applied_map = self._required_version <= record.version <= self._view.version
-        if has_applied_map:
+        has_applied_map = record.version >= self._required_version
+        # A map that is newer than ours may have given the process its slots back.
+        is_ahead_of_us = record.version > self._view.version
+        if has_applied_map and not is_ahead_of_us:
             return False
 
         # A member that is UP must report the map even if its lease is over:
@@ -261,6 +274,7 @@ class Grants:
         # 3. A skips to map 9 by a snapshot. It sees no change of owner, and serves its old value.
         if self._is_up(process):
             return True
+
         return not self._has_lease_ended(process, record, now)
 
     def note_applied_map(self, node: str, incarnation: str, version: int, now: float) -> None:

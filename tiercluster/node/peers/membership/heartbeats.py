@@ -120,9 +120,8 @@ class Heartbeats:
         self._neighbours: list[str] = []  # all others that are UP, the nearest first
         self._absent_members: list[str] = []  # the others that are not UP, but may come back
         self._missing_offset = 0  # rotates through the missing members, if they are too many
-        self._incarnations_before_move: set[str] = (
-            set()
-        )  # incarnations from before this node changed address
+        # The members' incarnations from before this node changed its address.
+        self._incarnations_before_move: set[str] = set()
         self._is_leading_planned_work = False
 
         # Pings outside the regular ones.
@@ -166,9 +165,10 @@ class Heartbeats:
         self._has_suspended = has_suspended
 
     def update_members(self, now: float) -> None:
-        """Update, from the view's new map, whom to ping and whose grants the lease needs.
+        """Update, for a new tier map, whom to ping and who must renew this node's lease to serve.
 
-        See `MapSteps.in_order` for the order of the calls.
+        The members that renew leases are the grantors. See `MapSteps.in_order` for the order of the
+        calls.
         """
         view = self._view
         rejoined = self._members_with_new_incarnation()
@@ -343,7 +343,11 @@ class Heartbeats:
         self._contact_missing_members(now)
 
     def _members_to_watch(self, now: float) -> list[str]:
-        """Return the members that this node pings regularly: the grantors, and those it awaits."""
+        """Return the members that this node must ping regularly.
+
+        They are those that renew its lease (the grantors), and those that it is waiting to hear
+        from.
+        """
         heartbeat_s = self._settings.detector.heartbeat_s * self._lease.timeout_multiplier
         late_replicas = self._sender.late_replicas(now - heartbeat_s)
         members = [
@@ -377,10 +381,11 @@ class Heartbeats:
         return self.hands_over or self._is_leading_planned_work or is_backfilling
 
     def _choose_rotation(self, now: float) -> _Rotation:
-        """Choose the extra members to ping at this heartbeat, so that all are pinged in time.
+        """Choose the extra members to ping at this heartbeat, so that all are pinged in turn.
 
-        These pings keep the estimates of the members' clocks fresh. If this node needs to know
-        whether the members have all their entries, it asks them to ping back.
+        Regular pings go mainly to the members that grant leases (the grantors). The extra pings
+        keep the estimates of the other members' clocks fresh. If this node needs to know whether
+        the members have all their entries, it asks them to ping back.
         """
         # A grantor need not ask, because all members ping it anyway.
         if self._needs_sync_reports and not self._grants.is_grantor:
@@ -612,7 +617,7 @@ class Heartbeats:
         return lease_s
 
     def _note_peer_map(self, message: Ping | Pong, now: float) -> None:
-        """Process what a ping or pong says about the tier map that its sender has applied."""
+        """Act on the version of the tier map that a ping's or pong's sender has applied."""
         # If the sender agrees with us on who holds which slot, it now replicates every write to us,
         # so we can recognize retries of those writes.
         is_known = self._known_sender(message) is not None
@@ -663,7 +668,11 @@ class Heartbeats:
         contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def _use_grant(self, node: str, pong: Pong, sent_at: float, now: float) -> None:
-        """Extend this node's lease by the grant in a pong, and adapt the pace of the pings."""
+        """Extend this node's lease to serve by the time that a pong grants, and pace the pings.
+
+        Only some members (the grantors) grant leases. The longer a grant is, the less often its
+        sender needs to be pinged. ``sent_at`` is when the ping was sent.
+        """
         usual_lease_s = self._settings.detector.lease_s
         longest_lease_s = MAX_MULTIPLIER * usual_lease_s
         lease_s = min(pong.lease_ms / 1000, longest_lease_s)
@@ -824,9 +833,8 @@ class Renewals:
     def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
         self.pinged_at: dict[str, float] = {}
-        self._grant_multiples: dict[
-            str, int
-        ] = {}  # each member's last grant, in multiples of lease_s
+        # Each member's last grant, in multiples of lease_s.
+        self._grant_multiples: dict[str, int] = {}
 
     def forget_all_except(self, nodes: set[str]) -> None:
         """Forget the ping schedule of all members except ``nodes``.

@@ -153,7 +153,11 @@ class SlotOwnership:
         return self._adopt_incarnation_without_slots(me)
 
     def _use_new_ring(self, me: Member | None, now: float) -> None:
-        """Recompute this node's slots. ``me`` is the entry with its id in the new tier map."""
+        """Recompute which slots this node owns, because the hash ring has changed.
+
+        ``me`` is this node's entry in the new tier map, if any. Newly gained slots are not served
+        until their previous owners have stopped, which is called the handoff.
+        """
         if me is None or not self._is_this_process(me):
             self._drop_all()
             return

@@ -1,4 +1,7 @@
-"""Backfill: a slot's owner copies entries to a replica that is missing them, or fetches its own.
+"""Copies a slot's existing entries to a node that is missing them, which is called a backfill.
+
+The slot's owner does the work: it sends entries to a replica, or fetches its own from the replicas.
+It lists the keys a page at a time, and then reads and copies their values.
 
     for a replica that asks:  what it has (`check`) --> a page of the other keys --> into its stream
     for itself:               a page of the replicas' keys --> those that it lacks --> stored
@@ -42,11 +45,11 @@ from tiercluster.node.store.entries.entry_store import (
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.walk import END, Listing, Walk
-from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
 from tiercluster.values.serialization import PERSISTENT
 
 from .check import Check, Checks, SharedEntry
 from .intake import MAX_WANTED, Intake
+from .positions import join_position, split_position
 from .replica_reads import ReplicaReads
 from .sender import ReplicationSender
 
@@ -100,7 +103,7 @@ class _BackfillJob:
 
 def _start_of(slot: int) -> int:
     """Return the first position of a slot, in the order in which keys are listed."""
-    return slot << KEY_HASH_BITS
+    return join_position(slot, key_hash=0)
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -153,8 +156,9 @@ class Backfill(Job):
         # 1. A node asks for a slot, and gets the first half of its entries.
         # 2. It loses a tier, with some of those entries, and asks again with a newer loss number.
         # 3. The second half arrives. With the newer loss number the slot would count as complete.
-        offered_slots = job.check.replica_versions if job.check else ()
-        for slot in set(slots).difference(job.page_slots, offered_slots):
+        slots_being_compared = job.check.replica_versions if job.check else ()
+        unstarted_slots = set(slots).difference(job.page_slots, slots_being_compared)
+        for slot in unstarted_slots:
             job.loss_numbers[slot] = loss_number
 
         self.sender.note_room(node)
@@ -242,8 +246,11 @@ class Backfill(Job):
             self._advance_backfill(job, now)
 
     def _advance_backfill(self, job: _BackfillJob, now: float) -> None:
-        """Start a backfill's next step if it is time, or drop the job if it cannot continue."""
-        is_finished = not job.loss_numbers
+        """Start a backfill's next step if it is time, or drop the job if it cannot continue.
+
+        A step either lists the next page of keys, or reads the values of the current page.
+        """
+        is_finished = not job.loss_numbers  # This has an item for each slot still to copy.
         is_receiver_full = self._receiver_pressure(job) & Pressure.NO_ROOM
         if is_finished or is_receiver_full or self._has_lost_its_stream(job):
             del self._jobs[job.node]
@@ -301,15 +308,16 @@ class Backfill(Job):
     def _on_repair_read(
         self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome], now: float
     ) -> None:
-        """Copy the individually requested entries to their receiver, once they have been read.
+        """Copy the entries that a node has requested by key (a repair), once they have been read.
 
-        Keys that the lookup has deferred stay queued for the next step, unless it deferred all.
+        ``outcomes`` has the result of the lookup for each of ``keys``. Keys that it has deferred
+        (LATER) stay queued for the next step. If it has deferred all, they are dropped instead.
         """
         job.is_busy = False
         if self._repairs.get(job.node) is not job:
             return  # The repair has been cancelled.
 
-        unsettled_keys = self._keys_in_flight()
+        keys_in_flight = self._keys_in_flight()
         are_all_deferred = all(outcome is LATER for outcome in outcomes)
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if outcome is not LATER or are_all_deferred:
@@ -319,7 +327,7 @@ class Backfill(Job):
                 continue
             # When this node repairs itself, only the values that came from a replica are new to it.
             if job.node != _SELF or outcome.tier_index == REMOTE:
-                self._copy_entry(job, key, slot, outcome, unsettled_keys, now)
+                self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
         self._charge_for_step(job, now)
         self.tiering.make_room(now)
@@ -330,8 +338,11 @@ class Backfill(Job):
         return set(keys)
 
     def _begin_own_backfill(self, now: float) -> None:
-        """Start to fetch from the replicas what is missing in the slots that this node owns."""
-        # Finding the slots takes a scan, so limit how often that happens while there are clients.
+        """Start to fetch from the replicas what is missing in the slots that this node owns.
+
+        The search for such slots is slow. While there are clients, it therefore runs only every
+        OWN_SCAN_INTERVAL_S, or when the counter of lost entries (the loss number) has changed.
+        """
         loss_number = self._completeness.loss_number
         has_new_loss = loss_number != self._loss_number_at_own_scan
         if now < self._next_own_scan_at and not has_new_loss and self.background.has_clients(now):
@@ -386,7 +397,7 @@ class Backfill(Job):
 
     def _choose_page_slots(self, job: _BackfillJob) -> None:
         """Select the slots that are still to be copied, from the job's position onwards."""
-        current_slot = job.position >> KEY_HASH_BITS
+        current_slot, _key_hash = split_position(job.position)
         job.page_slots = sorted(slot for slot in job.loss_numbers if slot >= current_slot)
 
         if not job.page_slots:
@@ -396,7 +407,11 @@ class Backfill(Job):
             job.page_slots = sorted(job.loss_numbers)
 
     def _list_local_keys(self, job: _BackfillJob, check: Check, limits: Step, now: float) -> None:
-        """List the next page of this node's keys, except those that the replica already has."""
+        """List the next page of this node's keys, except those that the replica already has.
+
+        ``check`` is the finished comparison with the replica's disk, and ``limits`` bounds the
+        page.
+        """
         listing = Listing(
             prefix=b"",
             slots=job.page_slots,
@@ -496,7 +511,8 @@ class Backfill(Job):
         # 2. If x counted as absent, as it does for a client, the slot would be complete without it.
         # 3. The disk returns, and we hand the slot over to a node that does not have x.
         # So the backfill starts over. Its next listing waits for the tier, or records the skip.
-        if OUT in outcomes:
+        is_tier_out_of_service = OUT in outcomes
+        if is_tier_out_of_service:
             del self._jobs[job.node]
             return
 
@@ -524,7 +540,7 @@ class Backfill(Job):
         job.keys = []
         check = job.check
         shared_entries: list[SharedEntry] = []
-        unsettled_keys = self._keys_in_flight()
+        keys_in_flight = self._keys_in_flight()
 
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if outcome is None:
@@ -537,7 +553,7 @@ class Backfill(Job):
                 job.unpaid_s += work_of(len(outcome.value))
             elif job.node != _SELF or outcome.tier_index == REMOTE:
                 # When this node backfills itself, only values from a replica are new to it.
-                self._copy_entry(job, key, slot, outcome, unsettled_keys, now)
+                self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
         if check:
             self.checks.confirm_current_entries(check, shared_entries)
@@ -556,12 +572,12 @@ class Backfill(Job):
         key: bytes,
         slot: int,
         entry: Found,
-        unsettled_keys: set[bytes],
+        keys_in_flight: set[bytes],
         now: float,
     ) -> None:
         """Send one entry to the job's replica, or store it here if this node is the receiver.
 
-        ``unsettled_keys`` are the keys whose last change may not be safe on every holder yet.
+        ``keys_in_flight`` are the keys whose last change may not be safe on every holder yet.
         """
         self.entries += 1
         self.bytes += len(entry.value)
@@ -579,7 +595,7 @@ class Backfill(Job):
 
         # A change that is not yet safe everywhere is sent as an ordinary write, so that the replica
         # keeps it for resending after a failover.
-        if key in unsettled_keys or key in self.store.ledger_index.dirty:
+        if key in keys_in_flight or key in self.store.ledger_index.dirty:
             is_optional = False
 
         # Hot path: this runs for every entry of a backfill.
@@ -588,7 +604,10 @@ class Backfill(Job):
         )
 
     def _end_page(self, job: _BackfillJob) -> None:
-        """Finish a page of keys: tell the receiver which slots are now completely copied."""
+        """Finish a page of keys, and tell the receiver which slots are now completely copied.
+
+        A slot is complete once the job's position in the listing of keys has passed its end.
+        """
         finished_slots = tuple(
             slot for slot in job.page_slots if _start_of(slot + 1) <= job.position
         )
@@ -598,7 +617,8 @@ class Backfill(Job):
             job.check = None
         job.position %= END  # After the last slot, wrap around to the first.
 
-        # The receiver is given the oldest loss number, because only earlier losses are repaired.
+        # A loss number counts the receiver's losses at the time of its request. Report the oldest,
+        # because entries that the receiver has lost since then may still be missing.
         loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]
         oldest_loss_number = min(loss_numbers, default=0)
         if job.node == _SELF:

@@ -118,7 +118,10 @@ class Barriers:
         return len([barrier for barrier in self.active if barrier.stream is stream])
 
     def lift(self, stream: Stream, applied: float, durable: float) -> None:
-        """Remove the barriers that a replica has passed, and stop delaying their answers.
+        """Release the answers that were waiting for a replica to get this far.
+
+        Each barrier waits until the replica has applied a certain message, and has completed a
+        certain commit to its disk.
 
         Args:
             stream: The stream to the replica.

@@ -1,4 +1,7 @@
-"""Compares entry versions with a replica's disk, so that a backfill sends only what is missing.
+"""Finds the entries that a replica already has on disk, so that they are not copied again.
+
+Before an owner copies a slot to a replica (a *backfill*), the two compare their entries' versions,
+one page at a time. A *position* is a point in the order in which all nodes list their keys.
 
     owner                                         replica
       |--which versions are on your disk, here?----->|   a page, unchecked entries included
@@ -89,66 +92,71 @@ class Checks:
         self,
         node: str,
         slots: Sequence[int],
-        first: int,
-        then: Callable[[Check | None, float], None],
+        start: int,
+        on_done: Callable[[Check | None, float], None],
         now: float,
     ) -> None:
         """Ask a replica which entry versions it has on disk, so that those need not be sent.
 
         Args:
             node: The replica.
-            slots: The slots to ask about. The answer covers one page of them.
-            first: The position at which that page begins.
-            then: Called with the result, or with None if no valid answer comes, and the time.
+            slots: The slots to ask about. The answer lists only one page of their entries.
+            start: Where that page begins, as a slot and a key hash packed into one integer.
+            on_done: Called with the prepared comparison (None without a valid answer) and the time.
             now: Monotonic seconds.
         """
 
         def on_reply(reply: Reply | None, now: float) -> None:
             if reply is None or not isinstance(reply.fields, VersionsPage):
-                then(None, now)
+                on_done(None, now)
             else:
-                then(self._begin_check(node, slots, first, reply.fields), now)
+                on_done(self._begin_check(node, slots, start, reply.fields), now)
 
-        first_slot, first_hash = split_position(first)
+        first_slot, first_hash = split_position(start)
         request = ReplicaVersions(tuple(slots), slot=first_slot, key_hash=first_hash)
         is_sent = self.peers.send(
             node, Kind.REPLICA_VERSIONS, request, b"", on_reply, now, min_timeout_s=TIMEOUT_S
         )
         if not is_sent:
-            then(None, now)
+            on_done(None, now)
 
     def _begin_check(
-        self, node: str, slots: Sequence[int], first: int, page: VersionsPage
+        self, node: str, slots: Sequence[int], start: int, page: VersionsPage
     ) -> Check:
-        """Prepare to compare the local disk with a page of versions that a replica has listed."""
+        """Prepare to compare the local disk with a page of versions that a replica has listed.
+
+        ``node`` is the replica, and ``start`` is where the page begins in the listing of ``slots``.
+        """
         # An unconfirmed change is sent even if this replica has it, so that the replica keeps the
         # change for resending after a failover.
-        unconfirmed = self.sender.unconfirmed_versions() if page.versions else set()
+        unconfirmed_versions = self.sender.unconfirmed_versions() if page.versions else set()
 
         # The page has one flat list of versions, of which each slot takes the next `count`.
         remaining_versions = iter(page.versions)
-        offered: dict[int, set[int]] = {}
+        versions_by_slot: dict[int, set[int]] = {}
         for slot, count in zip(page.slots, page.counts, strict=False):
-            offered[slot] = set(islice(remaining_versions, max(count, 0))) - unconfirmed
+            listed_versions = set(islice(remaining_versions, max(count, 0)))
+            versions_by_slot[slot] = listed_versions - unconfirmed_versions
 
         end = join_page_end(page.slot, page.key_hash)
-        position = first if offered else end  # With no versions, there is nothing to compare.
+        # With no versions, there is nothing to compare, so the comparison starts at its end.
+        position = start if versions_by_slot else end
         return Check(
             node=node,
             slots=frozenset(slots),
-            first=first,
+            first=start,
             end=end,
-            replica_versions=offered,
+            replica_versions=versions_by_slot,
             position=position,
         )
 
     def compare(
-        self, check: Check, then: Callable[[list[SharedEntry], float], None], now: float
+        self, check: Check, on_done: Callable[[list[SharedEntry], float], None], now: float
     ) -> None:
         """Find the entries in the next range of this node's disk that the replica has too.
 
-        ``then`` is called with the entries that both nodes have at that moment, whose values need
-        not be sent. The backfill looks up all other entries by their keys.
+        ``on_done`` is called with the entries that both nodes have at that moment, whose values
+        need not be sent. The backfill looks up all other entries by their keys.
         """
         slots = sorted(check.replica_versions)
 
@@ -158,7 +166,7 @@ class Checks:
                 shared_entries += self._compare_slot(check, slot, key_hashes, now)
 
             check.position = end
-            then(shared_entries, now)
+            on_done(shared_entries, now)
 
         self.versions.read(slots, check.position, check.end, on_versions_read, now)
 
@@ -214,34 +222,35 @@ class Checks:
             request: The owner's request.
             version: The version of the map under which the owner asks.
             origin: Where to send the answer.
-            may_answer: `ReplicationReceiver.may_answer`.
+            may_answer: Tells whether this node replicates the slots under that map version.
             now: Monotonic seconds.
 
         Returns:
             A refusal, or None if the answer will follow through the outbox once the page is read.
         """
-        slots = sorted({slot for slot in request.slots if 0 <= slot < SLOTS})
-        if not may_answer(slots, version) or self.store.is_loading:
+        requested_slots = {slot for slot in request.slots if 0 <= slot < SLOTS}
+        if not may_answer(sorted(requested_slots), version) or self.store.is_loading:
             return NOT_NOW
 
-        # Offer nothing in slots with divergent writes, which the owner may never have seen. Such a
-        # key is deleted at the end of the backfill, unless the owner has sent its value in full.
-        slots = sorted(set(slots) - self.sender.uncommitted.slots_of_divergent_writes())
-        first = join_position(request.slot, request.key_hash)
+        # Skip the slots with a previous owner's writes that the current owner may never have seen.
+        # Such a key is deleted at the end of the backfill, unless the owner has sent its value.
+        divergent_slots = self.sender.uncommitted.slots_of_divergent_writes()
+        slots = sorted(requested_slots - divergent_slots)
+        start = join_position(request.slot, request.key_hash)
 
         def on_versions_read(end: int, now: float) -> None:
-            page = self._build_page(slots, first, end)
+            page = self._build_page(slots, start, end)
             self.outbox.answer(origin, (OK, page, b""))
 
-        self.versions.read(slots, first, END, on_versions_read, now)
+        self.versions.read(slots, start, END, on_versions_read, now)
         return None
 
-    def _build_page(self, slots: list[int], first: int, end: int) -> VersionsPage:
+    def _build_page(self, slots: list[int], start: int, end: int) -> VersionsPage:
         """List the versions of the entries on this disk between two positions in these slots."""
         listed_slots: list[int] = []
         counts: list[int] = []
         all_versions: list[int] = []
-        for slot, key_hashes in spans(slots, first, end):
+        for slot, key_hashes in spans(slots, start, end):
             versions = [version for _, _, _, version in self.versions.entries(slot, key_hashes)]
             if versions:
                 listed_slots.append(slot)
@@ -260,7 +269,8 @@ class Checks:
     def unhide_confirmed_entries(self, keep: Keep) -> None:
         """As a replica, unhide the entries on disk that the owner has confirmed to be current.
 
-        If any of them has been evicted or lost meanwhile, mark the slot as incomplete again.
+        ``keep`` lists them. If any has been evicted or lost meanwhile, the slot is marked as
+        incomplete, so that it is copied again.
         """
         confirmed_count = self.versions.confirm(keep.slot, keep.key_hashes, keep.expiries)
         self.kept += confirmed_count

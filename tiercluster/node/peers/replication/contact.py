@@ -119,9 +119,9 @@ class Contact:
                 self._awaiting_pong.add(node)
 
     def update_watched_members(self, needed: Collection[str]) -> list[str]:
-        """Return the members to ping: those ``needed``, and those whose answer is outstanding.
+        """Stop timing the silence of members that no longer matter, and return the rest, to ping.
 
-        Stop timing the silence of all others.
+        A member matters if it is in ``needed``, or has not answered its last ping.
         """
         self._silent_since = {
             node: since

@@ -83,7 +83,11 @@ class Intake:
         return max(flags) < PERSISTENT and not self._log.is_crowded
 
     def store_or_decline(self, record: Record, slot: int, expires: float, now: float) -> None:
-        """Store a copy that a backfill has brought, unless the disk has no room for it."""
+        """Store a copy of another node's entry, unless the disk has no room for it.
+
+        A full disk may evict other entries for the copy. The level ``evicts`` says how valuable
+        those may be.
+        """
         store = self._store
         key = record.key
         is_persistent = record.flags & PERSISTENT
@@ -99,9 +103,9 @@ class Intake:
             hits = expected.hits
 
         # A copy that replaces an entry which is already here is always accepted.
-        has_row = store.ledger_index.worth(key, slot)
+        is_on_disk = bool(store.ledger_index.worth(key, slot))
         is_accepted = (
-            has_row
+            is_on_disk
             or self._has_room_for(record, slot, hits, evicts)
             or store.tier_of(key, slot, now) != GONE
         )
@@ -109,14 +113,15 @@ class Intake:
             self._decline(record, slot, evicts, now)
             return
 
-        if is_persistent and not has_row and self._second_copies.is_repair(evicts):
+        if is_persistent and not is_on_disk and self._second_copies.is_repair(evicts):
             store.missing.note_copy(bytes_in(worth_of(record)), now)
         self.place(record, slot, expires, now)
 
     def _decline(self, record: Record, slot: int, evicts: Evicts, now: float) -> None:
         """Discard a copy for which there is no room, and record what that means for its slot.
 
-        ``evicts`` says what this node was allowed to evict for the copy.
+        The slot is either copied again later, or marked as partly stored, so that a miss here asks
+        the other nodes. ``evicts`` says what this node was allowed to evict for the copy.
         """
         store = self._store
         self._expected_copies.pop(record.key, None)
@@ -177,7 +182,11 @@ class Intake:
         self._store.completeness.resume(resumable_slots)
 
     def _has_room_for(self, record: Record, slot: int, hits: int, evicts: Evicts) -> bool:
-        """Return whether there is room for a copy, given what may be evicted for it."""
+        """Return whether there is room for a copy of an entry that has been read ``hits`` times.
+
+        ``evicts`` says what may be evicted for it. LESSER allows only entries that are worth much
+        less. At any higher level, the copy is always accepted.
+        """
         if evicts > Evicts.LESSER or not self._store.is_disk_writable:
             return True
 
@@ -247,7 +256,10 @@ class Intake:
         postponed_slots: Container[int],
         now: float,
     ) -> RowState:
-        """Decide whether to fetch one entry that another holder has offered.
+        """Decide whether to fetch one entry that another node has offered.
+
+        If it is wanted but does not fit, its slot may be marked as partly stored, so that reads and
+        returning members know that values are missing here.
 
         Args:
             key: The entry's key.
@@ -284,9 +296,11 @@ class Intake:
         postponed_slots: Container[int],
         now: float,
     ) -> RowState:
-        """Return the answer to the offer of one persistent entry, and queue a request if WANTED.
+        """Decide whether to fetch an entry that a peer has offered, and return the reply.
 
-        LACKING means that the entry is missing here, but is not going to be requested now.
+        WANTED means that a request is now queued, and FULL that there is no room. LACKING means
+        that the entry is missing here, but is not going to be requested now. `consider` explains
+        the arguments.
         """
         store = self._store
         reason_not_to_fetch = self.reason_not_to_fetch(key, slot, worth, now)

@@ -8,7 +8,7 @@ This exchange is called *peering*. It concerns *rows*: the persistent values in 
 
 Rows are restored only if an owner has lacked entries. Otherwise the backfill keeps or brings all.
 
-A change is *unsettled* while some holder, or its ledger, may lack it. Nobody knows on
+A change is *in flight* while some holder, or its ledger, may lack it. Nobody knows on
 which side of a departure such a change lies. So those that stay add it to the log, and the member
 that leaves does not restore its key. No answer shows a key in the log before all replicas have that
 log (`barriers`). So a new holder can rely on its own log, even if its owner never sends one.
@@ -48,7 +48,7 @@ class _HolderChange:
         is_direct: No map with yet other holders can have been skipped in between.
         continuing: The members that have neither left nor restarted.
         without_disk: The members whose disk may have entries that could not be copied.
-        unsettled: By slot, the changes that may not have reached every holder or its disk.
+        changes_in_flight: By slot, the changes that may not be on every holder's disk.
     """
 
     old: TierMap
@@ -56,7 +56,7 @@ class _HolderChange:
     is_direct: bool
     continuing: set[str]
     without_disk: set[str]
-    unsettled: Mapping[int, ChangedKeys]
+    changes_in_flight: Mapping[int, ChangedKeys]
 
 
 class Peering(Job):
@@ -80,7 +80,7 @@ class Peering(Job):
         # By slot, an upper bound on the map version with which its current interval began.
         self._interval_began = [0] * SLOTS
         self._last_held_version = 0  # the version of the last map in which this node held slots
-        # By slot, the changes that were unsettled when this node or its predecessor stopped.
+        # By slot, the changes that were in flight when this node or its predecessor stopped.
         self._in_flight_at_stop: Mapping[int, ChangedKeys] = {}
         # The change logs that the previous process saved, kept until the next tier map is applied.
         self._saved_logs: dict[int, SlotHistory] = {}
@@ -116,24 +116,29 @@ class Peering(Job):
         # 1. We send x = 2 to B, which is frozen. C replaces B, and we leave before C has our log.
         #    So C's own log does not list x.
         # 2. We return and restore x = 2, which is read. Then B returns and restores x = 1.
-        for slot in self._changes_in_unconfirmed_logs.keys() & self._sender.slots_awaiting_logs():
+        slots_awaiting_logs = self._sender.slots_awaiting_logs()
+        for slot in self._changes_in_unconfirmed_logs.keys() & slots_awaiting_logs:
             changes_by_slot[slot].update(self._changes_in_unconfirmed_logs[slot])
 
         return changes_by_slot
 
     def inherit(
-        self, version: int, unsettled: Mapping[int, ChangedKeys], logs: Iterable[SlotHistory]
+        self,
+        version: int,
+        changes_in_flight: Mapping[int, ChangedKeys],
+        logs: Iterable[SlotHistory],
     ) -> None:
         """Take over the change logs from an earlier process's disk, for the next `use_map`.
 
         Args:
             version: The map version under which the disk was written.
-            unsettled: By slot, the changes that another holder may have been missing at that time.
+            changes_in_flight: By slot, the changes that another holder may have been missing at
+                that time.
             logs: The saved logs. The caller must ensure that no node has served their slots since.
         """
         self._saved_logs = {log.slot: log for log in logs}
         self._last_held_version = version
-        self._in_flight_at_stop = unsettled
+        self._in_flight_at_stop = changes_in_flight
 
     def seal(self) -> Mapping[int, ChangedKeys]:
         """Return the changes that other copies may lack as this node stops, and keep a snapshot.
@@ -165,9 +170,8 @@ class Peering(Job):
         # 2. The owner deletes x, and both crash before our disk has that delete.
         # 3. Our disk would claim that the logs have all changes since the values were hidden.
         logged_slots = self._slots_logged_by_others() | store.ledger_index.suspended.keys()
-        baselines = dict.fromkeys(
-            logged_slots & set(hidden_slots), Baseline(self._last_held_version)
-        )
+        restorable_slots = logged_slots & set(hidden_slots)
+        baselines = dict.fromkeys(restorable_slots, Baseline(self._last_held_version))
         store.suspend(baselines, self.changes_in_flight())
 
     def _slots_logged_by_others(self) -> set[int]:
@@ -189,9 +193,10 @@ class Peering(Job):
         }
 
     def use_map(self, now: float) -> list[SlotHistory]:
-        """Update the change logs for a new map, and return those to send to the replicas.
+        """Update the logs of changed keys for a new map, and return those to send to the replicas.
 
-        Call this after the store has the new slots, and before the sender does.
+        Each slot has a log while one of its nodes is away. Call this after the store has the new
+        slots, and before the sender does.
         """
         old = self._map
         new = self._view.map
@@ -222,7 +227,7 @@ class Peering(Job):
         return self._restore_and_export({*owned_slots, *slots_with_losses})
 
     def _update_logs(self, old: TierMap, new: TierMap) -> list[int]:
-        """Start, extend or drop each slot's change log after a change of owners or replicas.
+        """Start, extend or drop each slot's log of changed keys, after nodes have come or gone.
 
         Return the slots that have a log and whose owner or replicas may have changed.
         """
@@ -232,16 +237,14 @@ class Peering(Job):
             is_direct=self._is_one_change(old, new),
             continuing=_continuing_members(old, new),
             without_disk=self._members_without_disk(old, new),
-            unsettled=self.changes_in_flight(),
+            changes_in_flight=self.changes_in_flight(),
         )
 
         moved_slots = []
         holder_pairs = zip(_holders_in(old), _holders_in(new), strict=True)
         for slot, (old_holders, new_holders) in enumerate(holder_pairs):
-            has_same_holders = old_holders == new_holders and change.continuing.issuperset(
-                old_holders
-            )
-            if change.is_direct and has_same_holders:
+            has_any_restarted = not change.continuing.issuperset(old_holders)
+            if change.is_direct and old_holders == new_holders and not has_any_restarted:
                 continue
 
             self._update_log(slot, old_holders, new_holders, change)
@@ -249,7 +252,7 @@ class Peering(Job):
                 moved_slots.append(slot)
 
         if moved_slots:
-            self._changes_in_unconfirmed_logs = change.unsettled
+            self._changes_in_unconfirmed_logs = change.changes_in_flight
         return moved_slots
 
     def _members_without_disk(self, old: TierMap, new: TierMap) -> set[str]:
@@ -299,13 +302,15 @@ class Peering(Job):
         )
         departed = _departed_holders(old_holders, new_holders, change.continuing)
         last_commits = {node: self._sender.contact.commits.get(node, 0) for node in departed}
-        log.begin_interval(self._interval_began[slot], last_commits, change.unsettled.get(slot))
+        log.begin_interval(
+            self._interval_began[slot], last_commits, change.changes_in_flight.get(slot)
+        )
 
-        # A slot counts as complete even without the values on a former holder's failed disk.
+        # Record whether the owner may be missing values. That includes the values on a former
+        # holder's failed disk, although the slot counts as complete without them.
         old_owner_and_departed = (*old_holders[:1], *departed)
-        if self._is_incomplete_owner(slot) or not change.without_disk.isdisjoint(
-            old_owner_and_departed
-        ):
+        had_failed_disk = not change.without_disk.isdisjoint(old_owner_and_departed)
+        if self._is_incomplete_owner(slot) or had_failed_disk:
             log.note_owner_incomplete()
 
         may_have_missed_changes = is_copy_new and not change.is_direct
@@ -424,9 +429,10 @@ class Peering(Job):
         self._restore(updated_slots)
 
     def _restore(self, slots: Iterable[int]) -> None:
-        """Restore the unchanged values that were set aside in these slots, where they are needed.
+        """Make the values that were hidden in these slots readable again, if they are needed.
 
-        They are needed if the slot's log says that an owner has been missing entries.
+        A value is restored only if the slot's log shows that its key has not changed. The values
+        are needed if an owner has been missing entries, or if this node may have their only copies.
         """
         ledger = self._store.ledger_index
         # A log that has started over no longer says that entries are missing, but the map does.

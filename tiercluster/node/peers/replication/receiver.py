@@ -189,10 +189,10 @@ class ReplicationReceiver(Job):
         return lambda slot: sources.get(self.replica_state.owner_of(slot), "")
 
     def use_owners(self, now: float) -> None:
-        """Arrange a backfill of the slots in which this replica may differ from a new owner.
+        """Have slots copied again if this replica may differ from their new owner.
 
         The previous owner's last changes may have reached this node, but not the new owner. They
-        are marked as divergent, so that the backfill overwrites or removes them.
+        are marked as divergent, so that the copying (a backfill) overwrites or removes them.
         """
         state = self.replica_state
         have_holders_changed = state.holders_changed_in == self.view.version
@@ -205,9 +205,11 @@ class ReplicationReceiver(Job):
             self.store.set_min_epochs(state.min_epochs, state.epoch)
 
     def release_unchecked(self, now: float) -> None:
-        """Free the space of the unchecked entries that no owner is going to validate.
+        """Free the space of hidden entries that no owner is going to validate.
 
-        Unchecked entries may be stale, so they are hidden until an owner says they are current.
+        Entries from before an absence may be stale. They are *unchecked*, and hidden until their
+        owner says that they are current. They are dropped if their slot has moved away or has been
+        copied here in full, or if the wait times out.
         """
         store = self.store
         if not store.unchecked or store.is_sealed:
@@ -220,19 +222,24 @@ class ReplicationReceiver(Job):
         slots_not_held = {
             slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT
         }
-        slots_to_keep = self._reserve_slots_for_later(slots_not_held, is_overdue=is_overdue)
-        store.forget_packed(slots_not_held - slots_to_keep)
+        reserved_slots = self._reserve_slots_for_later(slots_not_held, is_overdue=is_overdue)
+        store.forget_packed(slots_not_held - reserved_slots)
 
-        if not is_overdue:
+        if is_overdue:
+            slots_to_keep = reserved_slots
+        else:
             # The backfill of an incomplete slot may still validate its entries.
-            slots_to_keep = slots_to_keep | store.completeness.incomplete
+            slots_to_keep = reserved_slots | store.completeness.incomplete
         store.end_checks(store.unchecked - slots_to_keep)
 
         if is_overdue:
             self._unchecked_deadline = math.inf
 
     def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
-        """Choose the slots whose hidden entries are worth keeping, as they may be needed again.
+        """Return the slots whose hidden entries are worth keeping, as they may be needed again.
+
+        If this node is likely to get its slots back, their persistent values are also registered
+        for sharing with the nodes that store the slots now.
 
         Args:
             slots: The slots that have hidden entries here, but that this node does not hold.
@@ -361,10 +368,10 @@ class ReplicationReceiver(Job):
         return self._throttle.spend_for_peer(work_of(sum(sizes), len(sizes)), now)
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
-        """Return whether this node may answer an owner's question about these slots.
+        """Return whether this replica may answer an owner's request for entries of these slots.
 
-        It must replicate all of them, and its map must name the same holders as the owner's map,
-        which has ``version``.
+        It must replicate all the slots, and agree on their owners and replicas with the owner's
+        map, which has ``version``. After a change of owner, its disk must also have caught up.
         """
         # A new owner does not know which of our commits the previous owner was waiting for:
         # 1. We apply x = 2, and our disk still has x = 1. The owner dies.
@@ -499,9 +506,10 @@ class ReplicationReceiver(Job):
                 self.checks.unhide_confirmed_entries(keep)
 
     def _note_lag(self, lag: OwnLag, message: Replicate) -> None:
-        """Record which commit of this node's ledger will put a message's changes on disk.
+        """Record which disk commit will make a message's changes durable on this replica.
 
-        Until that commit, the owner delays its answers about keys that have an older value there.
+        Until that commit, a crash could bring older values back. So the owner delays its answers
+        about the keys that have an older value in this node's database (the ledger).
         """
         ledger = self.store.ledger_index
 
@@ -512,18 +520,20 @@ class ReplicationReceiver(Job):
         ]
 
         if message.cleared:
-            # A prefix delete also covers evicted rows, which have left the index but not the disk.
+            # A prefix delete also covers evicted values that are still on the disk.
             required_commit = ledger.last_needed_commit
         else:
             required_commit = max(commits, default=0)
 
-        lag.note(message.seq, required_commit, has_row=bytes(map(bool, commits)))
+        has_older_value = bytes(map(bool, commits))  # one byte for each change
+        lag.note(message.seq, required_commit, has_row=has_older_value)
         ledger.note_awaited(required_commit)
 
     def _add_to_uncommitted(self, message: Replicate, batch: Batch, clear: Clear | None) -> None:
-        """Remember the message's changes, which another replica may be missing if the owner dies.
+        """Remember a message's changes, so that they can be resent if the owner dies.
 
-        Also forget the earlier changes that, according to the message, have reached all replicas.
+        Another replica, or the owner's disk, may still be missing them. Also forget the earlier
+        changes that, according to the message, are now safe everywhere.
         """
         # Hot path: this turns the batch's columns into one `Op` for each key.
         ops = [*map(Op._make, zip(message.kinds, *batch, repeat(NO_IDEMPOTENCY_KEY)))]
@@ -547,7 +557,10 @@ class ReplicationReceiver(Job):
             self.store.forget(op.key, op.slot)
 
     def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
-        """Store a message's changes of single keys, and return them as a batch."""
+        """Store a message's changes of single keys, and return them as a batch.
+
+        ``body`` has the values. TTLs count from ``sent_at``, the time at which the owner sent them.
+        """
         slots = slots_of(message.keys)
         values = values_of(body, message.sizes)
         if message.ttls.count(None) < len(slots):
@@ -678,7 +691,10 @@ class ReplicationReceiver(Job):
             self._request_backfills(me, now)
 
     def _request_backfills(self, me: Member, now: float) -> None:
-        """Ask each owner to copy its slots that are incomplete here, except the postponed ones."""
+        """Ask each owner to copy the slots in which this node is missing entries (a backfill).
+
+        Slots are postponed if this node stores them only while another member restarts.
+        """
         postponed_slots = self.postponed_slots(now)
 
         for owner_id, incomplete_slots in self.replica_state.slots_to_backfill_by_owner(
@@ -714,9 +730,10 @@ class ReplicationReceiver(Job):
         return bool(state.incomplete) and (is_full or not state.backfillable)
 
     def start_backfill(self, message: StartBackfill) -> Answer:
-        """As the owner, start the backfill that a replica asks for.
+        """As the owner, start to copy slots to a replica that has asked for them (a backfill).
 
-        Slots that this node does not own, or that the sender does not hold, are ignored.
+        The request is refused if either node has restarted since it was sent. Slots that this node
+        does not own, or that the sender does not store, are ignored.
         """
         me = self.view.me
         sender = self.view.map.member(message.node)
@@ -807,7 +824,7 @@ class TemporaryReplicas:
         return ring_of(tier_map).best(candidates, tier_map.copies, tier_map.unplaced)
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
-        """Return the slots not to copy now, as a restarting member will take them back.
+        """Return the slots not worth copying here, as a restarting member will take them back.
 
         Args:
             tier_map: The current map.

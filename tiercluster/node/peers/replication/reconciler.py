@@ -1,5 +1,9 @@
 """Keeps a slot's nodes in step on reads and evictions, and replaces lost copies of costly values.
 
+A persistent value is *valuable* if it was costly to compute or is often read. Nodes regularly
+*offer* such values to the other nodes that should have a copy, which fetch the ones they are
+missing.
+
 A *row* is a small persistent value, and a *holder* is the owner or a replica of its slot.
 
 - **Reads.** Only the owner sees them, so it tells the replicas.
@@ -95,6 +99,11 @@ class _Disk(NamedTuple):
 def _slot_of_row(row_id: int) -> int:
     """Return the slot that is encoded in a row's id."""
     return row_id >> ROW_BITS
+
+
+def _number_of_row(row_id: int) -> int:
+    """Return the serial number in a row's id. Rows that were written later have higher numbers."""
+    return row_id & ROW_MASK
 
 
 def _in_batches(keys: list[bytes]) -> Iterator[tuple[bytes, ...]]:
@@ -314,8 +323,9 @@ class Reconciler(Job):
     def _note_reads(self, note: NoteReads, now: float) -> None:
         """As a replica, record the client reads that an owner reports.
 
-        Also tell the owner which of the costly or often-read values among them are missing here. A
-        value may have become popular only after this node had evicted or declined it.
+        Each key comes with its *worth*: its size, cost and hit count, packed into one number. If a
+        value is worth keeping but is missing here, tell the owner. It may have become popular only
+        after this node had evicted or declined it.
         """
         store = self.store
         missing_keys: list[bytes] = []
@@ -358,6 +368,9 @@ class Reconciler(Job):
 
     def note_evicted(self, keys: Keys) -> None:
         """Tell the other nodes with copies that this disk has evicted these persistent entries.
+
+        Normally all copies are evicted together. If only this node is short of space, the others
+        keep theirs, and the slot is marked as partly stored here, so that a miss asks them.
 
         Args:
             keys: Pairs of a key and its slot.
@@ -421,7 +434,10 @@ class Reconciler(Job):
             self._notify(node, Kind.ROWS_EVICTED, RowsEvicted(batch, limit_bytes, is_short))
 
     def _handle_evictions(self, evicted: RowsEvicted, now: float) -> None:
-        """Handle a peer's evictions: evict each value here too, or mark it as under-replicated."""
+        """Handle values that a peer has evicted: evict each one here too, or offer it again later.
+
+        ``evicted`` also describes the peer's disk, which decides whether this node follows suit.
+        """
         ledger = self._ledger_index
         for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
             row = ledger.find(key, slot)
@@ -431,8 +447,8 @@ class Reconciler(Job):
             if expires <= now:
                 continue
 
-            # The band is the value's worth on a logarithmic scale. A disk evicts a token only when
-            # it is unused, so an evicted token is worth the least.
+            # The band ranks how much a value is worth keeping. A token is evicted only when it is
+            # unused, so an evicted token gets the lowest band.
             band = band_in(ledger.worths.get(row_id))
             evicted_band = 0 if is_token(key) else band
             should_evict = self.store.budget.should_also_evict(
@@ -440,7 +456,7 @@ class Reconciler(Job):
             )
 
             # A recently written value may be newer than the one that the peer has evicted.
-            is_recent = (row_id & ROW_MASK) > self._newest_old_row
+            is_recent = _number_of_row(row_id) > self._newest_old_row
 
             if should_evict and not is_recent and ledger.is_open:
                 self._evict(key, slot)
@@ -464,7 +480,8 @@ class Reconciler(Job):
     def _consider_offer(self, offer: OfferRows, now: float) -> bytes:
         """Decide which of the values that a peer offers to fetch, and request those.
 
-        Return the reply to the offer: a `RowState` byte for each key, such as HELD, WANTED or FULL.
+        Return the reply to the offer. It has a `RowState` byte for each key, which says whether the
+        value is here already (HELD), is being fetched (WANTED), does not fit (FULL), and so on.
         """
         temporary_slots = self.postponed_slots(now)
         states = bytearray()
@@ -520,7 +537,7 @@ class _Offers:
     def __post_init__(self) -> None:
         self._ledger_index = self.store.ledger_index
         self._throttle = self.background.throttle()
-        # By row row_id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
+        # By row id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
         self._eviction_candidates: dict[int, float] = {}
         # The absent members that were expected back soon, when the last pass began.
         self._members_expected_back: set[str] = set()
@@ -578,7 +595,11 @@ class _Offers:
             self._eviction_candidates[row_id] = self._now + RECENT_WRITE_S
 
     def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
-        """Update which other disks should store each slot, and start over if that has changed."""
+        """Update which other disks should store each slot, and start over if that has changed.
+
+        ``table`` lists the nodes that store each slot. Starting over cancels the current pass of
+        offers, and checks again which values the other disks are missing.
+        """
         me = self.view.me
         is_leaving = me is None or not takes_parts(me)
         # A leaving node needs only one copy on a member that stays, which then makes the others.
@@ -620,7 +641,10 @@ class _Offers:
         return [disks_by_holders[holders] for holders in table]
 
     def _recheck_changed_slots(self, previous_disks: Sequence[tuple[_Disk, ...]]) -> None:
-        """Schedule the slots to be checked again whose rows may now be missing on another disk."""
+        """Queue the slots whose values may now be missing on another disk, to be offered again.
+
+        ``previous_disks`` lists, by slot, the other disks that stored it until now.
+        """
         for slot, (previous, current) in enumerate(
             zip(previous_disks, self._other_disks, strict=True)
         ):
@@ -634,7 +658,10 @@ class _Offers:
                 self._slots_to_recheck.add(slot)
 
     def _find_slots_short_of_disks(self, table: Sequence[tuple[str, ...]]) -> None:
-        """Work out which of this node's slots have too few other disks, or none at all."""
+        """Work out which of this node's slots have too few other disks, or none at all.
+
+        ``table`` lists the nodes that store each slot.
+        """
         view = self.view
         held_slots = [slot for slot, holders in enumerate(table) if view.node in holders]
 
@@ -643,14 +670,17 @@ class _Offers:
             slot for slot in held_slots if len(self._other_disks[slot]) < needed_disks
         }
 
-        # Without replicas, the members that stand in for a failed disk have got nothing from it.
+        # Without replicas, the members that replace a failed disk have received nothing from it.
         has_only_copies = view.map.copies == 1 and not self.store.is_disk_readable
         self.slots_without_other_disk = {
             slot for slot in held_slots if has_only_copies or not self._other_disks[slot]
         }
 
     def tick(self, now: float) -> None:
-        """Continue the current pass of offers, or start a new one if rows may be missing a copy."""
+        """Keep offering the persistent values (rows) that may be missing a copy on another node.
+
+        This continues the current pass through those rows, or starts a new pass when one is due.
+        """
         self._now = now
         ledger = self._ledger_index
         if not ledger.row_count:
@@ -674,7 +704,10 @@ class _Offers:
                 self._pass.start(self._offer_all(), now)
 
     def _offer_all(self) -> Steps[None]:
-        """Run one pass: offer each row that may be missing a copy, the most valuable ones first."""
+        """Offer the other nodes each persistent value (row) of which they may be missing a copy.
+
+        The most valuable rows go first. This generator is one pass, and is spread over many ticks.
+        """
         started_at = self._now
         resolved_before = self._resolved_count
 
@@ -705,12 +738,12 @@ class _Offers:
         )
 
     def _find_rows_to_offer(self) -> Steps[Iterator[int]]:
-        """Return the ids of the rows that may be missing a copy, the most valuable ones first.
+        """Return the ids of the persistent values (rows) that may be missing a copy, best first.
 
         The scan pauses until the next tick after about ROWS_PER_TICK rows, to let requests through.
         """
         worths = self._ledger_index.worths
-        # A band is a worth on a logarithmic scale. Arrays keep the many ids compact.
+        # A row's band ranks how much it is worth keeping. Arrays keep the many ids compact.
         ids_by_band = defaultdict[int, "array[int]"](lambda: array("Q"))
         rows_since_pause = 0
 
@@ -735,7 +768,9 @@ class _Offers:
     def _schedule_next_pass(
         self, *, duration_s: float, resolved_count: int, failures: Counter[int]
     ) -> None:
-        """Schedule the next pass of offers: the more time this one has wasted, the later.
+        """Schedule the next round of offering values to peers: the more were refused, the later.
+
+        Otherwise a peer with a full disk would be offered the same values (rows) over and over.
 
         Args:
             duration_s: How long this pass took.
@@ -762,7 +797,7 @@ class _Offers:
         self.background.progress.advance("rows", self.rows_to_copy)
 
     def _split_into_batches(self, row_ids: Iterable[int]) -> Iterator[list[int]]:
-        """Group rows into batches whose number and total size are small enough for one offer."""
+        """Group persistent values (rows) into batches that are small enough for one offer."""
         batch: list[int] = []
         size_bytes = 0
         for row_id in row_ids:
@@ -802,7 +837,11 @@ class _Offers:
         return ids_by_key
 
     def _locate_rows(self, row_ids: list[int]) -> dict[int, NeedsFetch]:
-        """Return, by id, the location on disk of each of these rows that should be offered now."""
+        """Return, by id, where on disk each of these persistent values (rows) is.
+
+        Rows are left out if they no longer exist, or if their offer is scheduled for later. A row
+        that no other disk could take is not offered again.
+        """
         locations: dict[int, NeedsFetch] = {}
         for row_id in row_ids:
             slot = _slot_of_row(row_id)
@@ -810,7 +849,7 @@ class _Offers:
                 self._stop_offering(row_id)  # No other disk could take a copy.
                 continue
 
-            still_exists = self._ledger_index.worths.get(row_id)
+            still_exists = bool(self._ledger_index.worths.get(row_id))
             offer_at = self._eviction_candidates.get(row_id, -inf)
             if still_exists and offer_at <= self._now:
                 locations[row_id] = NeedsFetch(slot, address_of(row_id))
@@ -883,16 +922,16 @@ class _Offers:
 
         return failures
 
-    def _evict_refused(self, candidates: dict[bytes, int], failures: dict[bytes, int]) -> None:
+    def _evict_refused(self, row_ids: dict[bytes, int], failures: dict[bytes, int]) -> None:
         """Evict the local copies of recently written values that a full peer has refused.
 
         Args:
-            candidates: By key, the ids of the rows that `evict_if_refused` has scheduled.
+            row_ids: By key, the ids of the rows that `evict_if_refused` has scheduled.
             failures: The peers' reply for each key that is still missing a copy. The keys that are
                 given up here are removed from it.
         """
         ledger = self._ledger_index
-        for key, row_id in candidates.items():
+        for key, row_id in row_ids.items():
             if failures.get(key) == RowState.FULL and ledger.is_open:
                 del failures[key]
                 self._resolved_count += 1
@@ -983,7 +1022,9 @@ class _Offers:
     def _offer_once(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
         """Offer persistent values to the peers once, and return their replies (`RowState`) by key.
 
-        ``rows`` has the values' row ids. ``is_last`` marks the last copies of a leaving node.
+        ``rows`` has the values' ids by key. ``is_last`` says that this node is leaving and may have
+        the only copies. An offer names each key and its worth (size, cost and hits), but not its
+        value.
         """
         worths = self._ledger_index.worths
         keys_by_node = self._group_by_recipient(rows, is_last)

@@ -196,7 +196,7 @@ class ReplicaReads:
     def _process_reply(
         self, node: str, reply: Reply | None, key_count: int, *, sent_at: float, now: float
     ) -> list[Outcome]:
-        """Return an outcome for each key that was requested from a replica, given its reply.
+        """Turn a replica's reply into an outcome for each key, and watch a replica that gave none.
 
         Without a usable reply, every outcome is LATER (try again), or FAILED if the replica has
         also stopped answering pings.
@@ -206,9 +206,12 @@ class ReplicaReads:
             return outcomes
 
         if reply is None:
+            # The first missing reply starts the timer. A later one may find that it has run out.
             contact = self.sender.contact
-            contact.start_silence_timers((node,), now)  # Start timing the replica's silence.
-            if node in contact.silent_members(now, self.silent_s * self.timeout_multiplier):
+            contact.start_silence_timers((node,), now)
+
+            timeout_s = self.silent_s * self.timeout_multiplier
+            if node in contact.silent_members(now, timeout_s):
                 return [FAILED] * key_count
 
         return [LATER] * key_count
@@ -216,7 +219,11 @@ class ReplicaReads:
     def _record_outcomes(
         self, results: ReplicaEntries, keys: list[bytes], outcomes: list[Outcome], now: float
     ) -> None:
-        """Merge one replica's outcomes into ``results``, where the first value found wins."""
+        """Merge one replica's outcomes into ``results``, where the first value found wins.
+
+        A value marked DIVERGENT is a previous owner's write that this node never received. It is
+        stored here instead, and its key is looked up again.
+        """
         for key, outcome in zip(keys, outcomes, strict=True):
             # A key that has changed since the request is no longer in `results`.
             if outcome is None or key not in results:
@@ -292,9 +299,10 @@ class ReplicaReads:
             request = ReplicaKeys(
                 prefix, tuple(node_slots), slot=first_slot, key_hash=first_hash, most=max_entries
             )
-            if not self.peers.send(
+            is_sent = self.peers.send(
                 node, Kind.REPLICA_KEYS, request, b"", on_reply, now, min_timeout_s=TIMEOUT_S
-            ):
+            )
+            if not is_sent:
                 on_reply(None, now)
 
     def _begin_listing(

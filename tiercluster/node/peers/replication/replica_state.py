@@ -1,5 +1,8 @@
 """Tracks which slots this node stores, as owner or replica, and which entries may be stale.
 
+A *slot* is a partition of the keys, and its *holders* are its owner and its replicas. The tier map
+assigns them. A node that misses writes of a slot hides its old entries, and copies the slot again.
+
 An owner answers a write only when all replicas have it. So a node that has kept a slot without a
 gap has no entry older than the newest acknowledged write, and may serve its entries as soon as it
 becomes the owner. Entries from before a gap may be stale. The process counts its gaps in *epochs*:
@@ -203,10 +206,12 @@ class ReplicaState:
         if me is None or me.process != self._process_id or not (me.serves or me.is_backfilling):
             return self._drop_all()
 
-        # A gap means that this node has skipped maps in which it may have lost slots.
-        has_gap = not new.follows(old) and not new.leaves_slots_with(self._node, old)
+        # During skipped maps, this node may have lost slots for a while, and missed their writes.
+        has_skipped_maps = not new.follows(old)
+        has_gap = has_skipped_maps and not new.leaves_slots_with(self._node, old)
 
-        # The incarnation does not show every time that this node held nothing:
+        # A node starts empty whenever it rejoins (with a new incarnation). But it can also have
+        # lost all its slots for a while without rejoining:
         # 1. Our last tier fails, and the others acknowledge writes without us.
         # 2. Another tier returns with its entries, and we hold the same slots again.
         # 3. A snapshot brings us that map only.
@@ -224,22 +229,24 @@ class ReplicaState:
     def _change_holders(
         self, old: TierMap, me: Member, *, has_gap: bool, starts_empty: bool
     ) -> None:
-        """Switch to the holders in the current map, and count the slots whose data is lost.
+        """Switch to the slot owners and replicas of the current map, and count the lost slots.
+
+        A slot is lost if this node is missing entries that no remaining node can supply.
 
         Args:
             old: The previous map.
             me: This node's record in the current map.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
             starts_empty: Whether this node has just joined, or has otherwise lost all its slots.
         """
         new = self._map
         self._holders_signature = new.holders_signature
         self.holders_changed_in = new.version
 
-        departed = {member.incarnation for member in old.up} - {
-            member.incarnation for member in new.up
-        }
-        if departed:
+        previously_running = {member.incarnation for member in old.up}
+        now_running = {member.incarnation for member in new.up}
+        has_any_member_left = not previously_running <= now_running
+        if has_any_member_left:
             self._completeness.treat_expected_as_lost()
 
         old_table = self.table
@@ -257,23 +264,25 @@ class ReplicaState:
         self._record_losses_on_departed_nodes(old_table)
 
     def _record_losses_on_departed_nodes(self, old_table: Choices) -> None:
-        """Record data loss where a departed node had values that did not fit on this node's disk.
+        """Note the slots that may have lost values because another node has stopped storing them.
 
-        ``old_table`` lists the nodes that stored each slot under the previous tier map.
+        If this node's disk was too small for a slot, some values existed only on the other nodes.
+        Those values are out of reach once such a node is offline. ``old_table`` lists the nodes
+        that stored each slot under the previous tier map.
         """
-        absent_members = {
+        offline_nodes_with_data = {
             member.id
             for member in self._map.members
             if not member.serves and member.may_keep_last_copies
         }
 
-        def has_lost_a_holder(slot: int) -> bool:
-            departed_holders = set(old_table[slot]).difference(self.table[slot])
-            return not absent_members.isdisjoint(departed_holders)
+        affected_slots = []
+        for slot in self._completeness.partly_stored:
+            former_holders = set(old_table[slot]) - set(self.table[slot])
+            if former_holders & offline_nodes_with_data:
+                affected_slots.append(slot)
 
-        self._completeness.note_unaccounted(
-            slot for slot in self._completeness.partly_stored if has_lost_a_holder(slot)
-        )
+        self._completeness.note_unaccounted(affected_slots)
 
     def _use_holders(self, tier_map: TierMap, visits: Iterable[int]) -> None:
         """Take each slot's holders from a map. ``visits`` are the slots that this node visits."""
@@ -284,36 +293,37 @@ class ReplicaState:
         )
 
     def resume(
-        self, held_under: TierMap, saved: Mapping[int, int], incomplete: Iterable[int]
+        self, saved_map: TierMap, saved_min_epochs: Mapping[int, int], incomplete: Iterable[int]
     ) -> None:
-        """Take over an earlier incarnation's slots after a clean stop, keeping its entries visible.
+        """Take over the slots that this node stored before a restart, and keep their entries.
 
-        Call `use_map` next.
+        Each entry is stamped with a counter (its epoch), and is hidden if that is below its slot's
+        minimum epoch. Call `use_map` next.
 
         Args:
-            held_under: That incarnation's last map, changed to name this incarnation.
-            saved: The slots whose entries are still valid, with their minimum epochs. The entries
-                of all other slots are hidden.
-            incomplete: The slots in which that incarnation lacked entries.
+            saved_map: The last map before the restart, changed to name this process.
+            saved_min_epochs: The minimum epoch of each slot whose entries are still valid. The
+                entries of all other slots are hidden.
+            incomplete: The slots in which entries were missing before the restart.
         """
-        me = held_under.member(self._node)
+        me = saved_map.member(self._node)
         assert me is not None
-        self._map = held_under
+        self._map = saved_map
         self.incarnation = me.incarnation
         self._holders_signature = None
-        self._use_holders(held_under, me.visits)
+        self._use_holders(saved_map, me.visits)
 
         # A slot that was not saved gets the new epoch as its minimum, which hides its old entries.
         self.epoch += 1
         for slot, slot_holders in enumerate(self.table):
             if self._node in slot_holders:
-                self.min_epochs[slot] = saved.get(slot, self.epoch)
+                self.min_epochs[slot] = saved_min_epochs.get(slot, self.epoch)
                 self._forget_writes(slot, CopyEvent.RESUMED)
 
         held_slots = {
             slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != EPOCH_NOT_KEPT
         }
-        complete_slots = saved.keys() - incomplete
+        complete_slots = saved_min_epochs.keys() - incomplete
         self._completeness.lose(held_slots - complete_slots)
 
     def count_lost(self, slots: Iterable[int]) -> None:
@@ -321,9 +331,9 @@ class ReplicaState:
         self.slots_lost += self._completeness.record_unrecoverable(slots)
 
     def note_lost_on_all_replicas(self, slots: Iterable[int]) -> None:
-        """Handle slots whose replicas have all reported that they have permanently lost entries.
+        """As an owner, handle slots in which every replica has permanently lost entries.
 
-        Count such a slot as lost if this node has permanently lost entries of it, too.
+        Such a slot counts as lost if this node has permanently lost entries of it, too.
         """
         # The map alone cannot tell whether a remaining holder has all entries:
         # 1. A restarts. B is its temporary replica, and copies nothing. A returns, and backfills.
@@ -337,26 +347,26 @@ class ReplicaState:
         self.count_lost(slot for slot in slots if self._completeness.has_permanent_loss(slot))
 
     def _find_lost_slots(self, old_table: Choices, old: TierMap, *, has_gap: bool) -> list[int]:
-        """Return the slots that are incomplete here, and whose other copies are all gone.
+        """Return the slots in which this node is missing entries that no other node can supply.
 
         Args:
-            old_table: Each slot's holders in the previous map.
+            old_table: The nodes that stored each slot in the previous map.
             old: The previous map.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
         """
-        sources = self._surviving_sources(old)
-        # In a cluster without replicas, losing the only copy is expected, and is not counted.
-        min_old_holders = 2 if old.copies == 1 else 1
+        surviving_nodes = self._surviving_sources(old) - {self._node}
 
         lost_slots = []
         for slot, old_holders in enumerate(old_table):
-            if len(old_holders) < min_old_holders:
+            # In a cluster without replicas, losing the only copy is expected, and is not counted.
+            was_unreplicated = old.copies == 1 and len(old_holders) == 1
+            if not old_holders or was_unreplicated:
                 continue
             if not self._needs_entries(slot, old_holders, has_gap=has_gap):
                 continue
 
-            other_sources = sources.intersection(old_holders, self.table[slot]) - {self._node}
-            if not other_sources:
+            remaining_holders = set(old_holders) & set(self.table[slot])
+            if remaining_holders.isdisjoint(surviving_nodes):
                 lost_slots.append(slot)
 
         return lost_slots
@@ -367,7 +377,8 @@ class ReplicaState:
             member.is_backfilling and member.id == self._node for member in old.members
         )
 
-        # Members that were backfilling together with this node may be missing the same entries.
+        # Members that were being filled at the same time as this node may miss the same entries.
+        # An incarnation identifies one run of a member, so restarted members drop out as well.
         incarnations = {
             member.incarnation
             for member in old.members
@@ -376,12 +387,13 @@ class ReplicaState:
         return {member.id for member in self._map.members if member.incarnation in incarnations}
 
     def _needs_entries(self, slot: int, old_holders: Sequence[str], *, has_gap: bool) -> bool:
-        """Return whether this node depends on other holders for a slot's entries after a new map.
+        """Return whether this node must get entries of a slot from other nodes after a new map.
 
-        A slot that is new to this node counts only if the node owns it. ``has_gap`` says that this
-        node has skipped maps in which it may not have been a replica.
+        ``old_holders`` are the slot's previous owner and replicas. ``has_gap`` says that this node
+        has skipped some maps, during which a replica may have missed writes.
         """
         if self._node not in old_holders:
+            # A new replica is filled by its owner, so only a new owner can come up short.
             return self.owner_of(slot) == self._node
         if self._node not in self.table[slot]:
             return False
@@ -409,7 +421,7 @@ class ReplicaState:
 
         Args:
             old_table: Each slot's previous holders.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
             old: The previous map.
         """
         if self.table is old_table and not has_gap:
@@ -449,12 +461,14 @@ class ReplicaState:
     ) -> CopyEvent | None:
         """Return how the new map affects this node's copy of a slot, or None if it does not.
 
+        The copy may be new here, may have missed writes, or may differ from its new owner's.
+
         Args:
             slot: A slot that this node holds in the new map.
             old_holders: The slot's holders in the previous map, the owner first.
             old: The previous map.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
-            has_skipped: Whether this node has skipped any map.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
+            has_skipped: Whether this node has skipped any map, even one that left its slots alone.
         """
         owner = self.owner_of(slot)
         is_gained = self._node not in old_holders or self._is_outdated_by_skip(
@@ -480,11 +494,13 @@ class ReplicaState:
     ) -> bool:
         """Return whether this node's copy of a slot may have missed writes during skipped maps.
 
+        A node that falls behind receives only the newest tier map, and not those in between.
+
         Args:
             old_owner: The slot's owner in the previous map that this node applied.
             owner: The slot's owner now.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
-            has_skipped: Whether this node has skipped any map.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
+            has_skipped: Whether this node has skipped any map, even one that left its slots alone.
         """
         # A replica must start over after a gap, even if the holders look the same:
         # 1. We replicate a slot of A, and fall behind with the map.
@@ -503,9 +519,11 @@ class ReplicaState:
     def _gained_event(
         self, slot: int, old_holders: tuple[str, ...], *, has_skipped: bool
     ) -> CopyEvent:
-        """Return the event for a copy that starts from scratch, by whether others have entries.
+        """Classify a slot that this node starts to store, by whether other nodes have its entries.
 
-        ``has_skipped`` says that this node has skipped maps since the one with ``old_holders``.
+        The result is GAINED if entries must be copied here, and one of the other GAINED events if
+        the slot starts empty. ``old_holders`` stored the slot in the last map that this node
+        applied, and ``has_skipped`` says that there were other maps in between.
         """
         owner, *replicas = self.table[slot]
         if owner != self._node:
@@ -554,10 +572,11 @@ class ReplicaState:
         self.dedup_window.begin(slot)
 
     def _reset_copy(self, slot: int, event: CopyEvent) -> None:
-        """Start this node's copy of a slot from scratch, after a GAINED event or WRITES_MISSED.
+        """Start this node's copy of a slot from scratch, as it is new here or has missed writes.
 
-        Hide the entries that may be stale, and mark the slot for a backfill if other
-        holders may have entries.
+        Old entries may be stale, so they are hidden by raising the slot's minimum epoch: entries
+        that were stored in an earlier epoch are invisible. If other nodes may have entries, the
+        slot is marked as incomplete, so that they are copied here.
         """
         if self.states[slot] is CopyState.NEVER_KEPT:
             self.min_epochs[slot] = 0  # This process has stored nothing that needs to be hidden.
@@ -580,10 +599,11 @@ class ReplicaState:
     # --- what the node knows of earlier writes --------------------------------------------------
 
     def note_time(self, now: float) -> None:
-        """Record the time of a change of the epoch, or of the slots' owners and replicas.
+        """Record when this node's slots last changed, to judge retried writes later.
 
-        Call this after every such change. The time later tells whether a retried write can have
-        been applied without this node seeing it.
+        Call this whenever the owners or replicas change, or the epoch rises (the counter that dates
+        stored entries). A write that was first sent before then may have been applied without this
+        node seeing it.
         """
         self.dedup_window.use_table(self.table, now)
         if self.epoch <= self._last_timed_epoch:
@@ -664,17 +684,8 @@ def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: 
     The replicas may differ in the last writes of ``old_owner``, so all the others start from
     scratch. The choice is the replica that is most likely to be alive and complete.
     """
-    # Returning members that are only temporary extra replicas.
-    guests = set(replicas).difference(holders(old)[slot]) if old.guests else set()
-
-    # Members that were behind the old owner, or behind an earlier choice of owner.
-    preference = ring_of(old).preference(slot)
-    possible_owners = set(preference[: preference.index(old_owner) + 1])
-    behind = {
-        member.id
-        for member in old.members
-        if not possible_owners.isdisjoint(member.out_of_sync + member.catching_up)
-    }
+    temporary_replicas = set(replicas) - set(holders(old)[slot]) if old.guests else set()
+    lagging_members = _find_lagging_members(slot, old_owner, old)
 
     # Members that may have failed together with the old owner.
     same_domain: set[str] = set()
@@ -686,9 +697,35 @@ def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: 
             member.id for member in old.members if member.machine == owner_member.machine
         }
 
-    # The worst group comes first. The disk of an unplaced member does not count as a copy.
-    groups_to_avoid = (guests, behind, old.unplaced, same_domain, same_machine)
-    return min(replicas, key=lambda node: [node in group for group in groups_to_avoid])
+    def drawbacks(node: str) -> tuple[bool, ...]:
+        """Return the reasons not to choose a node, the most serious one first."""
+        return (
+            node in temporary_replicas,
+            node in lagging_members,
+            node in old.unplaced,  # Its disk does not count as a copy.
+            node in same_domain,
+            node in same_machine,
+        )
+
+    return min(replicas, key=drawbacks)
+
+
+def _find_lagging_members(slot: int, owner: str, tier_map: TierMap) -> set[str]:
+    """Return the members that may have missed writes to a slot, according to a tier map.
+
+    The writes can be those of ``owner``, or of any node that ranks higher for the slot, and so may
+    have owned it earlier.
+    """
+    ranked_nodes = ring_of(tier_map).preference(slot)
+    owner_rank = ranked_nodes.index(owner)
+    possible_writers = set(ranked_nodes[: owner_rank + 1])
+
+    lagging_members = set()
+    for member in tier_map.members:
+        nodes_ahead_of_member = member.out_of_sync + member.catching_up
+        if possible_writers.intersection(nodes_ahead_of_member):
+            lagging_members.add(member.id)
+    return lagging_members
 
 
 def _may_differ_from_owner(node: str, old_holders: tuple[str, ...], owner: str) -> bool:
@@ -728,7 +765,7 @@ class DeduplicationWindow:
         self.written_at = -math.inf  # when a client's write last came in a stream
 
     def ready_at(self, agreed_at: float) -> float:
-        """Return when a syncing member may take over its slots without making retries fail.
+        """Return when a joining member may take over its slots without making retries fail.
 
         The earliest time is ``agreed_at``, since which no previous owner can be serving. If clients
         are writing, the member first observes the replicated writes for up to OBSERVE_WRITES_S
@@ -777,9 +814,9 @@ class DeduplicationWindow:
         self._unheard_slots = None
 
     def use_table(self, table: Choices, now: float) -> None:
-        """Adjust the slots' deduplication windows to a new table of holders.
+        """Update, for new slot holders, since when this node has seen every write to each slot.
 
-        A slot's window is the period during which this node has seen every write to the slot.
+        ``table`` lists the nodes that store each slot, the owner first.
         """
         if table is not self._table:
             for slot, (old_holders, new_holders) in enumerate(zip(self._table, table, strict=True)):
@@ -790,7 +827,7 @@ class DeduplicationWindow:
             self._table = table
             self._unheard_slots = None
 
-        # The windows of this node's own slots open without a message from another node.
+        # In the slots that this node owns, it sees every write from now on.
         self.note_message_from(self._node, now)
 
     def _note_new_owner(self, slot: int, now: float) -> None:

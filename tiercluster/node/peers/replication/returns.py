@@ -76,6 +76,8 @@ class Returns(Job):
     def _count_unreadable_as_lost(self) -> set[int]:
         """Count as lost the entries that are stuck in a failed tier when their slot moves away.
 
+        These entries were skipped when the slot was copied to other nodes.
+
         Returns:
             The slots whose persistent entries are not lost, because this node is still serving and
             can hand them over once its disk is back.
@@ -98,7 +100,11 @@ class Returns(Job):
         return recoverable_slots
 
     def tick(self, now: float) -> None:
-        """Notice when skipped entries have become readable, and tell the other holders."""
+        """Tell the other nodes when entries that could not be copied to them are readable again.
+
+        A backfill skips the entries in a failed tier. Their slots are announced once the tier is
+        back, and again until each notice has been acknowledged.
+        """
         skipped_slots = self._completeness.with_unshared_entries
         if skipped_slots:
             is_rebalancing = bool(self._view.map.old_ring)
@@ -149,7 +155,7 @@ class Returns(Job):
         """Return whom to notify about a slot: its replicas if this node owns it, else its owner."""
         # A node that has just lost the slot still passes the notice on:
         # 1. A restores x, and tells us, the owner. B has been backfilled without x.
-        # 2. A takes the slot back before we have notice B, which would stay without x.
+        # 2. A takes the slot back before we have notified B, which would stay without x.
         holders = self._state.table[slot]
         if len(holders) <= 1:
             return ()

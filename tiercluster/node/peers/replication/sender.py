@@ -156,12 +156,15 @@ class ReplicationSender(Job):
     ) -> None:
         """Apply a new tier map: open and close replication streams to match the replicas.
 
+        A stream is the queue of changes for one replica. An incarnation identifies one run of a
+        member, so a replica that restarts gets a new stream.
+
         Args:
             tier_map: The new map.
             incarnation: This node's incarnation, or "" if it has none.
             table: The holders of each slot, the owner first.
             now: Monotonic seconds.
-            logs: The change logs to send ahead of any later change (`send_logs`).
+            logs: The logs of changed keys to send to the replicas ahead of any later change.
         """
         self.now = now
         if incarnation != self._incarnation:
@@ -173,7 +176,7 @@ class ReplicationSender(Job):
 
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
-        # This comes before any stream ends, because ending a stream counts as a confirmation:
+        # Fail these answers before any stream ends, because that counts as a confirmation:
         # 1. We send a write to replica B, and hold its answer.
         # 2. A map makes B the owner. B has applied the map first, and refuses the write.
         # 3. Our stream to B ends. If that released the answer, the client would be told of a write
@@ -435,7 +438,7 @@ class ReplicationSender(Job):
         return self._ledger_index.durable_commit
 
     def changes_in_flight(self) -> tuple[list[bytes], list[Clear]]:
-        """Return the changed keys and prefix deletes that may not be safe on every holder yet."""
+        """Return the changed keys and prefix deletes that may not be safely on every copy yet."""
         keys: list[bytes] = []
         clears: list[Clear] = []
 
@@ -480,10 +483,10 @@ class ReplicationSender(Job):
         return set[int]().union(*[barrier.slots for barrier in self._barriers.active])
 
     def _update_barriers(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
-        """Make answers wait for the messages that a replica has applied, but not put on disk yet.
+        """Delay or release answers, depending on which changes a replica has written to disk.
 
-        Also release the answers for which the replica's disk has caught up. ``messages`` are the
-        messages that ``reply`` has just confirmed.
+        Each such wait is a barrier. ``messages`` are those that the replica has just applied, and
+        ``reply.lag`` says which of them are not on its disk yet.
         """
         last_confirmed_seq = stream.seq - len(stream.unconfirmed)
         if reply.applied < last_confirmed_seq:
@@ -534,7 +537,11 @@ class ReplicationSender(Job):
         )
 
     def is_full(self, slots: Sequence[int]) -> bool:
-        """Return whether a replica of one of these slots is too far behind to take more writes."""
+        """Return whether a replica of one of these slots is too far behind to take more writes.
+
+        It can be behind with confirming messages, or with writing them to its disk. Each message
+        that awaits its disk has a barrier.
+        """
         barriers = self._barriers
         for stream in self._streams.values():
             is_disk_behind = barriers.active and barriers.count(stream) >= MAX_BARRIERS
@@ -582,8 +589,8 @@ class ReplicationSender(Job):
     def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
         """Replicate the new values of a write to one or more keys.
 
-        Like `put` for each key, but keys with the same replicas are queued together, which is
-        faster.
+        Keys with the same replicas are queued together, which is faster than calling `put` for
+        each. The idempotency key lets a replica recognize a retry of the write.
         """
         if len(batch.keys) == 1:
             # Hot path: most writes have a single key, and need no grouping.
@@ -781,7 +788,7 @@ class ReplicationSender(Job):
         """Send each replica the messages that are newly queued, or that must be resent."""
         self.now = now
         for stream in self._streams.values():
-            if stream.position != self._position:
+            if stream.position != self._position:  # The count of queued bytes has grown.
                 stream.advance(self._position)
             if not stream.unconfirmed:
                 continue
@@ -796,7 +803,8 @@ class ReplicationSender(Job):
         """Send one message or query to a replica.
 
         The message also says what all replicas have confirmed, and what this node has committed to
-        disk. The replica can then forget the changes that it kept for resending after a failover.
+        its disk (the ledger). The replica can then forget the changes that it kept for resending
+        after a failover.
         """
         self.sent += 1
         ledger = self._ledger_index
@@ -825,7 +833,10 @@ class ReplicationSender(Job):
             stream.not_sent(seq, now)
 
     def confirmed(self, node: str, reply: Confirmed, now: float) -> None:
-        """Record how far a replica has applied its stream, and release the answers that waited."""
+        """Record how far a replica has applied its stream, and release the answers that waited.
+
+        The reply also says how far the replica's disk has got, and whether it is overloaded.
+        """
         stream = self._streams.get(node)
         if stream is None or reply.incarnation != stream.to or reply.epoch != stream.epoch:
             return  # The reply is about a stream that has ended.
@@ -838,15 +849,16 @@ class ReplicationSender(Job):
             self.refused += 1
         if reply.pressure or node in self._pressure:
             self._set_pressure(node, reply.pressure)
-        if reply.lag or self._barriers.active:
+        if reply.lag or self._barriers.active:  # Some answers may depend on the replica's disk.
             self._update_barriers(stream, reply, confirmed_messages)
 
         self._mark_replicated(confirmed_messages)
 
     def _mark_replicated(self, messages: list[Message]) -> None:
-        """Stop waiting for messages that a replica has confirmed or no longer needs.
+        """Release the answers that waited for messages which a replica has confirmed.
 
-        Also advance the position up to which all replicas have everything.
+        Also update up to which position (a count of queued bytes) all replicas have everything.
+        Messages that a replica no longer needs count as confirmed.
         """
         for message in messages:
             self._answers.confirmed(map(key_of, message.ops))
@@ -878,9 +890,13 @@ class ReplicationSender(Job):
                 self._send(stream, query, now)
 
     def _poll_interval_s(self, stream: Stream) -> float:
-        """Return after how many seconds to send an idle replica an empty message; inf for never."""
+        """Return after how many seconds to send an idle replica an empty message; inf for never.
+
+        Empty messages let the two nodes exchange their status while there are no writes.
+        """
         # NO_ROOM alone needs no polling: the replica asks for a backfill once it has room again.
-        if self.pressure_of(stream.node) > Pressure.NO_ROOM:
+        is_overloaded = self.pressure_of(stream.node) > Pressure.NO_ROOM
+        if is_overloaded:
             return POLL_S
 
         # Until the replica hears of our commit, it would log the keys as changed if we left.
@@ -888,7 +904,8 @@ class ReplicationSender(Job):
         if has_commit_to_report:
             return POLL_S
 
-        # A barrier waits for the replica's report of its commit, and that report may be lost.
+        # Answers may be waiting (at a barrier) for the replica's report of a commit, which can be
+        # lost. The replica may also be waiting to hear that its changes are safe everywhere.
         if stream.needs_status_update or self._barriers.count(stream):
             return STATUS_UPDATE_DELAY_S
 

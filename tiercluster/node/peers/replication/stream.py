@@ -1,5 +1,8 @@
 """The queue of numbered messages from an owner to one replica, and the answers that wait for it.
 
+An owner keeps each change in a *stream* until the replica has confirmed it. Answers to clients wait
+for those confirmations.
+
     queued --> in the open message --flush--> sent --confirmed--> gone; its answers are released
 
 Silence does not mean that a message is lost: a large one may still be under way, or the replica
@@ -259,10 +262,9 @@ class Stream:
         message = self.message(now)
         size_bytes = cost_of(ops)
 
-        if (
-            message.size + size_bytes > MESSAGE_BYTES
-            or len(message.ops) + len(ops) > MAX_MESSAGE_OPS
-        ):
+        is_too_large = message.size + size_bytes > MESSAGE_BYTES
+        has_too_many_ops = len(message.ops) + len(ops) > MAX_MESSAGE_OPS
+        if is_too_large or has_too_many_ops:
             for op in ops:
                 self.put(op, now)  # This opens a new message whenever the current one is full.
             return
@@ -488,7 +490,11 @@ class Stream:
     # --- confirmation ---------------------------------------------------------------------------
 
     def confirm(self, reply: Confirmed, now: float) -> list[Message]:
-        """Process a reply from the replica. Remove and return the messages that it confirms."""
+        """Process a reply from the replica. Remove and return the messages that it confirms.
+
+        The reply also decides what the stream does next: send normally, wait and ask again after a
+        refusal, or resend the messages that were lost.
+        """
         confirmed_messages = self._pop_up_to(reply.applied)
         if confirmed_messages:
             self.waiting_since = now

@@ -150,7 +150,8 @@ class UncommittedSuffix:
 
         while changesets and changesets[0].position <= position:
             changeset = changesets.popleft()
-            if changeset.due > durable:
+            is_on_owners_disk = changeset.due <= durable
+            if not is_on_owners_disk:
                 awaiting_commit.append(changeset)
                 continue
 

@@ -1,4 +1,7 @@
-"""Lets a returning member pass its persistent values to the nodes that took over its slots.
+"""Lets a returning node share its values by joining slots as a temporary replica (a guest).
+
+While a node is away, its slots move to other nodes, which may not get all its persistent values.
+When it returns, it *visits* those slots until the other nodes have fetched the values.
 
     suspended while the member is away --it serves, but does not hold the slot--> Visit in the map
     a guest --the holders have fetched what it has restored--> Visit without that slot
@@ -86,24 +89,26 @@ class Visits(Job):
         self.slots_to_share.update(slots)
 
     def use_holders(self) -> None:
-        """Start asking anew who has fetched our values, because owners or replicas have changed.
+        """Restart the sharing of this node's values, because slots have new owners or replicas.
 
-        A new owner may not have been told of the values that this node has restored from its disk.
+        This concerns the slots in which this node is a guest (a temporary replica). A new owner of
+        such a slot does not know yet that this node has values for it to fetch.
         """
         completeness = self.store.completeness
         previous_owners = self._owner_by_guest_slot
         self._owner_by_guest_slot = {
             slot: self.replica_state.owner_of(slot) for slot in completeness.guest_slots
         }
-        self._questions = None
+        self._questions = None  # The answers of the previous holders no longer count.
 
-        with_new_owner = self._owner_by_guest_slot.items() - previous_owners.items()
-        for slot, _owner in with_new_owner:
+        slots_with_new_owner = self._owner_by_guest_slot.items() - previous_owners.items()
+        for slot, _owner in slots_with_new_owner:
             self.slots_to_share.add(slot)
-            if slot not in self.store.ledger_index.suspended:
-                completeness.note_unshared_entries(
-                    (slot,)
-                )  # This makes `Returns` notify the new owner.
+
+            are_values_hidden = slot in self.store.ledger_index.suspended
+            if not are_values_hidden:
+                # Marking the values as never sent makes `Returns` notify the new owner.
+                completeness.note_unshared_entries((slot,))
 
     def tick(self, now: float) -> None:
         """Ask the next holder whether it has fetched the values that this node returned with.
@@ -114,11 +119,12 @@ class Visits(Job):
             return
 
         store = self.store
-        self.slots_to_share &= (
-            store.ledger_index.suspended.keys() | self._owner_by_guest_slot.keys()
-        )
-        visited_slots = self.slots_to_share.intersection(self._owner_by_guest_slot)
-        if not visited_slots:
+        slots_with_hidden_values = store.ledger_index.suspended.keys()
+        guest_slots = self._owner_by_guest_slot.keys()
+        self.slots_to_share &= slots_with_hidden_values | guest_slots
+
+        active_slots = self.slots_to_share.intersection(self._owner_by_guest_slot)
+        if not active_slots:
             return
 
         # The values must first be restored here, and the holders must have been told of them.
@@ -126,15 +132,15 @@ class Visits(Job):
             *store.ledger_index.restoring,
             *store.completeness.with_unshared_entries,
         )
-        are_values_available = visited_slots.isdisjoint(unfinished_slots)
-        if not are_values_available or not self.returns.are_notices_acknowledged(visited_slots):
+        are_values_available = active_slots.isdisjoint(unfinished_slots)
+        if not are_values_available or not self.returns.are_notices_acknowledged(active_slots):
             self._questions = None
             return
 
         if self._questions is None:
-            self._questions = self._build_questions(visited_slots)
+            self._questions = self._build_questions(active_slots)
         elif not self._questions:  # Every holder has said yes.
-            self._leave(visited_slots)
+            self._leave(active_slots)
         elif not self._is_asking and now >= self._ask_at:
             self._ask_next_question(self._questions, now)
 
@@ -153,22 +159,24 @@ class Visits(Job):
         slots_with_uncounted_losses = store.missing.slots.keys() - store.completeness.incomplete
 
         store.completeness.set_guest_slots(store.completeness.guest_slots - unrestorable_slots)
-        self.slots_to_share -= slots - unrestorable_slots - slots_with_uncounted_losses
+        finished_slots = slots - unrestorable_slots - slots_with_uncounted_losses
+        self.slots_to_share -= finished_slots
 
     def _build_questions(self, slots: set[int]) -> _Questions:
-        """Build the queue of requests that ask each node whether it has fetched these slots.
+        """List the nodes to ask whether they have fetched this node's values of these slots.
 
-        The owners come first, because they tell the replicas that there is more to fetch.
+        Each item is a node and the request to send to it. The owners come first, because they tell
+        their replicas that there is more to fetch.
         """
-        # Wait only for the replicas on which planned work, such as a drain, depends anyway.
-        required_nodes = {member.id for member in relied_on(self.view.map.serving)}
+        # A replica whose disk is out of service may never fetch everything, so it is not asked.
+        nodes_with_disk = {member.id for member in relied_on(self.view.map.serving)}
 
         slots_by_owner = defaultdict[str, list[int]](list)
         slots_by_replica = defaultdict[str, list[int]](list)
         for slot in sorted(slots):
             owner, *replicas = self.replica_state.regular_holders[slot]
             slots_by_owner[owner].append(slot)
-            for replica in required_nodes.intersection(replicas):
+            for replica in nodes_with_disk.intersection(replicas):
                 slots_by_replica[replica].append(slot)
 
         recipients = [*slots_by_owner.items(), *sorted(slots_by_replica.items())]
@@ -197,7 +205,7 @@ class Visits(Job):
             self._ask_next_question(questions, now)
 
     def answer(self, question: HasFetched, version: int) -> Answer:
-        """Tell a guest (a temporary replica) whether this holder has fetched all its entries.
+        """Tell a guest (a temporary replica) whether this node has fetched all its entries.
 
         Args:
             question: The slots that the guest wants to leave.
@@ -210,15 +218,15 @@ class Visits(Job):
         if not self.replica_state.has_same_holders_as(version):
             return NOT_NOW
 
-        # The replicas must have received the slots' change logs, and the notices of new entries.
-        if not slots.isdisjoint(
-            self.sender.slots_awaiting_logs()
-        ) or not self.returns.are_notices_acknowledged(slots):
+        # The replicas must first know that there is more to fetch.
+        have_replicas_got_logs = slots.isdisjoint(self.sender.slots_awaiting_logs())
+        if not have_replicas_got_logs or not self.returns.are_notices_acknowledged(slots):
             return NOT_NOW
 
-        is_relied_on = self.view.me in relied_on(self.view.map.serving)
+        # A node whose disk is out of service may never finish, so the guest does not wait for it.
+        is_expected_to_finish = self.view.me in relied_on(self.view.map.serving)
         is_still_fetching = not slots.isdisjoint(self.store.completeness.incomplete)
-        if is_relied_on and is_still_fetching:
+        if is_expected_to_finish and is_still_fetching:
             return NOT_NOW
 
         return ACK
