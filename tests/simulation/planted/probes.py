@@ -31,7 +31,10 @@ PROBE_BUGS = {
     ),
     "a probe has no time to sync": Bug(
         # The second change keeps the disk's signs of life from extending the probe's time.
-        all_of(set_to(probes, "SYNC_S", 0.0), set_to(disk_activity.DiskActivity, "longest_s", 0.0)),
+        all_of(
+            set_to(probes, "SYNC_ALLOWANCE_S", 0.0),
+            set_to(disk_activity.DiskActivity, "longest_s", 0.0),
+        ),
         1,
         only(BACK),
         is_idle=True,

@@ -321,7 +321,7 @@ def test_a_node_without_a_disk_is_backfilled_with_the_small_values_once(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(entry_store, "NO_ROOM_DELAY_S", 0.1)
-    monkeypatch.setattr("tiercluster.node.store.background.PORTION", 8)
+    monkeypatch.setattr("tiercluster.node.store.background.PORTION_ENTRIES", 8)
     small = {f"small{number}": number for number in range(150)}
     three.run(three.api.set_many(small, None))
     three.set("k", value(1, 60 * PIECE))

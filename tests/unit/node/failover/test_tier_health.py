@@ -10,7 +10,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import DrainDone, Probed, ProbeDenied, TierTripped
 from tiercluster.node.common.tier_index import COLD, HOT
 from tiercluster.node.failover.tier_health import ERRORS_QUIET_S
-from tiercluster.node.store.probes import SYNC_S
+from tiercluster.node.store.probes import SYNC_ALLOWANCE_S
 from tiercluster.tiermap import TIERS, AdminState, Tier
 
 
@@ -110,7 +110,7 @@ def test_a_probe_of_cold_ends_also_when_nobody_answers() -> None:
     world.cold.silent = True
     world.shard.probes.probe(Tier.COLD, world.now)
     world.run()
-    world.tick(0.3 + SYNC_S)
+    world.tick(0.3 + SYNC_ALLOWANCE_S)
     first, second = world.reported(Probed)
     assert first.failure is None  # type: ignore[union-attr]
     assert second.failure.kind is FailureKind.TIMEOUT  # type: ignore[union-attr]
@@ -123,7 +123,7 @@ def test_a_probe_may_wait_for_its_sync_but_writes_and_reads_within_their_deadlin
     world = World()
     world.hold_cold = True
     probe(world)
-    world.tick(SYNC_S)
+    world.tick(SYNC_ALLOWANCE_S)
     world.shard.cold_answer(ColdDone(world.cold_waiting[0].request_id, took_s), world.now)
     world.run()
     (probed,) = world.reported(Probed)
@@ -225,7 +225,8 @@ def test_a_failed_probe_opens_the_breaker_for_another_cooldown(tier: Tier) -> No
         inject(world, tier)
         probe(world, tier)
         inject(world, tier, "")
-    assert [r.failure is None for r in world.reported(Probed)] == [False]  # type: ignore[union-attr]
+    # Type: ignore[union-attr].
+    assert [r.failure is None for r in world.reported(Probed)] == [False]
     world.tick(0.9)
     assert breaker(world, tier) == "open"
     probe(world, tier)
@@ -242,7 +243,7 @@ def test_an_unanswered_probe_does_not_block_the_next() -> None:
     world.tick(1.0)
     for _ in range(3):
         probe(world)
-        world.tick(0.3 + SYNC_S)
+        world.tick(0.3 + SYNC_ALLOWANCE_S)
         world.tick(1.1)
     failures = [r.failure.kind for r in world.reported(Probed)]  # type: ignore[union-attr]
     assert failures == [FailureKind.TIMEOUT] * 3

@@ -98,7 +98,7 @@ def test_the_rates_of_hot_keys_among_countless_others_are_within_a_quarter() -> 
 def test_the_sample_is_bounded_and_forgets_after_two_windows() -> None:
     hot, keys = HotKeys(), list(map(key, range(2 * MAX_SAMPLED)))
     hot.tick(0.0)
-    hot.skip -= len(keys)
+    hot.reads_until_sample -= len(keys)
     hot.sample(keys, [1] * len(keys))
     hot.tick(WINDOW_S)
     assert 0 < len(hot.rates(WINDOW_S)) <= MAX_SAMPLED

@@ -67,7 +67,7 @@ def test_a_slot_with_very_many_keys_is_given_in_pages(tier: Tier) -> None:
 @pytest.fixture
 def crowd(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Names that crowd a slot."""
-    for name, small in (("CROWDED_KEYS", 20), ("BUCKET_KEYS", 8), ("DEALT_KEYS", 10)):
+    for name, small in (("CROWDED_KEYS", 20), ("BUCKET_KEYS", 8), ("KEYS_SORTED_PER_STEP", 10)):
         monkeypatch.setattr(hot, name, small)
     return [f"{{tag}}{number}" for number in range(300)]
 
