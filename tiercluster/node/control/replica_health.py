@@ -1,4 +1,6 @@
 """Proposes tier map changes when this node has copied its entries, or a replica fails or recovers.
+A backfill is the copying that a node does before it serves. A replica that stops answering is
+marked as out of sync, so that writes no longer wait for it.
 
 A backfilling node proposes `NodeBackfilled`, and so begins to serve, once it has copies of all keys
 that it will own. An owner proposes `ReplicaOutOfSync` for a replica that does not confirm its
@@ -102,7 +104,7 @@ class ReplicaHealth:
         """
         self._silent_since = dict.fromkeys(self._silent_since, now)
         self._without_quorum_at = now
-        self._damper.without_quorum()
+        self._damper.record_missing_quorum()
 
     def proposals(
         self,
