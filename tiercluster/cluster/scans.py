@@ -1,4 +1,6 @@
-"""Calls that ask each member in turn: scans, prefix deletes, and listing namespaces.
+"""Calls that ask each member in turn: scans, prefix deletes, and listing namespaces. Keys are
+grouped into slots, each owned by one member. A scan's cursor is an integer with the slot in its
+high bits, and a position within that slot in the low bits.
 
 They are generators that yield operations, which the client carries out before it resumes them.
 """
@@ -41,7 +43,7 @@ class SlotCursor:
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
         # The position in each slot that is not finished yet.
-        self._cursors = {slot: slot << POSITION_BITS for slot in slots_with(prefix)}
+        self._cursors = {slot: _start_of(slot) for slot in slots_with(prefix)}
         self._router: Router | None = None
 
     @property
@@ -51,7 +53,8 @@ class SlotCursor:
     def page(self, most: int) -> Procedure[list[bytes]]:
         """Fetch up to ``most`` more keys from the owner of the first unfinished slot.
 
-        The page may be empty even though the scan is not done.
+        The owner continues into its other slots until the page is full. The page may be empty even
+        though the scan is not done.
         """
         router = self._router
         if router is None:
@@ -62,18 +65,12 @@ class SlotCursor:
             raise Unavailable(_NO_SERVING_MEMBER)
 
         operation = ScanOp(node, self._prefix, cursor, limit=min(most, MAX_SCAN_PAGE))
-        self._router = yield from _ask_owner(router, operation)
-        if not _has_same_owners(self._router, router):
+        latest_router = yield from _ask_owner(router, operation)
+        self._router = latest_router
+        if not _has_same_owners(latest_router, router):
             return []  # Slots have moved, so we cannot tell which ones this page covers.
 
-        # The page continues into the node's other slots. Skip those that were already begun at a
-        # former owner, because the page would repeat their keys.
-        covered_slots = {first_slot}
-        for slot, slot_cursor in self._cursors.items():
-            is_at_start = slot_cursor == slot << POSITION_BITS
-            if is_at_start and router.owner(slot) == node:
-                covered_slots.add(slot)
-
+        covered_slots = {first_slot} | self._unstarted_slots_of(node, router)
         keys = [
             key
             for key in operation.page.keys
@@ -81,6 +78,18 @@ class SlotCursor:
         ]
         self._advance(covered_slots, operation.page.cursor)
         return keys
+
+    def _unstarted_slots_of(self, node: str, router: Router) -> set[int]:
+        """Return the node's slots of which no keys have been listed yet.
+
+        A page may continue into these. It may also run into slots that were already begun at a
+        former owner, but would repeat their keys.
+        """
+        return {
+            slot
+            for slot, cursor in self._cursors.items()
+            if cursor == _start_of(slot) and router.owner(slot) == node
+        }
 
     def _advance(self, slots: set[int], cursor: int) -> None:
         """Record that the keys of these slots were listed up to ``cursor``; -1 means all keys."""
@@ -93,6 +102,11 @@ class SlotCursor:
                 del self._cursors[slot]
             else:
                 self._cursors[slot] = max(self._cursors[slot], cursor)
+
+
+def _start_of(slot: int) -> int:
+    """Return the cursor that points to the beginning of a slot."""
+    return slot << POSITION_BITS
 
 
 def _fetch_router(prefix: bytes) -> Procedure[Router]:

@@ -142,6 +142,8 @@ def _find_or_reserve(
 
         # Check that the value still exists, or we would evict other copies for nothing.
         yield from download.check()
+
+        # Reserving fails if another process is ahead, and then gives the time of its last write.
         other_writer_mtime = yield from copy.run(copy.reserve)
         if other_writer_mtime is None:
             return None
@@ -159,8 +161,8 @@ def _find_or_reserve(
 def _fill(copy: _LocalCopy, download: Download, timeout: float) -> Procedure[memoryview]:
     """Download the value into the reserved file, publish the file and map it.
 
-    The step size doubles only while steps are quick, because waiting processes must see the file
-    grow.
+    Each step downloads a number of pieces of 1 MiB. That number doubles only while steps are quick,
+    because waiting processes must see the file grow.
     """
     size_bytes = download.manifest.size_bytes
     buffer = memoryview(bytearray(min(size_bytes, bytes_of(MAX_STEP_PIECES))))

@@ -173,6 +173,7 @@ class Download:
                 yield from fill_new_buffer(size_bytes, read_from_start, is_writable=is_writable)
             )
         except Stalled:
+            # Check whether the key's only holder is an owner that already failed to send the value.
             is_only_on_stalled_owner = self._key_holders == (self._owner_without_value,)
             if is_only_on_stalled_owner:
                 # The value's only disk hangs. Report a miss, as for an ordinary entry on that disk.

@@ -630,14 +630,18 @@ class Transfer:
     ) -> PartTransfer | None:
         """Create the job that runs ``work`` on a dedicated TCP connection (channel) to a node.
 
+        ``ticket`` is the node's permission to use a channel; it is empty if the node gave none.
+
         Returns:
             None if the member offers no channel. The next round then relays the bytes instead.
         """
         member = self.placement.map.member(node)
         if not ticket or member is None:
+            # Remember not to ask this node for a channel for a while.
             self._context.detours.note(node, monotonic(), was_opened=False)
             return None
 
+        # A value that is small enough can be stored in memory instead, so do not wait long.
         if self._can_store_inline:
             idle_s = min(self._context.timeout, MIN_SLOW_PERIOD_S)
         else:
@@ -645,11 +649,16 @@ class Transfer:
 
         path = self._paths[node]
         idle_channel = self._channels_by_ticket.pop(ticket, None)
+        timeouts = Timeouts(
+            idle_s=idle_s,  # for a silent connection
+            longest_s=self._context.timeout,
+            slack_s=path.slack_s,  # extra time for a distant node
+        )
         return PartTransfer(
             node=node,
             address=path.endpoint or member.address,
             ticket=read_ticket(ticket),
-            timeouts=Timeouts(idle_s=idle_s, longest_s=self._context.timeout, slack_s=path.slack_s),
+            timeouts=timeouts,
             work=work,
             reused=idle_channel,
         )

@@ -624,10 +624,11 @@ class Upload:
         """Record a node's answer to a write, or raise `NotKept` if it ends the whole upload."""
         if state in (PartState.READY, PartState.STORED):
             check(outgoing.part.has_range(0, written_bytes), "bytes written")
+            # A node's first answer counts as progress too, unless the node has failed before.
             is_first_answer = node not in outgoing.written and not self._transfer.has_failed(node)
             has_advanced = written_bytes > outgoing.written.get(node, 0)
             if is_first_answer or has_advanced:
-                self._note_progress()
+                self._note_upload_advanced()
             outgoing.written[node] = written_bytes
         elif state == PartState.ABSENT:  # the member's reservation has expired
             outgoing.written.pop(node, None)
@@ -635,6 +636,7 @@ class Upload:
             if state == PartState.OVER_QUOTA:
                 outgoing.refusal_message = OVER_QUOTA
             outgoing.refused_in_version[node] = self._transfer.placement.map.version
+            # A refusal restarts only this upload's timeout, not those of the queued uploads.
             self._transfer.note_progress()
         elif state == PartState.ENDED:
             raise NotKept(LOST)
@@ -645,9 +647,10 @@ class Upload:
         """Count an attempt as progress if it has sent more of the part than any earlier attempt."""
         if moved_bytes > outgoing.most_sent[node]:
             outgoing.most_sent[node] = moved_bytes
-            self._note_progress()
+            self._note_upload_advanced()
 
-    def _note_progress(self) -> None:
+    def _note_upload_advanced(self) -> None:
+        """Restart the timeouts of this upload, and of the uploads that are queued behind it."""
         self._transfer.note_progress()
         self._context.uploads.note_progress()
 

@@ -121,14 +121,14 @@ class Link:
 
     __slots__ = (
         "__weakref__",
-        "_next_direct_attempt_at",
-        "_was_failure_explained",
-        "_keys",
         "_is_key_mismatch_suspected",
+        "_keys",
         "_monitor_read_at",
+        "_next_address_switch_at",
+        "_next_direct_attempt_at",
         "_retry_at",
         "_server_key_index",
-        "_next_address_switch_at",
+        "_was_failure_explained",
         "_wrong_key_count",
         "address",
         "cluster",
@@ -607,17 +607,26 @@ class Link:
         if frames is None:
             return None
 
+        # Decoding also updates `offset_ms`, our estimate of how far ahead the member's clock is.
         previous_offset_ms = self.offset_ms
         reply = self.decode(frames, now)
-        if reply.kind is Kind.RECEIVING:  # the member is still receiving a long request of ours
+
+        if reply.kind is Kind.RECEIVING:
+            # The member is still receiving a long request of ours, so the link is alive but slow.
+            # Reset the size up to which writes are expected to arrive quickly.
             self.pulse.note_progress(now)
             self.quick_bytes = LARGE_BYTES
         elif previous_offset_ms is not None and now < self.pulse.progress_at + QUICK_S:
-            # A long message has delayed this reply, so its timestamp understates the member's
-            # clock. Do not let it lower our estimate.
-            new_offset_ms = self.offset_ms or previous_offset_ms
-            self.offset_ms = max(previous_offset_ms, new_offset_ms)
+            self._keep_higher_clock_offset(previous_offset_ms)
         return reply
+
+    def _keep_higher_clock_offset(self, previous_offset_ms: float) -> None:
+        """Do not let a reply that a long message has delayed lower our estimate of the clock.
+
+        The timestamp of such a reply understates the member's clock.
+        """
+        new_offset_ms = self.offset_ms or previous_offset_ms
+        self.offset_ms = max(previous_offset_ms, new_offset_ms)
 
     def decode(self, frames: list[bytes], now: float) -> Reply:
         """Decode a received message, and update the estimate of the member's clock from it.

@@ -195,13 +195,13 @@ def _unpack_selector(plain: Any) -> bytes:
 
 
 _KEY_SEPARATOR = b"\xff"  # UTF-8 never contains it
-_KEY_SEPARATOR_INT = _KEY_SEPARATOR[0]
+_KEY_SEPARATOR_INT = _KEY_SEPARATOR[0]  # the same byte, in the form that `in` finds fastest
 _BYTES = frozenset((bytes,))
 _FIRST_BYTE = itemgetter(slice(1))
 
 
-def _joined_keys(most: int) -> Form:
-    """Return the wire form that joins up to ``most`` keys into one byte string.
+def _joined_keys(max_keys: int) -> Form:
+    """Return the wire form that joins up to ``max_keys`` keys into one byte string.
 
     That costs a fifth of a CBOR array. An array is used only if a key contains the separator.
     """
@@ -213,21 +213,26 @@ def _joined_keys(most: int) -> Form:
         return joined if joined.count(_KEY_SEPARATOR) + 1 == len(keys) else keys
 
     def unpack(plain: Any) -> tuple[bytes, ...]:
-        """Split a received field into its keys, and validate them."""
+        """Split a received field into its keys, and validate them.
+
+        The field has the keys either joined by a separator byte, or as a tuple.
+        """
         if type(plain) is bytes and _KEY_SEPARATOR_INT not in plain:  # a single key
             return (_unpack_key(plain),)
 
         # A key's first byte gives the length of its namespace.
         if type(plain) is bytes:
-            keys = tuple(plain.split(_KEY_SEPARATOR, most))
-            have_same_first_byte = plain.count(_KEY_SEPARATOR + plain[:1]) == len(keys) - 1
+            keys = tuple(plain.split(_KEY_SEPARATOR, max_keys))
+            # Hot path: count how many separators are followed by the first key's first byte.
+            matching_count = plain.count(_KEY_SEPARATOR + plain[:1])
+            have_same_first_byte = matching_count == len(keys) - 1
         elif type(plain) is tuple and _BYTES.issuperset(map(type, plain)):
             keys = plain
             have_same_first_byte = len(set(map(_FIRST_BYTE, keys))) == 1
         else:
             raise WireError("invalid field of keys")
-        if len(keys) > most:
-            raise WireError(f"this message has at most {most} keys")
+        if len(keys) > max_keys:
+            raise WireError(f"this message has at most {max_keys} keys")
 
         # If all namespaces are equally long, it is enough to check the shortest and longest key.
         by_size = sorted(keys, key=len)

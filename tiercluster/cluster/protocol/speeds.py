@@ -114,6 +114,7 @@ class Speeds:
             return False
 
         needed_bytes_per_s = MIN_SPEEDUP * read.bytes_per_s
+        # Members without a recent measurement are all assumed to have this speed.
         unknown_bytes_per_s = self._guess_bytes_per_s(node, read)
         for other in others:
             record = self._records.get(other)

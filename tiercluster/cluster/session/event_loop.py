@@ -271,11 +271,13 @@ class LoopSession:
             call.operation.extra_time_s = operation.extra_time_s
             call.operation.until += operation.extra_time_s
 
+            deadline = call.operation.until
+            is_caller_waiting = not call.done.done()  # `call.done` is the caller's future
             if is_answered:
                 call.finish(None)
-            elif now >= call.operation.until - MIN_RETRY_TIME_S:
+            elif now >= deadline - MIN_RETRY_TIME_S:
                 call.finish(error or _TOO_LATE)
-            elif not call.done.done():
+            elif is_caller_waiting:
                 self._begin(call.operation, [call], now)
                 self._pump_soon()
 

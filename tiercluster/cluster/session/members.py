@@ -269,9 +269,9 @@ class Members:
     def pop_internal_request(self, rid: int, now: float, waited_since: float = -math.inf) -> bool:
         """Mark request ``rid`` as answered; return False unless it is a greeting or map request.
 
-        The reply also measures the round trip, unless it may have been delayed. That is so if a
-        long message has been under way, or if the request was sent before ``waited_since``: the
-        time since which replies were read promptly.
+        The reply also measures the connection's round-trip time, unless something else may have
+        delayed it. ``waited_since`` is the time since which the caller has been reading replies
+        without a pause.
         """
         link = self._internal_requests.pop(rid, None)
         if link is None:
@@ -281,6 +281,7 @@ class Members:
         timed = self._timed_requests.get(link)
         if timed is not None and timed.rid == rid:
             was_read_promptly = timed.sent_at >= waited_since
+            # `progress_at` is when a long message was last seen in transit on this connection.
             was_link_free = link.pulse.progress_at < timed.sent_at
             if was_read_promptly and was_link_free:
                 link.measure(now - timed.sent_at)

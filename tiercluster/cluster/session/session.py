@@ -319,7 +319,8 @@ class Session:
         )
         self.feed = self.members.feed
         self.counts = Counts()
-        self.keeps_finished = opened is not None  # see `pop_finished`
+        # A caller that polls the sockets itself collects finished calls with `pop_finished`.
+        self.keeps_finished = opened is not None
         self.is_closed = False
         self._budget = RetryBudget()
         self._outages = outages if outages is not None else Outages()

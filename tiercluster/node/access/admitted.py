@@ -36,7 +36,8 @@ class Admitted:
         with_same_key = {
             credential.application for key, credential in before.items() if key in credentials
         }
-        self._replaced = frozenset(with_same_name - with_same_key - {TRUSTED})
+        with_only_new_keys = with_same_name - with_same_key
+        self._replaced = frozenset(with_only_new_keys - {TRUSTED})
 
     def knows(self, application: int) -> bool:
         """Return whether this application is still accepted after the reload."""

@@ -1,4 +1,6 @@
-"""Limits how much of this node's memory and event loop time a client may use.
+"""Limits how much of this node's memory and event loop time a client may use. An application is the
+group of clients that share a credential. Clients that do not read their answers, or hold too much
+memory, are disconnected.
 
 Pure: the ports in `node/workers` report sizes and times, and hang up on the connections that they
 are told to.
@@ -563,10 +565,11 @@ class UnreadRequests:
 
         next_batch = self._uncounted_in_round[-RECOUNT_BATCH_SIZE:]
         del self._uncounted_in_round[-RECOUNT_BATCH_SIZE:]
-        to_count = self._queues.keys() & {*next_batch, *self._growing[:RECOUNT_BATCH_SIZE]}
+        due_descriptors = {*next_batch, *self._growing[:RECOUNT_BATCH_SIZE]}
+        still_open = self._queues.keys() & due_descriptors
 
         self._growing = []
-        for descriptor in to_count:
+        for descriptor in still_open:
             is_growing = self._update_estimate(descriptor, now)
             if is_growing:
                 self._growing.append(descriptor)

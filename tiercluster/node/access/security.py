@@ -1,4 +1,6 @@
 """Loads the key pairs with which nodes and clients authenticate, and issues tokens for them.
+Clients are grouped into applications, each with a folder of its own. During a key rotation, several
+generations of a key are accepted.
 
 The directory of keys, which `tiercluster keygen` makes:
 
@@ -123,15 +125,22 @@ class NodeKeys:
 def load_node_keys(directory: Path, node: str) -> NodeKeys:
     """Load a node's keys from a directory that `tiercluster keygen` has made.
 
+    These are the two key pairs that the node itself uses, and the public keys that it accepts from
+    servers, nodes, applications and operators.
+
     Raises:
         ValueError: A file is missing or unusable; the message names it.
     """
     check_directory(directory)
     node_files = sorted(key_files(directory, directory / NODES), key=lambda file: file.stem)
     applications = application_folders(directory)
-    client_files = [_client_key_file(folder) for folder in applications]
-    client_files = [file for file in client_files if is_present(file)]
+    expected_client_files = [_client_key_file(folder) for folder in applications]
+    client_files = [file for file in expected_client_files if is_present(file)]
     old_folders = _old_folders_in_rotation(directory, applications)
+
+    # The client key at the top of the directory, outside the applications' folders, is the
+    # operator's.
+    operator_key_file = _client_key_file(directory)
 
     return NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
@@ -139,7 +148,7 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         servers=server_keys(directory),
         nodes=tuple((file.stem, key) for file in node_files for key in read_generations(file)),
         clients=_load_applications(client_files),
-        admins=frozenset(read_generations(_client_key_file(directory))),
+        admins=frozenset(read_generations(operator_key_file)),
         old_folders=old_folders,
     )
 

@@ -1,4 +1,6 @@
-"""Packs a few cache entries into one compressed block, for the warm tier and for the disk.
+"""Packs a few cache entries into one compressed block, for the warm tier and for the disk. A block
+with a single large entry begins with a preamble, which has only the key and metadata, so that these
+can be read without the value.
 
     checksum (8 bytes) | method (1) | number of entries (1), where each ends, the entries
 
@@ -35,7 +37,7 @@ MAX_PREAMBLE_BYTES = 2304  # enough for the longest key and the longest head
 _HEAD = Struct("<QBH")
 _HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
-_ENDS = tuple(Struct(f"<{count}I") for count in range(MAX_ENTRIES + 1))
+_END_OFFSETS = tuple(Struct(f"<{count}I") for count in range(MAX_ENTRIES + 1))
 _STORED = b"\0"
 _COMPRESSED = b"\1"
 _PREAMBLE = b"\2"
@@ -230,7 +232,7 @@ def _serialize_entries(records: Sequence[tuple[bytes, int, int, bytes]]) -> byte
         end_offsets.append(offset)
 
     count = len(end_offsets)
-    return b"".join((_COUNT.pack(count), _ENDS[count].pack(*end_offsets), *chunks))
+    return b"".join((_COUNT.pack(count), _END_OFFSETS[count].pack(*end_offsets), *chunks))
 
 
 def _entry_at(plain: Buffer, ordinal: int) -> memoryview | None:
@@ -245,13 +247,14 @@ def _entry_at(plain: Buffer, ordinal: int) -> memoryview | None:
     if ordinal >= entry_count:
         return None
 
-    # Hot path: `_ENDS[n]` reads n offsets at once. An entry starts where the previous one ends.
+    # Hot path: `_END_OFFSETS[n]` reads n offsets at once. An entry starts where the previous one
+    # ends.
     try:
         if ordinal == 0:
             start = 0
-            (end,) = _ENDS[1].unpack_from(plain, 1)
+            (end,) = _END_OFFSETS[1].unpack_from(plain, 1)
         else:
-            start, end = _ENDS[2].unpack_from(plain, 1 + 4 * (ordinal - 1))
+            start, end = _END_OFFSETS[2].unpack_from(plain, 1 + 4 * (ordinal - 1))
     except StructError:
         return None
 

@@ -1,4 +1,5 @@
-"""Runs background work of several steps, written as a generator that yields what it waits for.
+"""Runs background work of several steps, written as a generator that yields what it waits for. The
+generator yields a list of asynchronous calls, and is resumed with the list of their results.
 
 A task yields a list of calls, to peers or to the cold process, and is resumed with their results.
 It can also wait for a tick, which divides long work among turns.
@@ -39,7 +40,7 @@ class Task:
     def __init__(self) -> None:
         self._steps: Steps[None] | None = None
         self._unstarted_calls: list[tuple[int, Call]] = []  # each with the index of its result
-        self._results: Any = None  # what the generator is resumed with
+        self._call_results: Any = None  # what the generator is resumed with
         self._calls_in_progress = 0  # calls under way
         self._on_tick: Done | None = None
         self.now = float("-inf")
@@ -52,7 +53,7 @@ class Task:
         """Replace the current generator with a new one, and run that until it has to wait."""
         self._steps = steps
         self._unstarted_calls = []
-        self._results = None
+        self._call_results = None
         self._calls_in_progress = 0
         self._resume(now)
 
@@ -81,17 +82,20 @@ class Task:
         """Run the generator until it has to wait for the results of its calls, or has finished."""
         self.now = now
         while self._steps is not None:
+            # Start the calls that the generator yielded last. As each one ends, `_finish_call`
+            # stores its result in `_call_results`, and calls this method again.
             self._start_calls(now)
             if self._calls_in_progress:
-                return  # `_finish_call` will resume.
+                return
 
+            # All results are in, so send them to the generator, which yields its next calls.
             try:
-                calls = self._steps.send(self._results)
+                calls = self._steps.send(self._call_results)
             except StopIteration:
                 self._steps = None
             else:
                 self._unstarted_calls = list(enumerate(calls))
-                self._results = [None] * len(calls)
+                self._call_results = [None] * len(calls)
 
     def _start_calls(self, now: float) -> None:
         """Start the calls that the generator has yielded, with at most MAX_CALLS in progress."""
@@ -110,5 +114,5 @@ class Task:
             return
 
         self._calls_in_progress -= 1
-        self._results[result_index] = result
+        self._call_results[result_index] = result
         self._resume(now)

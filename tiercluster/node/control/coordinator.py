@@ -1,6 +1,6 @@
 """Routes events to the components that manage this node's membership, and collects their actions.
-
-The *shard* is the thread that serves requests. A *tick* is a periodic run of all checks.
+The tier map is the cluster's shared state, which components change by making proposals. The shard
+is the thread that serves requests, and a tick is a periodic run of all checks.
 
 The coordinator holds the last applied map, the shard's reports and the state of the consensus. At
 every event and tick it compares the three and returns the actions needed. No action is remembered
@@ -263,7 +263,11 @@ class Coordinator:
         return self.tick(now, wall)
 
     def _on_shard_report(self, report: ShardTurn, now: float) -> None:
-        """Pass the periodic report of the request-serving thread to the components that use it."""
+        """Pass the shard's periodic report to the components that use it.
+
+        The report says how far the node has got with copying entries, and which members it cannot
+        reach. Its arrival also shows that the shard is not hung.
+        """
         self._shard_report = report
         if report.is_news:
             self._skip_checks_until = None
@@ -399,7 +403,10 @@ class Coordinator:
         self._update_membership(state.map, now)
 
     def _deliver_outcomes(self, state: MapState, now: float) -> None:
-        """Tell the components and operators whose commands are decided in ``state`` the outcome."""
+        """Pass on the outcomes of the commands that the new cluster state has decided.
+
+        They go to the components that proposed them, to the log, and to any waiting operators.
+        """
         for decision in self._proposer.pop_decided(state, now):
             self._tiers.record_outcome(decision.command, decision.outcome)
             self._losses.record_outcome(decision.command, now)
@@ -659,7 +666,8 @@ class Coordinator:
         is_caught_up = self._quorum.is_caught_up
 
         # A stopping node reports its losses at once, without the usual pause between reports.
-        loss_reports = self._losses.proposals(self._shard_report, inf if self.is_stopping else now)
+        report_losses_due_by = inf if self.is_stopping else now
+        loss_reports = self._losses.proposals(self._shard_report, report_losses_due_by)
         proposals = self._check_own_tiers(loss_reports, now)
 
         # An outdated map would lead to wrong proposals about the rest of the cluster.
@@ -669,6 +677,7 @@ class Coordinator:
             if self._lifecycle.is_active_member and not self._may_cluster_be_stopped:
                 proposals += self._running_cluster_proposals(now)
 
+        # Two histories of the map conflict after a split brain, or after a backup was restored.
         for conflict in (self._quorum.split_brain, self._identity.rollback):
             proposals += split_brain_proposals(self._settings.id, conflict, tier_map)
 
@@ -725,7 +734,11 @@ class Coordinator:
         return proposals
 
     def _replication_proposals(self, now: float) -> list[Proposal]:
-        """Return the proposals about this node's replicas, and about the copies on its own disk."""
+        """Return the proposals that keep the map's record of replicas and of this disk accurate.
+
+        They say which replicas have stopped or resumed answering, whether this node's disk counts
+        as a copy, and whether a forced drain has timed out.
+        """
         tier_map = self._state.map
         if not self._quorum.has_quorum:
             self._replicas.record_missing_quorum(now)
@@ -776,6 +789,7 @@ class Coordinator:
         tier_map = self._state.map
         timeout_multiplier = self._detector.timeout_multiplier
 
+        # Which earlier membership has saved this node's disk is unknown until the disk is open.
         has_disk_reported = lifecycle.cold is not None
         saved_incarnation = lifecycle.saved_incarnation if has_disk_reported else None
         proposals = self._resumption.detect_unrecorded_stop(

@@ -1,4 +1,6 @@
-"""Decides whether this node's disk counts as a copy of its data ("placed") or not ("unplaced").
+"""Decides whether this node's disk counts as a copy of its data ("placed") or not ("unplaced"). A
+disk that accepts no writes for a long time is unplaced, so that other members store its copies
+until it works again.
 
     placed --it takes no writes, LONG_OUTAGE_S after it first took none--> DiskUnplaced
     unplaced --it works, and this node has all its copies--> DiskPlaced
@@ -94,6 +96,7 @@ class DiskPlacement:
 
         Called at every tick at which the disk accepts no writes.
         """
+        # A disk that fails again soon continues its previous outage.
         is_new_outage = now > self._last_unwritable_at + MIN_HEALTHY_PERIOD_S
         if is_new_outage:
             self._outage_began_at = now
@@ -102,11 +105,12 @@ class DiskPlacement:
         outage_s = now - self._outage_began_at
         if not me.is_placed or outage_s < LONG_OUTAGE_S:
             return []
-        if refusal_of_unplacing(tier_map, me.id):  # The command would only be refused.
+        would_be_refused = bool(refusal_of_unplacing(tier_map, me.id))
+        if would_be_refused:
             return []
 
         command = DiskUnplaced(
-            id="",
+            id="",  # assigned when the command is sent
             by=me.id,
             node=me.id,
             incarnation=me.incarnation,

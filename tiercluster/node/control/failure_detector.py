@@ -1,6 +1,7 @@
-"""Finds the cluster members whose pings have stopped, and reports them as unreachable.
-
-Only grantors, the nodes that grant the leases which members need to serve, watch other members.
+"""Finds the cluster members whose pings have stopped, and reports them as unreachable. A member may
+serve only while it holds short leases, which a few nodes (the grantors) renew in reply to its
+pings. A grantor stops renewing a lease before it reports the member, so that two nodes never serve
+the same keys.
 
     HEARD --silent for almost the timeout--> WITHHELD --for the whole timeout--> REPORTED
     HEARD --its ping says that it leaves--> STOPPED
@@ -202,16 +203,23 @@ class FailureDetector:
     def _choose_commands(
         self, suspects: list[Member], tier_map: TierMap, now: float
     ) -> list[_Command]:
-        """Return the commands to propose now about the members that are denied leases."""
+        """Return the commands to propose now about the suspects, the members that get no leases.
+
+        Reports of unreachable members are held back if they would only lose data, or if they can
+        soon be combined with further reports.
+        """
         commands = []
         for member in suspects:
             command = self._choose_command_about(member, now)
             if command is not None:
                 commands.append(command)
 
-        if commands and self._would_invalidate_disks_needlessly(tier_map, now):
+        if not commands:
+            return []
+
+        if self._would_invalidate_disks_needlessly(tier_map, now):
             return [command for command in commands if not isinstance(command, ReportUnreachable)]
-        if commands and self._should_wait_for_more_timeouts(commands, now):
+        if self._should_wait_for_more_timeouts(commands, now):
             return [command for command in commands if not _is_first_report(command)]
         return commands
 
@@ -317,7 +325,8 @@ class FailureDetector:
         # 4. A has not received that map, and serves the same keys on our lease.
         is_reported = member.id in in_flight or self._node in member.unreachable_by
 
-        return self._may_declare_gone(member, now) or is_about_to_time_out or is_reported
+        # A member that has announced its exit may be gone without ever having been silent.
+        return is_about_to_time_out or is_reported or self._may_declare_gone(member, now)
 
     def _choose_command_about(self, member: Member, now: float) -> _Command | None:
         """Return the command to propose about a member that is denied leases, if one is needed.
@@ -421,6 +430,7 @@ def _batch_commands(commands: list[_Command]) -> list[_Command]:
 
     for reports in reports_by_kind.values():
         for start in range(0, len(reports), MAX_BATCH_SIZE):
+            # The first report of a batch names the other members in its `also` field.
             first, *others = reports[start : start + MAX_BATCH_SIZE]
             other_members = tuple((report.node, report.incarnation) for report in others)
             batched.append(replace(first, also=other_members))

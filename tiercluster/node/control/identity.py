@@ -1,4 +1,6 @@
 """Works out which cluster a starting node belongs to, and stops a node whose data does not fit.
+That happens if its data directory was emptied, or restored from an old backup. The tier map is the
+cluster's shared state, and its `founded` field identifies the cluster.
 
 Every member saves its last tier map beside its Raft files. That map identifies the cluster and has
 the addresses of the members, so `plan_start` can start a node from it alone.
@@ -400,7 +402,8 @@ class Identity:
         """React if the Raft log, which ends at ``log_version``, is missing a committed version.
 
         That means that the voters' files were restored from an older copy. This node exits if the
-        real cluster still runs. Otherwise it sets `rollback`, so that no version is used twice.
+        real cluster still runs. Otherwise it sets `rollback`, which makes the map skip the lost
+        versions, so that no version is used twice.
         """
         is_missing_versions = committed.version > log_version
         has_newer_voters = committed.voters_since > tier_map.voters_since
@@ -442,7 +445,10 @@ class Identity:
         return actions
 
     def _judge_claim(self, sender: ClusterInfo, tier_map: TierMap) -> None:
-        """Decide whether this node must exit, because another cluster expects a member here."""
+        """Decide whether this node must exit, because another cluster expects a member here.
+
+        ``sender`` describes the node that has sent that message, and its cluster.
+        """
         if process_of(sender.founded) == self._process_id:
             return  # This process founded the sender's cluster, and the sender applied that first.
 

@@ -1,4 +1,6 @@
-"""Decides when a node's process joins the cluster, becomes ready, stops serving and exits.
+"""Decides when a node's process joins the cluster, becomes ready, stops serving and exits. Each
+join gets a new id, called an incarnation, which is recorded in the tier map (the cluster's shared
+state). The shard is the node's thread that serves requests.
 
 The process has a unique id, and each join makes it a new incarnation ``process_id#n``:
 
@@ -232,6 +234,7 @@ class Lifecycle:
             self._is_abandoned = True
 
         is_marked_stopping = me is not None and me.stopping
+        # `stop.ordered` is the map version in which an operator stopped the whole cluster.
         is_cluster_stop_ordered = is_caught_up and tier_map.stop.ordered > old_map.version
         if is_marked_stopping or is_cluster_stop_ordered:
             actions += self.stop(now)
@@ -282,6 +285,7 @@ class Lifecycle:
         elif lists_our_incarnation and is_up:
             self.stage = JoinStage.JOINED
         elif lists_our_incarnation or old_stage is not JoinStage.OUTSIDE:
+            # The membership has ended, or a removed node has been restored.
             self.stage = JoinStage.OUTSIDE
             self._join_number += 1
 
@@ -793,7 +797,8 @@ class Lifecycle:
     def _count_lost_entries(self, closed: StoreClosed, has_quorum: bool) -> int:
         """Return how many of this node's entries are lost by its stop.
 
-        Entries that were saved to disk count too, if the cluster will not use that disk again.
+        None are lost if it has handed them over to other members. Entries that were saved to disk
+        count as lost too, if the cluster will not use that disk again.
         """
         me = self._map.member(self._settings.id)
         if me is None or me.process != self._process_id or me.handed_over:
@@ -820,7 +825,9 @@ class Lifecycle:
         is_already_dismissed = Dismiss() in self.stop_orders
         if self._store_closed is None or not tier_map.is_stopped or is_already_dismissed:
             return []
-        if self._settings.stay_after_stop and tier_map.stop.ordered and not self.is_signalled:
+
+        is_stopped_by_command = bool(tier_map.stop.ordered) and not self.is_signalled
+        if is_stopped_by_command and self._settings.stay_after_stop:
             return []  # A supervisor would restart the process, whatever its exit code.
 
         me = self._own_member

@@ -1,4 +1,6 @@
 """Gets tier maps from this node's Raft worker, or from a subscription to another member (a feed).
+The tier map is the cluster's shared state. Only the nodes that vote on changes to it run a Raft
+worker.
 
 A non-voter always uses a feed (`map_subscription`). A voter uses one while its Raft worker cannot
 use its log (a full disk, a damaged file) or is left behind (stalled by its disk, or cut off from a

@@ -1,4 +1,6 @@
 """Gets tier maps by subscribing to another member (the upstream), on a node without a Raft worker.
+The tier map is the cluster's shared state. Commands that change it are forwarded to the upstream,
+including barriers: no-op commands whose commit proves that a map is current.
 
 A subscriber delivers the same events as a Raft worker (Applied, LeaderStatus, BarrierDone). The
 member that it subscribes at is its *upstream*. It keeps only an upstream of its own cluster that
@@ -165,9 +167,12 @@ class MapSubscriber:
         known_map = self._subscribed.map
         digest = known_map.digest if self._is_upstream_trusted else ""
         subscribe = Subscribe(known_map.version, replay=True, digest=digest)
-        if self._send(Kind.SUBSCRIBE, subscribe) is None:
-            return
-        if self._send(Kind.STATUS, StatusQuery(brief=True)) is not None:
+        subscribe_request_id = self._send(Kind.SUBSCRIBE, subscribe)
+        if subscribe_request_id is None:
+            return  # It could not be sent, so the next call tries again.
+
+        status_request_id = self._send(Kind.STATUS, StatusQuery(brief=True))
+        if status_request_id is not None:
             self._renewed_at = now
 
     def tick(self, now: float) -> None:
@@ -301,23 +306,34 @@ class MapSubscriber:
 
     def _on_reply(self, reply: Reply, now: float) -> None:
         """Dispatch one reply by its type: a map, a status, or the answer to a proposal."""
-        answers_command = reply.rid in self._unanswered
-        match reply.fields:
-            case MapUpdate(data=data) if data:  # It is empty if this node already has the map.
-                self._on_map_update(reply.fields)
-            case Report():
-                self._on_status(decode_status(reply.fields), now)
-            case Decided(code, reason, version) if answers_command:
-                # Parse the code first: if it is invalid, the command must go on waiting.
-                outcome_code = OutcomeCode(code)
-                command = self._unanswered.pop(reply.rid)
-                self._on_decided(command, outcome_code, reason, version)
-            case _ if answers_command:
-                command = self._unanswered.pop(reply.rid)
-                self._on_error_reply(command, reply)
+        fields = reply.fields
+        # A map update has no data if this node already has the map.
+        if isinstance(fields, MapUpdate) and fields.data:
+            self._on_map_update(fields)
+            return
+        if isinstance(fields, Report):
+            self._on_status(decode_status(fields), now)
+            return
+
+        request_id = reply.rid
+        if request_id not in self._unanswered:
+            return  # No forwarded command is waiting for this reply.
+
+        if isinstance(fields, Decided):
+            # Parse the code first: if it is invalid, the command must go on waiting.
+            outcome_code = OutcomeCode(fields.code)
+            command = self._unanswered.pop(request_id)
+            self._on_decided(command, outcome_code, fields.reason, fields.version)
+        else:
+            command = self._unanswered.pop(request_id)
+            self._on_error_reply(command, reply)
 
     def _on_map_update(self, update: MapUpdate) -> None:
-        """Apply a full map or a delta, if it is newer and from this cluster's current voters."""
+        """Apply a full map or a delta, if it is newer and from this cluster's current voters.
+
+        Such a map also shows that the upstream can be trusted, so the commands that were held back
+        until then are sent.
+        """
         assert self._address is not None
         known_map = self._subscribed.map
         was_trusted = self._is_upstream_trusted

@@ -1,4 +1,6 @@
 """Tracks whether this node's Raft group has a quorum, and where the node gets its tier maps from.
+The tier map is the cluster's shared state. It normally comes from the local Raft worker, and
+otherwise from a feed: a subscription to another member.
 
     its own Raft worker --no log, left behind, lost split brain--> the feed of another member
              ^---------------it takes part again------------------------+
@@ -305,6 +307,8 @@ class QuorumStatus:
         Such a subscription is needed while the worker hangs, or is cut off from the leader.
         """
         map_version = state.map.version
+
+        # An operator has replaced the voters by force, without this node.
         if self.missed_recovery_version is not None:
             if map_version < self.missed_recovery_version:
                 return []  # Stay subscribed until the map with the new voters has arrived.
@@ -357,10 +361,11 @@ class QuorumStatus:
         return self._seed
 
     def _detect_cut_off(self, map_version: int, now: float) -> bool:
-        """Return whether the local Raft worker has no quorum, although other members may have one.
+        """Time the local Raft worker's lack of a quorum, and return whether it seems cut off.
 
-        There are two signs of that: a member has a map newer than ``map_version``, or the quorum
-        has been missing for so long that the voters may have changed without this node.
+        It does if other members may still have a quorum. There are two signs of that: a member has
+        a map newer than ``map_version``, or the quorum has been missing for so long that the voters
+        may have changed without this node.
         """
         if self._worker_status.quorum:
             self._behind_since = None
@@ -452,7 +457,7 @@ class QuorumStatus:
         reason_not_voting = self._explain_why_not_voting()
         is_voting = reason_not_voting is None
         status = self._leader_status
-        is_from_local_worker = status.term > 0
+        is_from_local_worker = status.term > 0  # A status from another member has term 0.
         counters = self._raft_counters or RaftCounters()
 
         return ConsensusReport(
@@ -487,6 +492,8 @@ def split_brain_proposals(
     """
     if split_brain is None:
         return []
+
+    # Resolving a conflict changes `recovered_in`.
     is_resolved = split_brain.since != tier_map.recovered_in
     if is_resolved:
         return []

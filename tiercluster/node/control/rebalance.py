@@ -1,4 +1,6 @@
-"""Decides when keys may move to their new owners, which must have copied the entries first.
+"""Decides when keys may move to their new owners, which must have copied the entries first. A
+member is fully synced once it has all entries that the tier map (the cluster's shared state)
+assigns to it.
 
     old_ring in the map --all serving and new members are fully synced--> Rebalanced
     this node stops, or is drained --all other serving members are fully synced--> HandedOver
@@ -86,7 +88,8 @@ class Rebalancer:
             member for member in tier_map.members if member.serves or is_newcomer(tier_map, member)
         ]
         for member in participants:
-            if member.unreachable_by or serving_ids.intersection(member.out_of_sync):
+            is_out_of_sync = not serving_ids.isdisjoint(member.out_of_sync)
+            if member.unreachable_by or is_out_of_sync:
                 return []
         if not self._are_fully_synced(participants, tier_map.version):
             return []
@@ -145,6 +148,7 @@ class Rebalancer:
         if me.serves and not self._others_have_entries_of(leaving, tier_map):
             return []
 
+        # Large values are stored in parts, which are copied separately.
         has_uncopied_parts = any(self.sole_parts.get(member.id) for member in leaving)
         if has_uncopied_parts:
             return []

@@ -1,4 +1,6 @@
 """Decides when a stopped cluster serves again, and detects stops that the tier map did not record.
+After a crash, the map (the cluster's shared state) still shows members as running. Declaring them
+dead would discard their disks, so a starting node first listens for their pings.
 
     stopped --all awaited members are back, or `start_wait_s` is over--> ResumeCluster
 
@@ -166,9 +168,8 @@ class Resumption:
 
         # Listen for pings first, unless there is no other member that could send any.
         wait_s = rules.timeouts_to_wait * self._settings.detector.down_after_s * timeout_multiplier
-        has_nobody_to_hear = verdict is StopVerdict.SUSPECTED and not _others_serving(
-            tier_map, node
-        )
+        is_stop_suspected = verdict is StopVerdict.SUSPECTED
+        has_nobody_to_hear = is_stop_suspected and not _others_serving(tier_map, node)
         if now < self._verdict_since + wait_s and not has_nobody_to_hear:
             return []
 
@@ -178,7 +179,11 @@ class Resumption:
     def _assess_cluster(
         self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
     ) -> StopVerdict:
-        """Judge whether the cluster may have stopped, although the map shows it as running."""
+        """Judge whether the cluster may have stopped, although the map shows it as running.
+
+        Once a suspicion has been cleared, it is not raised again. ``incarnation`` identifies this
+        process's membership, and ``saved_incarnation`` the one that closed this node's disk.
+        """
         verdict = StopVerdict.CLEARED
         if not self._is_suspicion_cleared:
             suspicion = self._assess_from_map(tier_map, incarnation, saved_incarnation)
@@ -190,7 +195,7 @@ class Resumption:
             if not self._is_suspicion_cleared:
                 verdict = suspicion
 
-        # Knowing that members have shut down overrides even a settled question.
+        # Knowing that members have shut down overrides even a cleared suspicion.
         closed_incarnations = dict(self._exited_incarnations)
         closed_incarnations[self._settings.id] = saved_incarnation or ""
         if _is_only_minority_running(tier_map, closed_incarnations):
@@ -200,7 +205,11 @@ class Resumption:
     def _assess_from_map(
         self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
     ) -> StopVerdict:
-        """Judge from the map and this node's disk alone whether the cluster may have stopped."""
+        """Judge from the map and this node's disk alone whether the cluster may have stopped.
+
+        ``incarnation`` identifies this process's membership, and ``saved_incarnation`` the one that
+        closed this node's disk.
+        """
         self._look_for_signs_of_stop(tier_map, saved_incarnation)
         if self._suspects_stop:
             return StopVerdict.SUSPECTED
@@ -222,7 +231,10 @@ class Resumption:
         return StopVerdict.SUSPECTED if is_grantor and is_up else StopVerdict.NO_SUSPICION
 
     def _look_for_signs_of_stop(self, tier_map: TierMap, saved_incarnation: str | None) -> None:
-        """Remember any sign that the last members stopped cleanly, but could not commit that."""
+        """Remember any sign that the last members stopped cleanly, but could not commit that.
+
+        ``saved_incarnation`` is the id of the membership that closed this node's disk, if known.
+        """
         node = self._settings.id
 
         # The map shows the process that has closed this node's disk as still serving.
@@ -231,9 +243,8 @@ class Resumption:
             self._suspects_stop = True
 
         # A voter has stopped, and the other serving members are too few for a quorum.
-        if node in tier_map.grantors and any(
-            voter.has_stopped_cleanly for voter in tier_map.voters
-        ):
+        has_any_voter_stopped = any(voter.has_stopped_cleanly for voter in tier_map.voters)
+        if node in tier_map.grantors and has_any_voter_stopped:
             self._has_seen_stopped_voter = True
         others = _others_serving(tier_map, node)
         if self._has_seen_stopped_voter and others and not _include_quorum(others, tier_map):

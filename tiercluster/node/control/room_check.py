@@ -1,4 +1,5 @@
 """Checks, before a node joins, that the disks have room for the share of keys (weight) it asks for.
+A machine runs one or more members (shards), which divide its weight among them.
 
     DUE --the machine has this weight already, or no other has a working disk--> PASSED
     DUE --> ASKING --the members' statuses--> PASSED, perhaps with the old weight, or REFUSED
@@ -98,8 +99,9 @@ class RoomCheck:
         self.stage = RoomStage.PASSED
 
         others = self._members_of_other_machines(tier_map)
-        own_ids = {member.id for member in tier_map.present} - {member.id for member in others}
-        self._old_weight = _weight_of(own_ids, tier_map)
+        all_ids = {member.id for member in tier_map.present}
+        ids_on_this_machine = all_ids - {member.id for member in others}
+        self._old_weight = _weight_of(ids_on_this_machine, tier_map)
         if not others or not self._is_weight_changed(tier_map):
             return []
 
@@ -156,6 +158,7 @@ class RoomCheck:
         if not sample:
             return [log("warning", "room_not_checked", because="no member has told its size")]
 
+        # With this weight, this node's disk would be as full as the sampled ones.
         proportional_weight = self._size_bytes * _weight_per_byte(sample)
         advice = (
             f"start it with --weight {proportional_weight:.3g}, which suits a --cold of "

@@ -1,4 +1,6 @@
 """Decides when to test (probe) a storage tier that has failed, and when it may return to service.
+After a failure the prober waits for a hold-down period, which grows if the tier keeps failing. A
+tier that fails too often is latched: it stays out until an operator restores it.
 
     IN_USE --out, by the map or by the breaker--> HOLDING --hold-down over--> PROBING
     PROBING --probe failed--> HOLDING (a relapse if one had succeeded before)
@@ -267,9 +269,8 @@ class Prober:
             return steps
 
         # Report what the successful probes have shown so far.
-        if self._has_passed_probes(state, now) and not self._should_wait_for_other_tiers(
-            state, now
-        ):
+        has_passed = self._has_passed_probes(state, now)
+        if has_passed and not self._should_wait_for_other_tiers(state, now):
             stable_s = now - state.first_success_at
             steps.append(ProposeRecovered(state.tier, state.success_streak, stable_s))
         elif state.success_streak > 0 and state.health is Health.DOWN:

@@ -1,4 +1,6 @@
-"""Tells the cluster, through the tier map, when this node's storage tiers fail and recover.
+"""Tells the cluster, through the tier map, when this node's storage tiers fail and recover. The map
+is the cluster's shared state. A trip is the opening of a tier's circuit breaker, after which the
+prober tests the tier until it works again.
 
 Level-triggered: every tick returns each difference again until the map shows it.
 """
@@ -122,7 +124,10 @@ class TierFailover:
     # --- events ---------------------------------------------------------------------------------
 
     def sync_with_map(self, member: Member | None, now: float, jitter: float) -> None:
-        """Take this node's tier states from the tier map; forget outages and drains that are over.
+        """Update the state of this node's tiers from its record in the latest tier map.
+
+        This starts or ends the probing of failed tiers, and forgets the outages and drains that the
+        map shows to be over.
 
         Args:
             member: This node in the map; None while it has not joined, or has stopped serving.
@@ -134,7 +139,8 @@ class TierFailover:
         if member is None:
             return
 
-        if previous is not None and _was_taken_out_as_slow(previous, member):
+        # A slow disk is taken out through the map, without its circuit breaker having opened.
+        if previous is not None and _was_disk_disabled_for_slowness(previous, member):
             self._note_slow_disk(member.tier(Tier.COLD), now)
 
         for record in member.tiers:
@@ -449,7 +455,7 @@ def evidence_of_slowness(report: SlowDiskReport) -> Evidence:
     return evidence(**figures)
 
 
-def _was_taken_out_as_slow(before: Member, after: Member) -> bool:
+def _was_disk_disabled_for_slowness(before: Member, after: Member) -> bool:
     """Return whether a member's disk was taken out for being slow between these two records."""
     was_up = before.tier(Tier.COLD).health is Health.UP
     return was_up and after.tier(Tier.COLD).is_slow and before.incarnation == after.incarnation

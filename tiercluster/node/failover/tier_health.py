@@ -1,4 +1,6 @@
 """Tracks which of this node's storage tiers may be read and written, by the map and the breakers.
+The map is the cluster's shared state, and gives each tier a generation number. A tier trips when
+its circuit breaker opens, and is then avoided until the map shows it as recovered.
 
 Only the map puts a tier into service; a breaker, an ended drain or a missing store takes it out.
 """

@@ -1,4 +1,6 @@
-"""Counts this node's entries and bytes by namespace, in small steps, for the usage report.
+"""Counts this node's entries and bytes by namespace, in small steps, for the usage report. Keys are
+grouped into slots. The entries below the hot tier are found in an index of sorted key hashes, which
+is divided into sections (leaves) and is sampled if it is large.
 
     hot:    every key
     packed: the index entries, in which those of a namespace are neighbours. In a large index
@@ -450,7 +452,8 @@ class _Count:
         store = self._store
         stored_parts = [record.part for record in value.parts if record.is_stored]
 
-        if stored_parts and value not in store.parts.ended and not store.is_out_of_service(COLD):
+        is_live = bool(stored_parts) and value not in store.parts.ended
+        if is_live and not store.is_out_of_service(COLD):
             owned_bytes = sum(
                 part.size_bytes for part in stored_parts if store.owned[slot_of_part(part)]
             )
@@ -500,7 +503,8 @@ class _Count:
         while start < len(key_hashes):
             end = min(start + self._stride, len(key_hashes))
             first_namespace = key_hashes[start] >> TAG_BITS
-            if extra_ranges and first_namespace != key_hashes[end - 1] >> TAG_BITS:
+            last_namespace = key_hashes[end - 1] >> TAG_BITS
+            if extra_ranges and first_namespace != last_namespace:
                 next_namespace_start = (first_namespace + 1) << TAG_BITS
                 end = bisect_left(key_hashes, next_namespace_start, start, end)
                 extra_ranges -= 1
@@ -523,6 +527,7 @@ class _Count:
             return
 
         # Use all the sizes if possible: a sample would miss the few entries that take most room.
+        # The bits of a key hash above TAG_BITS identify its namespace.
         is_one_namespace = key_hashes[start] >> TAG_BITS == key_hashes[end - 1] >> TAG_BITS
         if is_one_namespace:
             size_classes = leaf.sizes[start:end]
@@ -575,7 +580,9 @@ class _Count:
         """
         if leaf.expiries[position] + index.shift_s <= self._now:
             return None
-        if leaf.key_hashes[position] >> TAG_BITS in self._ignored_hashes:
+
+        namespace_hash = leaf.key_hashes[position] >> TAG_BITS
+        if namespace_hash in self._ignored_hashes:
             return None
 
         address = index.address(leaf.locations[position])

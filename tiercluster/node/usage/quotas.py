@@ -1,8 +1,8 @@
-"""Enforces namespace quotas by evicting entries that exceed this node's fraction of each quota.
+"""Enforces namespace quotas by evicting entries that exceed this node's fraction of each quota. A
+round is one pass, in small steps, that measures a namespace and evicts its entries of lowest rank.
+Persistent entries are stored on disk, as rows of the ledger.
 
-A round is one pass that measures a namespace and evicts its excess. An entry's rank is its position
-in the eviction order. Its worth is the computing time that it saves per byte. The ledger keeps a
-node's persistent entries on disk.
+An entry's worth is the computing time that it saves per byte.
 
     writes add up --> a round: count --above the share--> evict large values, and then entries
                                 '--a sample of the ranks--> the rank up to which entries go
@@ -248,7 +248,11 @@ class Quotas(Job):
         return True
 
     def tick(self, now: float) -> None:
-        """Do one step of measuring and evicting, for the namespace that needs it most."""
+        """Do one step of measuring and evicting, for the namespace that needs it most.
+
+        Namespaces that may be over their quota come first. If there are none, the others are
+        measured routinely.
+        """
         if not (self._accounts and self._store.holds_slots):
             return
 
@@ -286,7 +290,8 @@ class Quotas(Job):
         due_accounts = []
         for account, last_round in self._last_rounds.items():
             is_old_enough = now >= last_round.began_at + PERIOD_S
-            if is_old_enough and (account.written_bytes or last_round.store_state != store_state):
+            may_have_changed = bool(account.written_bytes) or last_round.store_state != store_state
+            if is_old_enough and may_have_changed:
                 due_accounts.append(account)
 
         return sorted(due_accounts, key=lambda account: self._last_rounds[account].began_at)
@@ -322,7 +327,10 @@ class Quotas(Job):
     # --- a round ----------------------------------------------------------------------------------
 
     def _run_round(self, account: Account) -> Steps:
-        """Measure a namespace and evict its excess, yielding the microseconds of each step."""
+        """Measure a namespace and evict its excess, yielding the microseconds of each step.
+
+        The entries are counted and ranked separately in each of the four areas that store them.
+        """
         began_at = self._now
         store_state = self._store_state
         written_bytes = account.written_bytes
@@ -757,7 +765,7 @@ class _Entries:
         if position <= 0:
             return False  # It is no longer in the hot tier.
 
-        used_at_when_chosen = rank % _PROTECTED_RANK
+        used_at_when_chosen = rank % _PROTECTED_RANK  # without the bonus of a protected entry
         if self._store.accounts.used_at[position] != used_at_when_chosen:
             return False
 
@@ -842,6 +850,7 @@ class _Entries:
             if not ledger_index.is_open:
                 return False
 
+            # The rank is the row number, plus _PROTECTED_RANK if the entry is protected.
             row_number = rank % _PROTECTED_RANK
             address = address_of(slot << ROW_BITS | row_number)
             # The row is only hidden until the disk has removed it, which keeps invariant I8.

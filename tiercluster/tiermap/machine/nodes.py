@@ -171,6 +171,7 @@ def _joins_drained_machine(tier_map: TierMap, member: Member) -> bool:
 
     An operator who drained a machine expects it to hold nothing, even after shards are added.
     """
+    # A node can run several members, its shards: n1.3, for example, is a shard of the node n1.
     node_by_member = with_member(tier_map, member).started_as()
     node = node_by_member[member.id]
     if node == member.id:

@@ -150,6 +150,7 @@ def record_complete_disk(tier_map: TierMap, node: str, complete_in: int) -> Tier
 def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
     """Let a stopped cluster serve again, once the members that it waits for are back.
 
+    It waits for the members with valid disks, except those that the command lists as too late.
     Members that have returned with up-to-date disks keep their keys. Other running members must
     first copy their entries from the rest.
     """
@@ -168,6 +169,7 @@ def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
     members = _mark_intact_members(tier_map, members)
     after = replace(tier_map, members=members, stop=NO_STOP)
 
+    # `normalize_replicas` makes the members that are new since `before` copy their entries.
     before = _as_if_diskless_members_were_new(after)
     return done(normalize_replicas(before, after, tier_map.version + 1))
 

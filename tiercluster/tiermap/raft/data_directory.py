@@ -114,7 +114,11 @@ class DataDirectory:
             )
 
     def _check_can_keep_voting(self, stored: Marker, log_files: set[str]) -> None:
-        """Raise DamagedError if a member that may vote now has other peers, or has lost a file."""
+        """Check that a member with a vote can safely go on voting.
+
+        Raises:
+            DamagedError: The configured voters differ from the stored ones, or a log file is lost.
+        """
         if stored.voters != self._marker.voters:
             raise DamagedError(
                 f"{self.path} was created with the voters {stored.voters}, but --peer lists "

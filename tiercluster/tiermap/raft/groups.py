@@ -204,7 +204,7 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
         settings: The directory, the group and its voters.
         state: The encoded state with which the member enters the group.
         has_vote: If true, the log starts from ``state``, and the member may vote at once. Otherwise
-            ``state`` is only saved for `known_before`.
+            ``state`` is only saved, so that a later start can read it with `known_before`.
 
     Raises:
         JournalError: The directory cannot be written.
@@ -217,7 +217,8 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
             _write_initial_files(staging, settings, state, has_vote)
             staging.rename(directory)
         elif not (directory / "member").exists():
-            # The directory was emptied by hand, or is a new mount point.
+            # The directory exists without its marker file: it was emptied by hand, or is a new
+            # mount point. Save only the state, so that the member knows its cluster.
             replace_durably(directory / "known", seal(KNOWN, state), settings.fsync)
 
         if settings.fsync:
@@ -233,6 +234,7 @@ def _prepare_staging_directory(staging: Path) -> None:
     is moved rather than recreated, because another program could take the freed space.
     """
     reserve_directory = largest_reserve(staging.parent)
+    # If the disk is too full even for a directory, this frees some of the reserve.
     with_reserve(reserve_directory, lambda: staging.mkdir(parents=True, exist_ok=True))
 
     # This fails if there is no reserve, or if it is on another disk and so of no use here.
