@@ -1,6 +1,7 @@
-"""Calls that ask each member in turn: scans, prefix deletes, and listing namespaces. Keys are
-grouped into slots, each owned by one member. A scan's cursor is an integer with the slot in its
-high bits, and a position within that slot in the low bits.
+"""Calls that ask each member in turn: scans, prefix deletes, and listing namespaces.
+
+Keys are grouped into slots, each owned by one member. A scan's cursor is an integer with the slot
+in its high bits, and a position within that slot in the low bits.
 
 They are generators that yield operations, which the client carries out before it resumes them.
 """

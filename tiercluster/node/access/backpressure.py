@@ -1,6 +1,7 @@
-"""Limits how much of this node's memory and event loop time a client may use. An application is the
-group of clients that share a credential. Clients that do not read their answers, or hold too much
-memory, are disconnected.
+"""Limits how much of this node's memory and event loop time a client may use.
+
+An application is the group of clients that share a credential. Clients that do not read their
+answers, or hold too much memory, are disconnected.
 
 Pure: the ports in `node/workers` report sizes and times, and hang up on the connections that they
 are told to.

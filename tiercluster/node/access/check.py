@@ -1,5 +1,6 @@
-"""Checks each request against the role and the rights of its sender's credential. The role is
-client, node or operator. The rights say which namespaces a client may read and write.
+"""Checks each request against the role and the rights of its sender's credential.
+
+The role is client, node or operator. The rights say which namespaces a client may read and write.
 
     the role --> the right to the namespace of each key --> audit log --> bound to the credential
 

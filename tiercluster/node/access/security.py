@@ -1,4 +1,5 @@
 """Loads the key pairs with which nodes and clients authenticate, and issues tokens for them.
+
 Clients are grouped into applications, each with a folder of its own. During a key rotation, several
 generations of a key are accepted.
 

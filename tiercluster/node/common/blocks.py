@@ -1,6 +1,7 @@
-"""Packs a few cache entries into one compressed block, for the warm tier and for the disk. A block
-with a single large entry begins with a preamble, which has only the key and metadata, so that these
-can be read without the value.
+"""Packs a few cache entries into one compressed block, for the warm tier and for the disk.
+
+A block with a single large entry begins with a preamble, which has only the key and metadata, so
+that these can be read without the value.
 
     checksum (8 bytes) | method (1) | number of entries (1), where each ends, the entries
 

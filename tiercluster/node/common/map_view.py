@@ -1,6 +1,7 @@
-"""Holds the current tier map (the cluster's shared state), which all parts of a shard read. The
-shard is the thread that serves requests. An incarnation is the id of one membership of a process,
-and grantors are the nodes that grant the leases needed to serve.
+"""Holds the current tier map (the cluster's shared state), which all parts of a shard read.
+
+The shard is the thread that serves requests. An incarnation is the id of one membership of a
+process, and grantors are the nodes that grant the leases needed to serve.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
 """Proposes changes of the tier map (the cluster's shared state) until each one is decided.
+
 Components say at every tick which proposals they want. At most one command for each subject is in
 flight, and it is resent until its outcome is known.
 

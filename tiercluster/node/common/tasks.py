@@ -1,5 +1,6 @@
-"""Runs background work of several steps, written as a generator that yields what it waits for. The
-generator yields a list of asynchronous calls, and is resumed with the list of their results.
+"""Runs background work of several steps, written as a generator that yields what it waits for.
+
+The generator yields a list of asynchronous calls, and is resumed with the list of their results.
 
 A task yields a list of calls, to peers or to the cold process, and is resumed with their results.
 It can also wait for a tick, which divides long work among turns.

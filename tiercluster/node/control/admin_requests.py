@@ -1,5 +1,6 @@
-"""Tracks requests from operators and other members to commit a tier map command or test a tier. The
-tier map is the cluster's shared state, and a command changes it once a quorum of Raft voters
+"""Tracks requests from operators and other members to commit a tier map command or test a tier.
+
+The tier map is the cluster's shared state, and a command changes it once a quorum of Raft voters
 agrees. A probe is a test operation on a storage tier.
 
 A command is proposed repeatedly, unchanged and under its own id, until its outcome is applied here.

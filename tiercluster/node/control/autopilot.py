@@ -1,6 +1,7 @@
-"""Automatically grows a cluster from one Raft voter to three, once it has three machines. A node
-offers its vote, and is a learner while its promotion to a voter is under way. The standby is a node
-that has shown that it could vote.
+"""Automatically grows a cluster from one Raft voter to three, once it has three machines.
+
+A node offers its vote, and is a learner while its promotion to a voter is under way. The standby is
+a node that has shown that it could vote.
 
     one voter --C offers, and is ready--> C stands by --B offers, and is ready--> two voters
         ^                                                                          |      |

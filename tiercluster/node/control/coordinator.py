@@ -1,4 +1,5 @@
 """Routes events to the components that manage this node's membership, and collects their actions.
+
 The tier map is the cluster's shared state, which components change by making proposals. The shard
 is the thread that serves requests, and a tick is a periodic run of all checks.
 

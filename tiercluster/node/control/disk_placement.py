@@ -1,5 +1,6 @@
-"""Decides whether this node's disk counts as a copy of its data ("placed") or not ("unplaced"). A
-disk that accepts no writes for a long time is unplaced, so that other members store its copies
+"""Decides whether this node's disk counts as a copy of its data (is placed), or has failed.
+
+A disk that accepts no writes for a long time is unplaced, so that other members store its copies
 until it works again.
 
     placed --it takes no writes, LONG_OUTAGE_S after it first took none--> DiskUnplaced

@@ -1,7 +1,8 @@
-"""Finds the cluster members whose pings have stopped, and reports them as unreachable. A member may
-serve only while it holds short leases, which a few nodes (the grantors) renew in reply to its
-pings. A grantor stops renewing a lease before it reports the member, so that two nodes never serve
-the same keys.
+"""Stops granting leases to members whose pings have stopped, then reports them as unreachable.
+
+A member may serve only while it holds short leases, which a few nodes (the grantors) renew in reply
+to its pings. A grantor stops renewing a lease before it reports the member, so that two nodes never
+serve the same keys.
 
     HEARD --silent for almost the timeout--> WITHHELD --for the whole timeout--> REPORTED
     HEARD --its ping says that it leaves--> STOPPED

@@ -1,5 +1,6 @@
-"""Limits how long a node that is stopped or drained waits for others to copy its values. A drain
-empties a storage tier at an operator's request, and a forced drain may give up values.
+"""Limits how long a node that is stopped or drained waits for others to copy its values.
+
+A drain empties a storage tier at an operator's request, and a forced drain may give up values.
 
     waits --progress--> waits for another HAND_OVER_S --none--> gives up
 

@@ -1,4 +1,5 @@
 """Works out which cluster a starting node belongs to, and stops a node whose data does not fit.
+
 That happens if its data directory was emptied, or restored from an old backup. The tier map is the
 cluster's shared state, and its `founded` field identifies the cluster.
 

@@ -1,6 +1,7 @@
-"""Decides when a node's process joins the cluster, becomes ready, stops serving and exits. Each
-join gets a new id, called an incarnation, which is recorded in the tier map (the cluster's shared
-state). The shard is the node's thread that serves requests.
+"""Decides when a node's process joins the cluster, becomes ready, stops serving and exits.
+
+Each join gets a new id, called an incarnation, which is recorded in the tier map (the cluster's
+shared state). The shard is the node's thread that serves requests.
 
 The process has a unique id, and each join makes it a new incarnation ``process_id#n``:
 

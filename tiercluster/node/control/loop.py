@@ -1,4 +1,5 @@
 """Runs the control thread's event loop: passes events to the coordinator, and does what it says.
+
 The shard is the thread that serves requests, and the Raft worker is the thread that replicates the
 cluster's shared state (the map).
 

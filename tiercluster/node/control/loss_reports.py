@@ -1,5 +1,6 @@
-"""Records in the cluster's event log how many expensive cached values this node has lost. The
-counts come from the shard, the thread that serves requests.
+"""Records in the cluster's event log how many expensive cached values this node has lost.
+
+The counts come from the shard, the thread that serves requests.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
 """Gets tier maps from this node's Raft worker, or from a subscription to another member (a feed).
+
 The tier map is the cluster's shared state. Only the nodes that vote on changes to it run a Raft
 worker.
 

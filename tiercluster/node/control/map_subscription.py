@@ -1,4 +1,5 @@
 """Gets tier maps by subscribing to another member (the upstream), on a node without a Raft worker.
+
 The tier map is the cluster's shared state. Commands that change it are forwarded to the upstream,
 including barriers: no-op commands whose commit proves that a map is current.
 

@@ -1,4 +1,5 @@
 """Tracks whether this node's Raft group has a quorum, and where the node gets its tier maps from.
+
 The tier map is the cluster's shared state. It normally comes from the local Raft worker, and
 otherwise from a feed: a subscription to another member.
 

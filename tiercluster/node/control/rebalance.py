@@ -1,5 +1,6 @@
-"""Decides when keys may move to their new owners, which must have copied the entries first. A
-member is fully synced once it has all entries that the tier map (the cluster's shared state)
+"""Decides when keys may move to their new owners, which must have copied the entries first.
+
+A member is fully synced once it has all entries that the tier map (the cluster's shared state)
 assigns to it.
 
     old_ring in the map --all serving and new members are fully synced--> Rebalanced

@@ -1,4 +1,5 @@
-"""Proposes tier map changes when this node has copied its entries, or a replica fails or recovers.
+"""Tells the cluster when this node has copied its entries, or when a replica fails or recovers.
+
 A backfill is the copying that a node does before it serves. A replica that stops answering is
 marked as out of sync, so that writes no longer wait for it.
 

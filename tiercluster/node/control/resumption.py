@@ -1,4 +1,5 @@
 """Decides when a stopped cluster serves again, and detects stops that the tier map did not record.
+
 After a crash, the map (the cluster's shared state) still shows members as running. Declaring them
 dead would discard their disks, so a starting node first listens for their pings.
 

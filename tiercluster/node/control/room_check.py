@@ -1,4 +1,5 @@
 """Checks, before a node joins, that the disks have room for the share of keys (weight) it asks for.
+
 A machine runs one or more members (shards), which divide its weight among them.
 
     DUE --the machine has this weight already, or no other has a working disk--> PASSED

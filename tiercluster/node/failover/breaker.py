@@ -1,6 +1,7 @@
-"""The circuit breaker that stops the use of one storage tier after too many failures. It counts
-calls and failures in a sliding window of time slices (buckets). The tier is in use while the
-breaker is closed.
+"""The circuit breaker that stops the use of one storage tier after too many failures.
+
+It counts calls and failures in a sliding window of time slices (buckets). The tier is in use while
+the breaker is closed.
 
     CLOSED --k failures at the failure rate, within the window: of its reads, writes or both--> OPEN
     CLOSED --k failures in a row, adding the streaks of reads and writes--> OPEN

@@ -1,4 +1,5 @@
 """Decides when to test (probe) a storage tier that has failed, and when it may return to service.
+
 After a failure the prober waits for a hold-down period, which grows if the tier keeps failing. A
 tier that fails too often is latched: it stays out until an operator restores it.
 

@@ -1,4 +1,5 @@
 """Responds to a failing storage tier by shrinking it, making it read-only, or taking it out of use.
+
 Each tier has a circuit breaker, which opens (trips) after too many failures.
 
     an operation failed --it began in another breaker epoch, or its tier is already out--> nothing

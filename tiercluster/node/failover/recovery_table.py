@@ -1,5 +1,6 @@
-"""Chooses the strategy for each kind of tier failure, and judges whether a failover has worked. A
-failover takes a storage tier out of service, by marking it as DOWN in the tier map (the cluster's
+"""Chooses the strategy for each kind of tier failure, and judges whether a failover has worked.
+
+A failover takes a storage tier out of service, by marking it as DOWN in the tier map (the cluster's
 shared state).
 
 An attempt succeeds only when its effect is seen.

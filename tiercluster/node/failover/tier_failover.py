@@ -1,6 +1,7 @@
-"""Tells the cluster, through the tier map, when this node's storage tiers fail and recover. The map
-is the cluster's shared state. A trip is the opening of a tier's circuit breaker, after which the
-prober tests the tier until it works again.
+"""Tells the cluster, through the tier map, when this node's storage tiers fail and recover.
+
+The map is the cluster's shared state. A trip is the opening of a tier's circuit breaker, after
+which the prober tests the tier until it works again.
 
 Level-triggered: every tick returns each difference again until the map shows it.
 """

@@ -1,4 +1,5 @@
-"""Tracks which of this node's storage tiers may be read and written, by the map and the breakers.
+"""Tracks which storage tiers are usable, from the cluster's tier map and local circuit breakers.
+
 The map is the cluster's shared state, and gives each tier a generation number. A tier trips when
 its circuit breaker opens, and is then avoided until the map shows it as recovered.
 

@@ -1,6 +1,7 @@
-"""Counts this node's entries and bytes by namespace, in small steps, for the usage report. Keys are
-grouped into slots. The entries below the hot tier are found in an index of sorted key hashes, which
-is divided into sections (leaves) and is sampled if it is large.
+"""Counts this node's entries and bytes by namespace, in small steps, for the usage report.
+
+Keys are grouped into slots. The entries below the hot tier are found in an index of sorted key
+hashes, which is divided into sections (leaves) and is sampled if it is large.
 
     hot:    every key
     packed: the index entries, in which those of a namespace are neighbours. In a large index

@@ -1,6 +1,7 @@
-"""Enforces namespace quotas by evicting entries that exceed this node's fraction of each quota. A
-round is one pass, in small steps, that measures a namespace and evicts its entries of lowest rank.
-Persistent entries are stored on disk, as rows of the ledger.
+"""Enforces namespace quotas by evicting entries that exceed this node's fraction of each quota.
+
+A round is one pass, in small steps, that measures a namespace and evicts its entries of lowest
+rank. Persistent entries are stored on disk, as rows of the ledger.
 
 An entry's worth is the computing time that it saves per byte.
 
