@@ -56,9 +56,9 @@ def _without_leases(self: Any, values: Any) -> Any:
 
 
 def _silence_is_absence(original: Any) -> Any:
-    def inspect(self: Any, keys: Any, heads: bool = False) -> Any:
+    def inspect(self: Any, keys: Any, without_values: bool = False) -> Any:
         absent = dict.fromkeys(keys)
-        return absent | (yield from original(self, absent, heads))
+        return absent | (yield from original(self, absent, without_values))
 
     return inspect
 
@@ -112,7 +112,7 @@ LARGE_BUGS = {
         wrapped(Download, "_request_from", _skips), 3, WHOLE
     ),
     "parts are collected under their writer": _bug(
-        set_to(Collector, "_without_lease", _without_leases), 1, KEPT
+        set_to(Collector, "_find_finished_uploads", _without_leases), 1, KEPT
     ),
     "a collector takes silence for absence": _bug(
         wrapped(Collector, "inspect", _silence_is_absence), 3, KEPT
@@ -127,16 +127,16 @@ LARGE_BUGS = {
         set_to(Replicator, "_is_surplus", lambda self, part, placement: False), 3, LEFT
     ),
     "a collector looks only at the manifest": _bug(
-        set_to(collector, "_to_seek", lambda value, manifest: []), 1, LEFT
+        set_to(collector, "_parts_to_spot_check", lambda value, manifest: []), 1, LEFT
     )._replace(has_crashes=True, changes=ONE_DISK_LOST),
     "a file that could not be unlinked stays": _bug(
-        set_to(PartFiles, "_list", lambda self, now: None), 14, LEFT
+        set_to(PartFiles, "_list_directory", lambda self, now: None), 14, LEFT
     )._replace(changes={"faults": (("disk", 1),), "fault_every_s": 0.4}),
     "a surplus copy is dropped unconfirmed": _bug(
-        wrapped(Replicator, "_order_copies", _drops_at_once), 15, KEPT
+        wrapped(Replicator, "_queue_copies", _drops_at_once), 15, KEPT
     ),
     "a lost copy of a part is not made again": _bug(
-        wrapped(Replicator, "_order_copies", _only_when_leaving), 22, COPIED
+        wrapped(Replicator, "_queue_copies", _only_when_leaving), 22, COPIED
     ),
     "a part always finds room": _bug(
         all_of(

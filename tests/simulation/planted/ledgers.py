@@ -51,7 +51,7 @@ def _header_first(original: Any) -> Any:
     def commit(self: Any, now: float) -> None:
         table = self._table
         later = {}
-        if self._map_version != self.view.version and not self._held:
+        if self._map_version != self.view.version and not self._held_answers:
             later, table.expiries = table.expiries, {}
         original(self, now)
         table.expiries |= {id: (table.commit, expires) for id, (_, expires) in later.items()}

@@ -1,4 +1,7 @@
-"""The one budget that all background work of a node shares, so that clients come first.
+"""Throttles a node's background work, such as copying, so that clients come first.
+
+Work is done in small batches, each followed by a pause (a *rest*) that grows with the load from
+clients. Each kind of work has its own `Throttle`.
 
     no requests          large steps, one after the other
     a trickle of them    small steps, with short rests

@@ -1,6 +1,7 @@
 """The types with which a key's owner passes a write on to its replicas.
 
-The replicas get a `Batch`, with an idempotency key by which the next owner recognizes a retry.
+Each write carries an *idempotency key*, which identifies the client's request. If a replica becomes
+the owner, it can then recognize a retry instead of applying the write twice.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ MAX_MS = 2**32 - 1
 _INCR = Kind.INCR
 _IDEMPOTENCY_KEY = Struct(f">{CLIENT_ID_BYTES}sQI")
 _REQUEST_ID_BITS = 56  # the flags are above these
-_COUNTED = COUNTED << _REQUEST_ID_BITS
-_BY_KEY = BY_KEY << _REQUEST_ID_BITS
+_SHIFTED_COUNTED = COUNTED << _REQUEST_ID_BITS
+_SHIFTED_BY_KEY = BY_KEY << _REQUEST_ID_BITS
 
 
 def idempotency_key_of(origin: Origin, now: float) -> bytes:
@@ -45,13 +46,14 @@ def idempotency_key_of(origin: Origin, now: float) -> bytes:
     if not origin.client:
         return NO_IDEMPOTENCY_KEY
 
-    # The flags share one integer with the request id. `prior` is the id of a first attempt.
-    if origin.prior:
-        flagged_id = origin.prior | _BY_KEY
+    # The high bits of the id are flags: COUNTED marks an INCR, and BY_KEY a SET whose retries
+    # are recognized for each cache key separately.
+    if origin.prior:  # this is a retry, and `prior` is the id of the first attempt
+        flagged_id = origin.prior | _SHIFTED_BY_KEY
     elif len(origin.keys) == 1:
-        flagged_id = origin.rid | _COUNTED if origin.kind is _INCR else origin.rid
+        flagged_id = origin.rid | _SHIFTED_COUNTED if origin.kind is _INCR else origin.rid
     elif len(origin.keys) > 1 and origin.kind is Kind.STORE:
-        flagged_id = origin.rid | _BY_KEY
+        flagged_id = origin.rid | _SHIFTED_BY_KEY
     else:
         return NO_IDEMPOTENCY_KEY
 
@@ -62,7 +64,12 @@ def idempotency_key_of(origin: Origin, now: float) -> bytes:
 def read_idempotency_key(idempotency_key: bytes) -> tuple[bytes, int, float, bool]:
     """Decode the client, the request id, the seconds left, and whether the write was an INCR."""
     client, flagged_id, remaining_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
-    return client, flagged_id & ~_COUNTED, remaining_ms / 1000, bool(flagged_id & _COUNTED)
+    return (
+        client,
+        flagged_id & ~_SHIFTED_COUNTED,
+        remaining_ms / 1000,
+        bool(flagged_id & _SHIFTED_COUNTED),
+    )
 
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
@@ -78,8 +85,8 @@ def sets_in(message: Replicate) -> Iterator[SetKeys]:
         end += len(list(operations))
 
         client, flagged_id, remaining_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
-        if flagged_id & _BY_KEY:
-            request_id = flagged_id ^ _BY_KEY
+        if flagged_id & _SHIFTED_BY_KEY:
+            request_id = flagged_id & ~_SHIFTED_BY_KEY  # without the flag
             keys = message.keys[start:end]
             versions = message.versions[start:end]
             yield SetKeys(client, request_id, remaining_ms / 1000, keys, versions)
@@ -104,12 +111,15 @@ class Batch(NamedTuple):
         key, version, flags, value = record
         return Batch((slot,), (key,), (version,), (flags,), (expires,), (value,))
 
-    def split(self, most: int) -> Sequence[Batch]:
-        """Split this batch into batches of at most ``most`` entries, in order."""
-        if len(self.keys) <= most:
+    def split(self, max_entries: int) -> Sequence[Batch]:
+        """Split this batch into batches of at max_entries ``max_entries`` entries, in order."""
+        if len(self.keys) <= max_entries:
             return (self,)
-        starts = range(0, len(self.keys), most)
-        return [Batch._make([column[start : start + most] for column in self]) for start in starts]
+        starts = range(0, len(self.keys), max_entries)
+        return [
+            Batch._make([column[start : start + max_entries] for column in self])
+            for start in starts
+        ]
 
     def select(self, indices: Sequence[int]) -> Batch:
         """Return a batch of the entries at these positions."""

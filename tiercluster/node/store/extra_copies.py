@@ -1,4 +1,4 @@
-"""Evicts the copies held for absent nodes before a full disk evicts anything valuable. Pure.
+"""Frees a full disk by evicting extra copies, which this node holds only for an absent node.
 
 A copy is *extra* if this node has it only in place of a member or a disk that is away, while one of
 the slot's usual holders has it, too (`SecondCopies.extra_slots`). Such copies only borrow room:
@@ -42,12 +42,12 @@ class ExtraCopies:
     ) -> None:
         self._store = store
         self._rule = rule
-        self._slots = deque[int]()  # the next to be searched first
+        self._slots_to_search = deque[int]()
         self._on_parts_gone = on_parts_gone
 
     def use_map(self) -> None:
         """Cancel planned evictions after a cluster change, as an entry may now be the last copy."""
-        self._slots = deque(sorted(self._rule.extra_slots))
+        self._slots_to_search = deque(sorted(self._rule.extra_slots))
         self._store.ledger_index.rows_to_evict_first.clear()
 
     @property
@@ -66,13 +66,13 @@ class ExtraCopies:
 
         Parts of large values are removed at once, and small entries by the next ledger commit.
         """
-        if not self._slots or self._store.is_sealed:
+        if not self._slots_to_search or self._store.is_sealed:
             return
         self._remove_extra_parts(needed_bytes)
         if self._store.ledger_index.is_open:
             self._choose_extra_rows(needed_bytes)
 
-    def _make_shortfall_function(self, needed_bytes: int) -> Callable[[int], int]:
+    def _make_bytes_to_free_function(self, needed_bytes: int) -> Callable[[int], int]:
         """Return a function that says how many bytes to free before extra copies may stay.
 
         Its argument is the copies' band (their worth, on a logarithmic scale). Copies of a higher
@@ -87,35 +87,35 @@ class ExtraCopies:
         wanted_bytes = needed_bytes + (budget.margin_bytes - budget.room_of_rows(chosen_bytes))
 
         @cache
-        def shortfall(band: int) -> int:
+        def bytes_to_free(band: int) -> int:
             return wanted_bytes - budget.extra_room(band)
 
-        return shortfall
+        return bytes_to_free
 
     def _remove_extra_parts(self, needed_bytes: int) -> None:
         """Remove parts held for absent nodes, until the disk has room for ``needed_bytes`` more."""
         table = self._store.parts
-        shortfall = self._make_shortfall_function(needed_bytes)
+        bytes_to_free = self._make_bytes_to_free_function(needed_bytes)
         victims = []
         freed_bytes = 0
 
         for _ in range(min(len(table.extra), COPIES_PER_TURN)):
-            if freed_bytes >= shortfall(_LOWEST_BAND):
+            if freed_bytes >= bytes_to_free(_LOWEST_BAND):
                 break
 
             # Rotate the queue, so that the next call continues with other parts.
-            held = next(iter(table.extra))
-            table.extra.move_to_end(held)
+            held_part = next(iter(table.extra))
+            table.extra.move_to_end(held_part)
 
-            is_replicated = held.is_stored and not held.lacks_copies
-            is_space_needed = freed_bytes < shortfall(table.values[held.part.id].band)
-            if is_replicated and is_space_needed and self.includes(held.part):
-                victims.append(held)
-                freed_bytes += disk_bytes_of(held.part)
+            is_replicated = held_part.is_stored and not held_part.lacks_copies
+            is_space_needed = freed_bytes < bytes_to_free(table.values[held_part.part.id].band)
+            if is_replicated and is_space_needed and self.includes(held_part.part):
+                victims.append(held_part)
+                freed_bytes += disk_bytes_of(held_part.part)
 
-        for held in victims:
-            table.remove(held)
-        self._on_parts_gone([held.part.id for held in victims])
+        for held_part in victims:
+            table.remove(held_part)
+        self._on_parts_gone([held_part.part.id for held_part in victims])
 
     def _choose_extra_rows(self, needed_bytes: int) -> None:
         """Pick persistent entries held for absent nodes, for the next ledger commit to evict.
@@ -123,30 +123,29 @@ class ExtraCopies:
         The manifests of large values are skipped, because they free little space.
         """
         ledger = self._store.ledger_index
-        shortfall = self._make_shortfall_function(needed_bytes)
+        bytes_to_free = self._make_bytes_to_free_function(needed_bytes)
         freed_bytes = 0
         skipped_rows = 0
 
-        for _ in range(len(self._slots)):
-            if freed_bytes >= shortfall(_LOWEST_BAND) or skipped_rows >= COPIES_PER_TURN:
+        for _ in range(len(self._slots_to_search)):
+            if freed_bytes >= bytes_to_free(_LOWEST_BAND) or skipped_rows >= COPIES_PER_TURN:
                 break
 
             # Rotate the queue, so that the next call continues with other slots.
-            slot = self._slots[0]
-            self._slots.rotate(-1)
+            slot = self._slots_to_search[0]
+            self._slots_to_search.rotate(-1)
 
             for row_id, worth in ledger.worths.rows_in(slot):
+                is_manifest = row_id & MANIFEST_BIT
                 is_exempt = (
-                    row_id & MANIFEST_BIT
-                    or row_id in ledger.pending
-                    or row_id in ledger.rows_to_evict_first
+                    is_manifest or row_id in ledger.pending or row_id in ledger.rows_to_evict_first
                 )
                 is_commit_full = len(ledger.rows_to_evict_first) >= MAX_ROWS_PER_COMMIT
-                if is_exempt or is_commit_full or freed_bytes >= shortfall(band_in(worth)):
+                if is_exempt or is_commit_full or freed_bytes >= bytes_to_free(band_in(worth)):
                     skipped_rows += 1
                     continue
 
                 ledger.rows_to_evict_first[row_id] = ledger.commit
                 freed_bytes += self._store.budget.room_of_rows(bytes_in(worth))
-                # A read can find the row gone before the commit is reported.
+                # Mark the slot now, as a read can find the row gone before the commit is reported.
                 self._store.completeness.note_partly_stored((slot,))

@@ -1,4 +1,4 @@
-"""Finds out whether the valuable copies that this node has lost were the last ones.
+"""Checks whether the small entries (rows) and files (parts) that a node has lost exist elsewhere.
 
     a row that could not be read    --its slot is backfilled, and it has not come--> lost
     a row that was forced out       --any move is over, and its owner lacks it-----> lost
@@ -83,7 +83,7 @@ class Losses(Job):
         """Continue the search for lost copies, or start a new pass if one is due."""
         missing = self._missing
         if self._completeness.unaccounted:
-            self._account_for_slots()
+            self._report_unaccounted_slots()
         if missing.slots and self._is_drained:  # a drain itself reports what it leaves behind
             missing.forget_slots(missing.slots)
 
@@ -123,17 +123,17 @@ class Losses(Job):
         missing = self._missing
         self._lost_ids.clear()
 
-        unreachable = yield from self._check_rows()
-        unreachable += yield from self._check_in_pages(
+        unreachable_count = yield from self._check_rows()
+        unreachable_count += yield from self._check_in_pages(
             list(missing.evicted), self._check_evicted_keys
         )
-        unreachable += yield from self._check_in_pages(list(missing.parts), self._check_parts)
-        self._unreachable_count = unreachable if self._is_anybody_away else 0
+        unreachable_count += yield from self._check_in_pages(list(missing.parts), self._check_parts)
+        self._unreachable_count = unreachable_count if self._is_anybody_away else 0
 
         duration_s = self._task.now - began_at
         self._next_pass_at = self._task.now + max(PAUSE_S, PAUSE_FACTOR * duration_s)
 
-    def _rest(self, work_s: float) -> Steps[None]:
+    def _pause_after_work(self, work_s: float) -> Steps[None]:
         """Charge this much work to the background budget, and wait until more is allowed."""
         self.throttle.spend(work_s, self._task.now)
         yield [self._task.next_tick]
@@ -152,12 +152,12 @@ class Losses(Job):
                 break
             page = items[start : start + PAGE]
             unreachable |= yield from check_page(page)
-            yield from self._rest(work_of(entries=len(page)))
+            yield from self._pause_after_work(work_of(entries=len(page)))
         return len(unreachable)
 
     # --- slots ------------------------------------------------------------------------------------
 
-    def _account_for_slots(self) -> None:
+    def _report_unaccounted_slots(self) -> None:
         """Handle the slots whose persistent entries no running member has.
 
         If a disk that is away may still have such a slot, prepare a report that says so. Otherwise
@@ -175,7 +175,8 @@ class Losses(Job):
             own_id = self.view.node
             self._absence_reports[own_id] = self._make_report(own_id, Whereabouts.AWAY)
 
-        holders_per_slot = list(_absent_holders(self.view.map, slots - slots_on_own_disk))
+        other_slots = slots - slots_on_own_disk
+        holders_per_slot = list(_absent_holders(self.view.map, other_slots))
         absent_members = {node for holders in holders_per_slot for node in holders}
         for node in sorted(absent_members):
             self._absence_reports[node] = self._make_report(node, Whereabouts.AWAY)
@@ -232,7 +233,7 @@ class Losses(Job):
 
             rows_since_rest += examined_rows
             if rows_since_rest >= ROWS_PER_TURN:
-                yield from self._rest(work_of(checks=rows_since_rest))
+                yield from self._pause_after_work(work_of(checks=rows_since_rest))
                 rows_since_rest = 0
         return unreachable_count
 
@@ -252,13 +253,15 @@ class Losses(Job):
         # 1. This node joins, and evicts x for a later copy. The old owner still has x.
         # 2. The move ends, and the old owner gives up the slot.
         tier_map = self.view.map
-        if tier_map.old_ring or any(
+        is_rebalancing = bool(tier_map.old_ring)
+        is_any_member_moving = any(
             member.is_backfilling or member.is_leaving for member in tier_map.up
-        ):
+        )
+        if is_rebalancing or is_any_member_moving:
             return set()
 
         expiries_by_key = self._missing.evicted
-        entries = yield from self.parts.collector.inspect(keys, heads=True)
+        entries = yield from self.parts.collector.inspect(keys, without_values=True)
         for key, entry in entries.items():
             expires = expiries_by_key.pop(key)
             if entry is None and expires > self._task.now:

@@ -1,4 +1,4 @@
-"""Health probes, which test a tier by writing, reading back, verifying and deleting an entry.
+"""Health probes, which test a storage tier by writing an entry and reading it back.
 
 `Probes` decide whether a tier that is out may return, `RoutineProbes` whether one in use has
 failed, and `ReadOnlyProber` whether a disk that took no writes takes them again.
@@ -43,7 +43,7 @@ CLOSING_S = 1.0  # until a probe is tried again, of a tier that a drain is closi
 _LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
 _STILL_SLOW = Failure(FailureKind.TIMEOUT, "the disk is slow, and has yet to pass a speed test")
 _BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
-_WRONG = Failure(FailureKind.CORRUPT, "the probe read back different data")
+_WRONG_DATA = Failure(FailureKind.CORRUPT, "the probe read back different data")
 
 PAUSE_S = 0.1  # between the probes of a tier in doubt
 
@@ -88,7 +88,8 @@ class Probes:
             return
 
         probe_id = breaker.try_probe(now)
-        if probe_id is not None or breaker.allows(now):
+        is_trial_granted = probe_id is not None  # for a tier that is out of service
+        if is_trial_granted or breaker.allows(now):
             self._start_probe(tier_index, probe_id, now)
         else:
             self.outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
@@ -134,6 +135,10 @@ class Probes:
     def _forget_lost_data(self, is_empty: bool, has_ledger: bool) -> bool:
         """Forget the data that a probe found missing after a disk swap or a disk process restart.
 
+        Args:
+            is_empty: The probe found no log of ordinary entries on the disk.
+            has_ledger: It found the database of persistent entries that this node expects.
+
         Returns:
             Whether all of the tier's data is gone.
         """
@@ -176,13 +181,13 @@ class Probes:
 
 
 @dataclass(slots=True)
-class _ProbeRecord:
+class _ProbeHistory:
     """The schedule and results of a tier's health probes since it was last considered healthy.
 
     A failed operation that makes the tier suspect counts as the first failed probe.
     """
 
-    due: float
+    next_probe_at: float
     probes: int = 0
     failures: int = 0
     is_probing: bool = False
@@ -210,48 +215,48 @@ class RoutineProbes(Job):
         self._tier_health = self.store.tier_health
         self._limits = self.settings.hot, self.settings.warm, self.settings.cold
         self._interval_s = self.settings.recovery.routine_probe_s
-        self._records: dict[TierIndex, _ProbeRecord] = {}  # of the tiers in use
-        self._has_doubts = False  # about some tier, at the last tick
+        self._histories: dict[TierIndex, _ProbeHistory] = {}  # of the tiers in use
+        self._has_failed_probes = False  # about some tier, at the last tick
 
     @property
     def is_busy(self) -> bool:
-        return self._has_doubts
+        return self._has_failed_probes
 
     def stop(self) -> None:
         """Reset the probing of all tiers, so that the results of running probes are ignored."""
-        self._records.clear()
+        self._histories.clear()
 
     def tick(self, now: float) -> None:
         """Start a probe of each tier in service whose next probe is due."""
         for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
             has_operation_failed = tier.take_doubt()
             if not tier.is_readable:
-                self._records.pop(tier_index, None)
+                self._histories.pop(tier_index, None)
                 continue
 
-            record = self._records.get(tier_index)
-            if record is None:
-                record = self._reset_record(tier_index, now)
+            history = self._histories.get(tier_index)
+            if history is None:
+                history = self._reset_history(tier_index, now)
 
-            if has_operation_failed and not record.failures:  # count it as the first failed probe
-                record.probes = 1
-                record.failures = 1
-                record.due = now + PAUSE_S
-            if now >= record.due and not record.is_probing:
-                self._start_probe(tier_index, record, now)
+            if has_operation_failed and not history.failures:  # count it as the first failed probe
+                history.probes = 1
+                history.failures = 1
+                history.next_probe_at = now + PAUSE_S
+            if now >= history.next_probe_at and not history.is_probing:
+                self._start_probe(tier_index, history, now)
 
-        self._has_doubts = any(record.failures for record in self._records.values())
+        self._has_failed_probes = any(history.failures for history in self._histories.values())
 
-    def _reset_record(self, tier_index: TierIndex, now: float) -> _ProbeRecord:
+    def _reset_history(self, tier_index: TierIndex, now: float) -> _ProbeHistory:
         """Consider a tier healthy: forget its failed probes, and schedule the next routine one."""
-        record = _ProbeRecord(due=now + self._interval_s)
-        self._records[tier_index] = record
-        return record
+        history = _ProbeHistory(next_probe_at=now + self._interval_s)
+        self._histories[tier_index] = history
+        return history
 
-    def _start_probe(self, tier_index: TierIndex, record: _ProbeRecord, now: float) -> None:
+    def _start_probe(self, tier_index: TierIndex, history: _ProbeHistory, now: float) -> None:
         """Probe a tier. The disk answers later, and a tier in memory at once."""
-        record.is_probing = True
-        on_result = partial(self._finish_probe, tier_index, record)
+        history.is_probing = True
+        on_result = partial(self._finish_probe, tier_index, history)
         if tier_index == COLD:
             command = partial(ColdProbe, is_routine=True)
             self.cold_queue.submit(command, on_result, now, inf)
@@ -259,31 +264,42 @@ class RoutineProbes(Job):
             on_result(probe_memory(self.store, tier_index), now)
 
     def _finish_probe(
-        self, tier_index: TierIndex, record: _ProbeRecord, outcome: ColdResult | None, now: float
+        self, tier_index: TierIndex, history: _ProbeHistory, outcome: ColdResult | None, now: float
     ) -> None:
-        """Count a probe's result, and take the tier out of service if too many have failed."""
+        """Count a probe's result, and schedule the next probe."""
         tier = self._tier_health.tiers[tier_index]
         limits = self._limits[tier_index]
-        is_outdated = self._records.get(tier_index) is not record
+        is_outdated = self._histories.get(tier_index) is not history
         if is_outdated or not tier.is_readable:
             return
 
-        record.is_probing = False
-        record.due = now + PAUSE_S
-        record.probes += 1
+        history.is_probing = False
+        history.next_probe_at = now + PAUSE_S
+        history.probes += 1
 
-        if not isinstance(outcome, Failure):
+        if isinstance(outcome, Failure):
+            counts_as_failure = self._handle_failed_probe(tier_index, outcome, now)
+            if counts_as_failure:
+                self._count_failure(tier_index, history, outcome, now)
+        else:
             self.recovery.succeeded(tier_index, is_write=True, now=now)
-        elif self._handle_failed_probe(tier_index, outcome, now):
-            tier.count_error(outcome, now)
-            record.failures += 1
-            if record.failures >= max(limits.trip_failures, limits.trip_rate * record.probes):
-                detail = f"{outcome.detail}; {record.failures} of {record.probes} probes failed"
-                self._tier_health.trip(tier_index, Failure(outcome.kind, detail), now)
 
-        is_healthy = record.failures < limits.trip_rate * record.probes
+        is_healthy = history.failures < limits.trip_rate * history.probes
         if is_healthy:
-            self._reset_record(tier_index, now)
+            self._reset_history(tier_index, now)
+
+    def _count_failure(
+        self, tier_index: TierIndex, history: _ProbeHistory, failure: Failure, now: float
+    ) -> None:
+        """Count a failed probe, and take the tier out of service if too many have failed."""
+        self._tier_health.tiers[tier_index].count_error(failure, now)
+        history.failures += 1
+
+        limits = self._limits[tier_index]
+        max_failures = max(limits.trip_failures, limits.trip_rate * history.probes)
+        if history.failures >= max_failures:
+            detail = f"{failure.detail}; {history.failures} of {history.probes} probes failed"
+            self._tier_health.trip(tier_index, Failure(failure.kind, detail), now)
 
     def _handle_failed_probe(self, tier_index: TierIndex, failure: Failure, now: float) -> bool:
         """Handle a failed probe, and return whether it counts toward failing the tier over.
@@ -391,7 +407,7 @@ def _probe_hot(tier: HotTier) -> Failure | None:
 
     if isinstance(value, Failure):
         return value
-    return None if value == PROBE_VALUE else _WRONG
+    return None if value == PROBE_VALUE else _WRONG_DATA
 
 
 def _probe_warm(tier: WarmTier, packer: Packer) -> Failure | None:
@@ -407,4 +423,4 @@ def _probe_warm(tier: WarmTier, packer: Packer) -> Failure | None:
     unpacked = packer.unpack(block)
     if isinstance(unpacked, Failure):
         return unpacked
-    return None if record_at(unpacked, 0) == record else _WRONG
+    return None if record_at(unpacked, 0) == record else _WRONG_DATA

@@ -21,19 +21,19 @@ class Progress:
     def __init__(self) -> None:
         self.steps = 0
         self._version = 0
-        self._least_left: dict[Hashable, tuple[int, ...]] = {}
+        self._least_remaining: dict[Hashable, tuple[int, ...]] = {}
 
     def use_map(self, version: int) -> None:
         """Forget how far the copying tasks have got if the tier map is new, as they start over."""
         if version != self._version:
             self._version = version
-            self._least_left.clear()
+            self._least_remaining.clear()
 
-    def advance(self, task: Hashable, *left: int) -> None:
+    def advance(self, task: Hashable, *remaining: int) -> None:
         """Count a step as progress if less of the task is left than ever before.
 
-        The numbers in ``left`` measure the remaining work, and are compared like a tuple.
+        The numbers in ``remaining`` measure the remaining work, and are compared like a tuple.
         """
-        if task not in self._least_left or left < self._least_left[task]:
-            self._least_left[task] = left
+        if task not in self._least_remaining or remaining < self._least_remaining[task]:
+            self._least_remaining[task] = remaining
             self.steps += 1

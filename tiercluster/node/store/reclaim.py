@@ -1,6 +1,8 @@
-"""Gives the disk space of deleted entries back to the file system now, and tells when it is done.
+"""Gives the disk space of deleted entries back to the file system, when a client asks for that.
 
-Unasked, a node does that slowly, or only when it needs the room. One *round* does all of it:
+One complete cleanup is called a *round*, and the client polls until its round has ended.
+
+Unasked, a node frees space slowly, or only when it needs the room. A round does all of it:
 
     prefix deletes are purged --> dead large values are unlinked --> the log is compacted
                                                                  --> the ledger shrinks
@@ -40,15 +42,15 @@ class Reclaimer(Job):
 
     def __post_init__(self) -> None:
         self._task = Task()
-        # Rounds are numbered from 1. These are the last that was requested, begun and ended.
-        self._wanted_round = 0
-        self._begun_round = 0
-        self._ended_round = 0
+        # Rounds are numbered from 1.
+        self._last_requested_round = 0
+        self._last_begun_round = 0
+        self._last_ended_round = 0
         self._asked_at = -inf
 
     @property
     def is_busy(self) -> bool:
-        return not self._task.is_idle or self._wanted_round > self._begun_round
+        return not self._task.is_idle or self._last_requested_round > self._last_begun_round
 
     def poll(self, cursor: int, now: float) -> Count:
         """Answer a client that asks to free disk space, or polls whether that has finished.
@@ -57,15 +59,15 @@ class Reclaimer(Job):
         again, or 0 once the round is done.
         """
         self._asked_at = now
-        next_round = self._begun_round + 1
-        is_known_round = 0 < cursor <= self._begun_round
+        next_round = self._last_begun_round + 1
+        is_known_round = 0 < cursor <= self._last_begun_round
         awaited_round = cursor if is_known_round else next_round
-        if awaited_round <= self._ended_round:
+        if awaited_round <= self._last_ended_round:
             return Count(0, 0)
 
         # If the task is idle, the awaited round was given up, and a new one must replace it.
         if awaited_round == next_round or self._task.is_idle:
-            self._wanted_round = next_round
+            self._last_requested_round = next_round
         return Count(0, awaited_round)
 
     def tick(self, now: float) -> None:
@@ -75,14 +77,14 @@ class Reclaimer(Job):
         if now > self._asked_at + ABANDONED_S or self.store.is_sealed:
             self._give_up()
         elif self._task.is_idle:
-            self._begun_round += 1
-            self._task.start(self._run_round(self._begun_round), now)
+            self._last_begun_round += 1
+            self._task.start(self._run_round(self._last_begun_round), now)
         else:
             self._task.tick(now)
 
     def _give_up(self) -> None:
         self._task.cancel()
-        self._wanted_round = 0
+        self._last_requested_round = 0
         self.second_chance.compact(0)
 
     def _run_round(self, number: int) -> Steps[None]:
@@ -106,7 +108,7 @@ class Reclaimer(Job):
         # Shrink the database of persistent entries.
         self.ledger_writer.shrink()
         yield from wait_until(lambda: not self.ledger_writer.is_shrinking)
-        self._ended_round = number
+        self._last_ended_round = number
 
     def _compact_log(self) -> Steps[None]:
         """Rewrite the log's live entries and delete its old files, if enough of it is dead."""

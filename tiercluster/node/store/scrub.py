@@ -1,4 +1,4 @@
-"""Background checks that find corrupt data on disk while other nodes still have intact copies.
+"""Background checks (scrubs) for corrupt files (parts) and persistent entries (rows) on the disk.
 
 As in Ceph there are two kinds, and each goes round the disk in *laps*:
 
@@ -138,10 +138,10 @@ class LightScrub(_Scrub):
 
     def _check_files(self, page: list[HeldPart]) -> Steps[None]:
         """Have the disk process check these parts, and drop those with a missing or short file."""
-        stored_parts = [held for held in page if held.is_stored]
+        stored_parts = [held_part for held_part in page if held_part.is_stored]
         self._throttle.spend(work_of(checks=len(stored_parts)), self._task.now)
 
-        encoded_parts = cbor2.dumps([held.part.pack() for held in stored_parts])
+        encoded_parts = cbor2.dumps([held_part.part.pack() for held_part in stored_parts])
         outcome = yield from self._run_command(partial(ColdCheckParts, parts=encoded_parts))
         if isinstance(outcome, ColdPartDone) and self._may_read:
             # The answer has one byte for each part, which is nonzero if its file is damaged.
@@ -173,7 +173,7 @@ class DeepScrub(_Scrub):
         self._next_lap_at = now + FIRST_LAP_S
         self._first_slot: int | None = None
         self._damaged_count = 0  # the copies that were found damaged, as of the last tick
-        self._hurried_until = 0  # in terms of `read_bytes`
+        self._hurry_until_read_bytes = 0
         self.read_bytes = 0
 
     def counters(self) -> Counters:
@@ -182,7 +182,7 @@ class DeepScrub(_Scrub):
     @property
     def is_busy(self) -> bool:
         """Whether to read without pauses, because recent damage makes more damage likely."""
-        return self.read_bytes < self._hurried_until and self._may_read
+        return self.read_bytes < self._hurry_until_read_bytes and self._may_read
 
     def _is_due(self) -> bool:
         is_ready = self._is_trusted() and not (self._tier.is_doubted or self._store.is_loading)
@@ -194,7 +194,7 @@ class DeepScrub(_Scrub):
         damaged_rows = self._store.ledger_index.counts["rows_damaged"]
         if lost_parts + damaged_rows > self._damaged_count:
             self._damaged_count = lost_parts + damaged_rows
-            self._hurried_until = self.read_bytes + HURRIED_BYTES
+            self._hurry_until_read_bytes = self.read_bytes + HURRIED_BYTES
             self._next_lap_at = now
 
         if not self._task.is_idle:
@@ -203,7 +203,7 @@ class DeepScrub(_Scrub):
             self._next_lap_at = now + DAY_S
             self._task.start(self._run_lap(now), now)
         else:
-            self._hurried_until = 0
+            self._hurry_until_read_bytes = 0
 
     def _run_lap(self, now: float) -> Steps[None]:
         """Verify every part and every persistent entry on the disk once, slot by slot."""
@@ -218,8 +218,8 @@ class DeepScrub(_Scrub):
 
         for offset in range(SLOTS):
             slot = (self._first_slot + offset) % SLOTS
-            for held in parts_by_slot.pop(slot, ()):
-                yield from self._verify_part(held)
+            for held_part in parts_by_slot.pop(slot, ()):
+                yield from self._verify_part(held_part)
 
             remaining_hashes = ALL_KEY_HASHES
             while remaining_hashes and slot in self._store.ledger_index.index.leaves:
@@ -248,17 +248,17 @@ class DeepScrub(_Scrub):
         for start in range(0, len(parts), PAGE_PARTS):
             if start > 0:
                 yield [self._task.next_tick]
-            for held in parts[start : start + PAGE_PARTS]:
-                by_slot[slot_of_part(held.part)].append(held)
+            for held_part in parts[start : start + PAGE_PARTS]:
+                by_slot[slot_of_part(held_part.part)].append(held_part)
         return by_slot
 
-    def _verify_part(self, held: HeldPart) -> Steps[None]:
+    def _verify_part(self, held_part: HeldPart) -> Steps[None]:
         """Read a part's file to verify its checksums, and drop the part if it is corrupt."""
-        part = held.part
+        part = held_part.part
         chunk_bytes = bytes_of(RELAYED_PIECES)
         for start in range(0, part.size_bytes, chunk_bytes):
             yield from self._task.until(self._is_due)
-            if not (held.is_stored and held in self._parts):
+            if not (held_part.is_stored and held_part in self._parts):
                 return
 
             end = min(start + chunk_bytes, part.size_bytes)
@@ -269,7 +269,7 @@ class DeepScrub(_Scrub):
             is_damaged = isinstance(outcome, Failure) and outcome.kind is FailureKind.CORRUPT
             if is_damaged and self._may_read:
                 self._tier.doubt()
-                self._files.discard_damaged([held])
+                self._files.discard_damaged([held_part])
 
     # --- rows -------------------------------------------------------------------------------------
 
@@ -277,8 +277,10 @@ class DeepScrub(_Scrub):
         """Verify the first page of rows in a range of key hashes. Return the rest of the range."""
         yield from self._task.until(self._is_due)
         ledger = self._store.ledger_index
-        lifetime = ledger.lifetime  # changes if the ledger is discarded meanwhile
+        lifetime_at_start = ledger.lifetime  # changes if the ledger is discarded meanwhile
         page, remaining_hashes = self._choose_page(slot, key_hashes)
+
+        # Each row is read as a block of its own, in which it is entry 0.
         read = partial(ColdRead, numbers=tuple(page), ordinals=(0,) * len(page))
 
         # The ledger stores a row's head (its key and version) apart from the rest, so read both.
@@ -292,12 +294,13 @@ class DeepScrub(_Scrub):
             self._count_read(counted_bytes, work_of(size_bytes, len(page)))
 
             if outcome.damaged:
-                self._tier.doubt()
+                self._tier.doubt()  # have the health probes check the disk
             elif ledger.is_evicting:
                 continue  # absent rows may just have been evicted, which the commit will report
 
             for (key_hash, address), block in zip(page.values(), outcome.blocks, strict=True):
-                if block is None and lifetime == ledger.lifetime:
+                is_unreadable = block is None
+                if is_unreadable and ledger.lifetime == lifetime_at_start:
                     self._store.discard_damaged(slot, address, range(key_hash, key_hash + 1))
         return remaining_hashes
 

@@ -1,4 +1,4 @@
-"""Decides what a full disk may evict to store a replica of a small or large value. Pure.
+"""Decides how valuable the values may be that a full disk evicts to store a replica.
 
 | The copy | may evict |
 | --- | --- |
@@ -44,9 +44,7 @@ class SecondCopies:
         self._view = view
         self._away_since: dict[str, float] = {}
         self._moving_slots: set[int] = set()  # the slots whose holders are all about to change
-        self.parked_slots: set[int] = (
-            set()
-        )  # the slots of members that are stopping with their disks
+        self.parked_slots: set[int] = set()  # of members that are stopping with their disks
         self.extra_slots: set[int] = set()  # the slots in which copies on this node are extra
         self._slots_to_hand_back: set[tuple[str, int]] = set()
         self._ring = Ring(())
@@ -120,6 +118,7 @@ class SecondCopies:
                 return False
             return healthy[node].weight >= me.weight or slot not in self.kept_by_larger_disk(node)
 
+        # The groups of usual holders that do not include this node, but an unavailable one.
         degraded_groups = {
             group
             for group in set(usual_holders)
@@ -183,7 +182,8 @@ class SecondCopies:
         if is_backfilling:
             return Evicts.LESSER
 
-        # A node that only stands in for a member that will soon be back evicts nothing.
+        # A node evicts nothing if it only stands in for a member that will soon be back, that is,
+        # if the ring prefers such a member for this slot.
         expected_members = self.members_expected_back(now)
         if expected_members:
             for preferred_node in self._ring.preference(slot):

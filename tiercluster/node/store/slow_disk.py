@@ -120,7 +120,7 @@ class _Investigation:
             self.slow_tests += 1
             self.slow_result = slowness
         else:
-            self._clear_disk(now)
+            self._end_slow_streak(now)
         self._schedule_next_test(now)
 
     def record_error(self, failure: Failure, now: float) -> None:
@@ -131,7 +131,7 @@ class _Investigation:
         # A dying disk is often slow and makes occasional errors, so an error leaves a slow result
         # in force. A full disk is the exception, because it may never have room for another test.
         if failure.kind is FailureKind.NO_SPACE or self.slow_result is None:
-            self._clear_disk(now)
+            self._end_slow_streak(now)
         self._schedule_next_test(now)
 
     def record_reply(self, node: str, reply: Reply | None, now: float) -> None:
@@ -144,7 +144,7 @@ class _Investigation:
     def forget_peers_except(self, nodes: list[str]) -> None:
         self.peers = {node: slowness for node, slowness in self.peers.items() if node in nodes}
 
-    def _clear_disk(self, now: float) -> None:
+    def _end_slow_streak(self, now: float) -> None:
         """End the current run of slow tests."""
         self.slow_tests = 0
         self.slow_result = None
@@ -246,14 +246,16 @@ class SlowDisk(Job):
         if self._investigation is not None and self._investigation.has_stayed_slow(now):
             return self._report_speed_tests(self._investigation, me)
         if self._lagging_since is not None and now >= self._lagging_since + MIN_SLOW_PERIOD_S:
-            return SlowDiskReport(stays_because=self._why_needed(me) or "no speed test confirms it")
+            return SlowDiskReport(
+                stays_because=self._reason_to_keep_disk(me) or "no speed test confirms it"
+            )
         return None
 
     def _report_speed_tests(self, investigation: _Investigation, me: Member) -> SlowDiskReport:
         """Build the report about a disk whose tests were slow, with why it stays in service."""
         match investigation.verdict:
             case _Verdict.FAR_SLOWER:
-                reason = self._why_needed(me)
+                reason = self._reason_to_keep_disk(me)
             case _Verdict.SLOW:
                 reason = f"fewer than {MIN_PEERS} other nodes have reported their disks' speed"
             case _:
@@ -271,21 +273,23 @@ class SlowDisk(Job):
             return False
         is_lagging = self._lagging_since is not None
         is_suspected = is_lagging or self.must_stay_out or me.tier(Tier.COLD).is_slow
-        return is_suspected and self._why_needed(me) is None
+        return is_suspected and self._reason_to_keep_disk(me) is None
 
-    def _why_needed(self, me: Member) -> str | None:
+    def _reason_to_keep_disk(self, me: Member) -> str | None:
         """Return why the disk must be used however slow it is, or None if it need not be."""
-        record = me.tier(Tier.COLD)
+        disk_record = me.tier(Tier.COLD)
         if not self._settings.eject:
             return "slowness.eject is off"
-        if record.admin is not AdminState.IN:
+        if disk_record.admin is not AdminState.IN:
             return "it is being drained"
         if self._view.map.relies_on_disk(me.id):
             return "it may have the only copies of some values"
-        if not record.is_usable:
-            # The map's stricter rule is only for taking a disk out. It refuses while a new member
-            # backfills, for example, which is no reason to bring a slow disk back.
+        if not disk_record.is_usable:
+            # The disk is already out of service, so the check below does not apply. It would
+            # object while a new member backfills, for example, and bring the slow disk back.
             return None
+
+        # Ask whether the cluster would refuse to take this disk out of service now.
         return refusal_of_slow(self._view.map, TierRef(me.id, Tier.COLD))
 
     # --- speed tests ----------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The messages with which a node writes and loads its ledger.
+"""The messages with which a node writes and loads its ledger, its database of persistent entries.
 
 A batch may have thousands of rows, so it is one string of CBOR inside its message. A row's *id* is
 ``slot << ROW_BITS | number``, and no number is used twice. Times are on the ledger's own clock,

@@ -1,4 +1,8 @@
-"""The in-memory index of the ledger, the SQLite database of a node's persistent entries (rows).
+"""The in-memory index of the ledger, a database with one row for each persistent entry.
+
+Each entry is one *row*, whose id combines its slot (its share of the keys) with a row number.
+Changes are queued here until a numbered *commit* writes them to the disk. A row that may be
+outdated is hidden by giving it the expiry UNCHECKED.
 
     new --> pending, in memory --a commit--> on disk --changed, expired or evicted--> gone
 
@@ -60,6 +64,16 @@ KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
 _SIZE_BITS = 3
 _SMALLEST_BITS = 9
 _SIZE_MASK = (1 << _SIZE_BITS) - 1
+
+
+def _row_id(slot: int, location: int) -> int:
+    """Return the id of a row, given its slot and its location field in the index."""
+    return slot << ROW_BITS | _row_number(location)
+
+
+def _row_number(id_or_location: int) -> int:
+    """Return a row's number, which is in the low bits of both its id and its location field."""
+    return id_or_location & ROW_MASK
 
 
 def address_of(id: int) -> int:
@@ -224,32 +238,32 @@ class LedgerTable:
     def set_open(self, *, is_open: bool) -> None:
         self.is_open = is_open
 
-    def adopt(self, found: FoundLedger, count: int, shift_s: float) -> None:
+    def adopt(self, found_ledger: FoundLedger, row_count: int, shift_s: float) -> None:
         """Take over the ledger of an earlier process. Its index is loaded later, slot by slot.
 
         Args:
-            found: What the cold store has found on the disk.
-            count: The approximate number of rows.
+            found_ledger: What the cold store has found_ledger on the disk.
+            row_count: The approximate number of rows.
             shift_s: Added to the ledger's times, it gives this process's monotonic times.
         """
         self.is_used = True
-        self._adopted_row_count = count
+        self._adopted_row_count = row_count
         self.index.adopt({}, shift_s)
         self.unloaded.update(range(SLOTS))
 
         # Continue the earlier process's numbering, in which our own commit numbers mean nothing.
-        self.last_row = found.last_row
-        self.last_sent = found.last_row
-        self.commit = found.commit + 1
-        self.durable_commit = found.commit
+        self.last_row = found_ledger.last_row
+        self.last_sent = found_ledger.last_row
+        self.commit = found_ledger.commit + 1
+        self.durable_commit = found_ledger.commit
         self.last_hiding_commit = 0
         self.awaited_commit = 0
         self.last_unsuspend_commit = 0
 
-        self._budget.note_ledger(found.size_bytes)
+        self._budget.note_ledger(found_ledger.size_bytes)
         self._budget.restored()
-        self._budget.ranking.resume(*found.ranking)
-        self._budget.ranking.note_lowest_row(Rank(*found.lowest))
+        self._budget.ranking.resume(*found_ledger.ranking)
+        self._budget.ranking.note_lowest_row(Rank(*found_ledger.lowest))
 
     def resume(self, durable: int, next_commit: int, slots: Iterable[SlotRows]) -> None:
         """Continue an adopted ledger where an earlier process has left it, with its index."""
@@ -264,7 +278,7 @@ class LedgerTable:
         expiries: Mapping[int, float | None],
         deferred: Mapping[bytes, float | None],
     ) -> None:
-        """Queue the changes that an earlier process could not commit, and saved as `MissedChanges`.
+        """Queue the changes that an earlier process could not commit, and saved in a file.
 
         Args:
             gaps: The slots whose rows are to be marked as possibly outdated.
@@ -424,7 +438,8 @@ class LedgerTable:
             hits: How often the entry is known to have been read, on any node.
             is_read: There was a read that this node has not counted yet.
         """
-        row_id, _ = self.find(key, slot) or (0, 0.0)
+        row = self.find(key, slot)
+        row_id = row[0] if row else 0  # no row has the id 0
         old_worth = self.worths.get(row_id)  # packs size, cost and hits; 0 if there is no row
         known_hits = hits_in(old_worth) if old_worth else self.displaced.get(key, 0)
         if is_read:
@@ -438,12 +453,14 @@ class LedgerTable:
         if new_worth == old_worth and not is_read:
             return
 
+        # Update the row in memory, and in the queue of new rows if it is still there.
         self.worths.change(row_id, new_worth)
         priority = self._compute_priority(key, self._hashes.hash_of(key), new_worth)
         put = self.pending.get(row_id)
         if put:
             self.pending[row_id] = put._replace(worth=new_worth, priority=priority)
 
+        # Have the next commit update the row on the disk, unless too many updates are queued.
         may_be_on_disk = row_id & ROW_MASK <= self.last_sent
         if may_be_on_disk and (row_id in self.read or len(self.read) < MAX_READ_ROWS):
             self.read[row_id] = new_worth, priority
@@ -458,6 +475,9 @@ class LedgerTable:
 
     def persist(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
         """Queue a persistent entry for writing to the ledger, unless it is already there.
+
+        If the ledger cannot take the entry now, its key is remembered (displaced) for a later
+        attempt. ``is_in_hot`` says that the in-memory hot tier has a copy of the entry.
 
         Returns:
             Whether the entry can be read from the ledger. If not, a tier must hold it.
@@ -477,6 +497,7 @@ class LedgerTable:
                 self.forget(record.key, slot)
             row_id = self._add_row(record, slot, expires) if accepts_rows and has_room else None
 
+        # Remember which rows have a copy in the hot tier.
         if row_id is not None and is_in_hot:
             if row_id not in self._copies[slot]:
                 self._copy_count += 1
@@ -623,7 +644,11 @@ class LedgerTable:
             self._budget.add_pending(-(len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES))
 
     def set_expiry(self, key: bytes, slot: int, expires: float) -> None:
-        """Give the key's row a new expiry. A row hidden as possibly outdated stays hidden."""
+        """Give the key's row a new expiry. A row hidden as possibly outdated stays hidden.
+
+        If the disk may have the old expiry, the key becomes dirty: answers about it wait for the
+        next commit.
+        """
         if self.unloaded or self.discarded_rows:
             self._note_unindexed_change(key, slot, expires)
 
@@ -686,7 +711,9 @@ class LedgerTable:
         return self._deferred_count > MAX_DEFERRED
 
     def clear(self, selector: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
-        """Record a prefix delete, whose tombstone the next commit's header will contain.
+        """Record that all keys with some prefix were deleted.
+
+        The next commit makes the delete durable, by saving it in the ledger's header.
 
         Args:
             selector: What is deleted.
@@ -701,14 +728,17 @@ class LedgerTable:
 
         # If the disk may have matching rows, answers about them must wait for the commit.
         key_hashes = self._hashes.hash_range_of(prefix)
-        ledgers = [rows for rows in (self._rows, self.discarded_rows) if rows is not None]
-        if any(rows.may_have_any(key_hashes, slots) for rows in ledgers):
+        current_and_discarded_rows = [
+            rows for rows in (self._rows, self.discarded_rows) if rows is not None
+        ]
+        if any(rows.may_have_any(key_hashes, slots) for rows in current_and_discarded_rows):
             self.cleared[selector] = self.commit
 
         if not is_whole:
             return []
 
-        cuts: list[Cut] = []
+        # Cut the namespace out of each slot's index, in whole sections (leaves).
+        removed_sections: list[Cut] = []
         for slot in self.index.leaves.keys() & slots:
             leaves = self.index.cut(slot, key_hashes)
             if not leaves:
@@ -716,10 +746,10 @@ class LedgerTable:
             copied_ids = {
                 row_id for row_id, key in self._copies[slot].items() if key.startswith(prefix)
             }
-            cuts += [Cut(slot, leaf, copied_ids) for leaf in leaves]
+            removed_sections += [Cut(slot, leaf, copied_ids) for leaf in leaves]
             for row_id in copied_ids:
                 self._drop_copy(row_id)
-        return cuts
+        return removed_sections
 
     def release(self, cut: Cut, now: float) -> int:
         """Delete rows of a cleared namespace. Return how many were live and not in the hot tier."""
@@ -732,13 +762,15 @@ class LedgerTable:
         return live_count
 
     def discard(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
-        """Hide the row at an address, searching this range of key hashes, and have it deleted.
+        """Hide the row at an address, and have the next commit delete it.
+
+        ``key_hashes`` is the range of the index in which to search for the row.
 
         Returns:
             Whether an entry is lost: False if there is no such row, or hot has a copy.
         """
         row_id = id_at(address)
-        was_found = self.index.hide(slot, row_id & ROW_MASK, key_hashes)
+        was_found = self.index.hide(slot, _row_number(row_id), key_hashes)
         if not was_found:
             return False
 
@@ -755,10 +787,11 @@ class LedgerTable:
     def discard_damaged(self, slot: int, address: int, key_hashes: range) -> bool:
         """Discard an unreadable row, and count it as damaged unless it was deleted meanwhile.
 
-        The arguments and the result are as for `discard`.
+        ``key_hashes`` is the range of the index in which to search for the row. The result says
+        whether an entry was lost, which is not the case if the hot tier has a copy.
         """
         row_id = id_at(address)
-        row = self.index.entry_at(slot, row_id & ROW_MASK, key_hashes)
+        row = self.index.entry_at(slot, _row_number(row_id), key_hashes)
         if row is None:
             return False
 
@@ -776,29 +809,33 @@ class LedgerTable:
         The entry is at ``position`` in ``leaf``, a section of the index. ``expires`` is on the
         ledger's own clock.
         """
-        row_id = slot << ROW_BITS | leaf.locations[position] & ROW_MASK
+        row_id = _row_id(slot, leaf.locations[position])
         worth = self.worths.get(row_id)
         monotonic_expiry = expires + self.index.shift_s
         self.missing.note_row(slot, leaf.key_hashes[position], worth, monotonic_expiry, cause)
 
     def hide_as_unchecked(self, slots: Iterable[int]) -> set[int]:
-        """Hide the rows of these slots as possibly outdated. Return the slots that may have any."""
+        """Hide all rows of these slots as possibly outdated, until their owners confirm them.
+
+        Any plan to restore the rows from a log of changes is dropped. The result has those of the
+        slots that may have rows.
+        """
         slots_with_rows = self.index.leaves.keys() | self.unloaded | self.suspended.keys()
-        doubted_slots = slots_with_rows & set(slots)
-        if not doubted_slots:
-            return doubted_slots
+        hidden_slots = slots_with_rows & set(slots)
+        if not hidden_slots:
+            return hidden_slots
 
-        self.forget_copies(doubted_slots)
-        self._cancel_queued_changes(doubted_slots)
+        self.forget_copies(hidden_slots)
+        self._cancel_queued_changes(hidden_slots)
 
-        for slot in doubted_slots:
+        for slot in hidden_slots:
             self.suspended.pop(slot, None)
             self.restoring.pop(slot, None)
             self.index.hide_until_checked(slot)
             self.gaps[slot] = self.commit
             self.last_hiding_commit = self.commit
             self._deferred_count -= len(self.deferred.pop(slot, ()))
-        return doubted_slots
+        return hidden_slots
 
     def _cancel_queued_changes(self, slots: set[int]) -> None:
         """Cancel the uncommitted new rows and new expiries of slots that are being hidden.
@@ -829,7 +866,7 @@ class LedgerTable:
         """Unhide the rows that the slot's owner says are current. Expiries are by address."""
         expiries_by_id = {id_at(address): expires for address, expires in expiries.items()}
         expiries_by_number = {
-            row_id & ROW_MASK: expires for row_id, expires in expiries_by_id.items()
+            _row_number(row_id): expires for row_id, expires in expiries_by_id.items()
         }
         self.index.confirm(slot, key_hashes, expiries_by_number)
 
@@ -839,9 +876,10 @@ class LedgerTable:
     # --- suspended rows ---------------------------------------------------------------------------
 
     def suspend(self, slot: int, baseline: Baseline, changed: ChangedKeys) -> None:
-        """Hide a slot's persistent entries as possibly outdated, to be restored later.
+        """Hide a slot's rows because this node may miss writes, and prepare to restore them later.
 
-        They are current up to the point ``baseline``. The keys in ``changed`` are never restored.
+        ``baseline`` is the point in the slot's history up to which the rows are current. The keys
+        in ``changed`` are already known to have changed, and are never restored.
         """
         # The rows of a cleared namespace leave the index before they leave the disk.
         may_have_rows = slot in self.index.leaves or slot in self.unloaded or changed.prefixes
@@ -881,23 +919,28 @@ class LedgerTable:
         self.restoring.move_to_end(slot, last=False)
 
     def unhide_unchanged_rows(
-        self, slot: int, ended: Iterable[int], doubtful: Iterable[int] = ()
+        self,
+        slot: int,
+        deleted_addresses: Iterable[int],
+        unverifiable_addresses: Iterable[int] = (),
     ) -> None:
         """Unhide a slot's persistent entries whose keys have not changed; delete the rest.
 
         Args:
             slot: A slot in ``restoring``.
-            ended: The addresses of entries that a prefix delete has removed.
-            doubtful: The addresses of entries that may have been deleted. They are not restored,
+            deleted_addresses: The entries that a prefix delete has removed.
+            unverifiable_addresses: The entries that may have been deleted. They are not restored,
                 and count as lost unless another node has them.
         """
         suspension = self.suspended[slot]
         leaves = self.index.leaves.get(slot, ())
-        deleted_numbers = {id_at(address) & ROW_MASK for address in ended}
-        doubtful_numbers = {id_at(address) & ROW_MASK for address in doubtful}
+        deleted_numbers = {_row_number(id_at(address)) for address in deleted_addresses}
+        unverifiable_numbers = {_row_number(id_at(address)) for address in unverifiable_addresses}
 
         for leaf, position, expires in suspension.unchanged_rows(leaves, deleted_numbers):
-            if leaf.locations[position] & ROW_MASK in doubtful_numbers:
+            # Hot path: this runs for every row, so its number is extracted inline.
+            row_number = leaf.locations[position] & ROW_MASK
+            if row_number in unverifiable_numbers:
                 self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
             else:
                 leaf.expiries[position] = expires  # a real expiry makes the row visible again
@@ -910,13 +953,17 @@ class LedgerTable:
 
         Slots whose restoration is already scheduled are left alone.
         """
-        abandoned_slots = (self.suspended.keys() & slots) - self.restoring.keys()
+        suspended_slots = self.suspended.keys() & slots
+        abandoned_slots = suspended_slots - self.restoring.keys()
+
+        # Rows whose index is not in memory cannot be deleted one by one, so they are only hidden.
         self.hide_as_unchecked(abandoned_slots & self.unloaded)
 
-        for slot in abandoned_slots - self.unloaded:
+        loaded_slots = abandoned_slots - self.unloaded
+        for slot in loaded_slots:
             suspension = self.suspended[slot]
             if suspension.is_unverifiable:
-                # The owner is missing entries, so these rows may have been the last copies.
+                # The slot's owner is missing entries, so these may have been the last copies.
                 leaves = self.index.leaves.get(slot, ())
                 for leaf, position, expires in suspension.unchanged_rows(leaves):
                     self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
@@ -950,7 +997,7 @@ class LedgerTable:
         self.index.load(slot, rows.columns)
         self.versions.update(rows.versions)
         self.worths.load(slot, rows.worths)
-        for row_id in rows.replaced:
+        for row_id in rows.replaced:  # their keys have newer rows
             self._release_row(row_id)
 
         # The slot may have been hidden as possibly outdated before it was loaded.
@@ -1011,9 +1058,9 @@ class LedgerTable:
         remaining_bytes = max_bytes
         for put in self.pending.values():
             is_full = remaining_bytes <= 0 or len(puts) >= max_rows
-            if is_full and put.id & ROW_MASK > self.last_sent:  # this row has never been sent
+            if is_full and _row_number(put.id) > self.last_sent:  # this row has never been sent
                 if puts:
-                    self.last_sent = max(self.last_sent, puts[-1].id & ROW_MASK)
+                    self.last_sent = max(self.last_sent, _row_number(puts[-1].id))
                 return puts
 
             puts.append(put)
@@ -1022,37 +1069,40 @@ class LedgerTable:
         self.last_sent = self.last_row
         return puts
 
-    def note_commit_sent(self, reads: int, *, may_evict: bool) -> None:
-        """Record that a commit was sent, which included the first ``reads`` items of ``read``."""
+    def note_commit_sent(self, read_count: int, *, may_evict: bool) -> None:
+        """Record that a commit was sent, with the first ``read_count`` items of ``read``."""
         self.commit += 1
-        self.read = dict(islice(self.read.items(), reads, None))
+        self.read = dict(islice(self.read.items(), read_count, None))
         self.is_evicting = may_evict
 
     def note_commit_answered(self) -> None:
         """Record that no commit is under way any more, whether it has succeeded or not."""
         self.is_evicting = False
 
-    def note_committed(self, number: int) -> None:
+    def note_committed(self, durable_commit: int) -> None:
         """Forget the pending changes that the commit sent last has made durable."""
-        self.durable_commit = number
+        self.durable_commit = durable_commit
 
+        # Rows are sent in the order of their numbers, which are the low bits of their ids.
         written_ids = [row_id for row_id in self.pending if row_id & ROW_MASK <= self.last_sent]
         for row_id in written_ids:
             self._drop_pending(row_id)
 
         # Keep only the changes that wait for a later commit.
-        self.dirty = {key: commit for key, commit in self.dirty.items() if commit > number}
+        self.dirty = {key: commit for key, commit in self.dirty.items() if commit > durable_commit}
         self.cleared = {
-            prefix: commit for prefix, commit in self.cleared.items() if commit > number
+            prefix: commit for prefix, commit in self.cleared.items() if commit > durable_commit
         }
         self.expiries = {
             row_id: (commit, expires)
             for row_id, (commit, expires) in self.expiries.items()
-            if commit > number
+            if commit > durable_commit
         }
-        self.gaps = {slot: commit for slot, commit in self.gaps.items() if commit > number}
+        self.gaps = {slot: commit for slot, commit in self.gaps.items() if commit > durable_commit}
         self.rows_to_evict_first = {
-            row_id: commit for row_id, commit in self.rows_to_evict_first.items() if commit > number
+            row_id: commit
+            for row_id, commit in self.rows_to_evict_first.items()
+            if commit > durable_commit
         }
 
     def note_removed_by_disk(self, id: int, key_hash: int) -> tuple[float, bytes]:

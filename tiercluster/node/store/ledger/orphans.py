@@ -1,4 +1,7 @@
-"""Finds orphans, persistent entries that describe values which are gone, and lets them expire.
+"""Cleans up orphans: metadata entries (rows) that describe values which no longer exist.
+
+There are two kinds of orphans. A *manifest* lists the files of a large value, and a *catalog record* describes
+one result of a cached function.
 
     a manifest            --its value's first part is gone------------> an orphan
     a catalog's record    --its result is absent, or not persistent---> an orphan
@@ -96,6 +99,7 @@ class Orphans(Job):
         if not ledger.index.count or self._is_reading or not self._task.is_idle:
             return
 
+        # The search runs faster for a while after the ledger has changed.
         if self._last_seen_commit != ledger.commit:
             self._last_seen_commit = ledger.commit
             self._changed_at = now
@@ -103,7 +107,8 @@ class Orphans(Job):
         # Changing a row while the ledger takes no commits would make the cluster distrust it.
         may_retire = ledger.is_open and not store.is_sealed
         has_all_rows = bool(store.kept_slots) and not ledger.unloaded
-        if may_retire and has_all_rows and now >= self._task.now + self._pause_s(now):
+        last_worked_at = self._task.now
+        if may_retire and has_all_rows and now >= last_worked_at + self._pause_s(now):
             self._read_page(self._next_page(now), now)
 
     def _pause_s(self, now: float) -> float:
@@ -118,7 +123,10 @@ class Orphans(Job):
     # --- reading ----------------------------------------------------------------------------------
 
     def _next_page(self, now: float) -> list[NeedsFetch]:
-        """Choose the next unexpired rows to read, and remember where the search is to continue."""
+        """Choose the next batch of unexpired rows to read, and remember where to continue.
+
+        A page ends when it is full, or when PAGE_CHECKS rows of the index have been searched.
+        """
         ledger = self.store.ledger_index
         page: list[NeedsFetch] = []
         page_bytes = 0
@@ -186,6 +194,8 @@ class Orphans(Job):
         keys, versions, kept_s = zip(*orphans, strict=True)
         request = Retire(keys, versions, kept_s)
         (reply,) = yield [ask(self.peers, self.view.node, Kind.RETIRE, request)]
+
+        # The reply has a flag for each key, which says whether it was retired.
         if reply is not None and isinstance(reply.fields, Flags):
             self._retired_in_last_page = sum(reply.fields.found)
             self._retired_count += self._retired_in_last_page
@@ -208,21 +218,26 @@ class Orphans(Job):
         ]
 
     def _find_orphaned_records(self, rows: list[Record]) -> Steps[list[_Orphan]]:
-        """Return the catalog records among these rows whose results are gone or not persistent."""
-        # The record is read before its result is asked for, and retired by its version. Otherwise:
-        # 1. We find that the result is absent.
-        # 2. A caller computes it again, and stores a new record.
-        # 3. We retire that record, and the result would soon be missing from the listings.
+        """Return the catalog records among these rows whose function results are gone.
+
+        A result that is no longer persistent counts as gone.
+        """
+        # Keep the version that each record had before its result is looked up. If a caller
+        # recomputes the result meanwhile, its new record has another version, and is not retired.
         candidates: list[tuple[bytes, _Orphan]] = []
         for row in rows:
-            record = _parse_catalog_record(row)
-            if record and not record.is_version_record:
-                result_key = namespaced_key(record.namespace, record.key)
-                candidates.append((result_key, _Orphan(row.key, row.version, record.retention_s)))
+            catalog_record = _parse_catalog_record(row)
+            if catalog_record and not catalog_record.is_version_record:
+                result_key = namespaced_key(catalog_record.namespace, catalog_record.key)
+                orphan = _Orphan(row.key, row.version, catalog_record.retention_s)
+                candidates.append((result_key, orphan))
 
-        results = yield from self.collector.inspect([key for key, _ in candidates], heads=True)
+        result_keys = [result_key for result_key, _ in candidates]
+        result_entries = yield from self.collector.inspect(result_keys, without_values=True)
         gone_keys = {
-            key for key, entry in results.items() if entry is None or not entry.flags & PERSISTENT
+            key
+            for key, entry in result_entries.items()
+            if entry is None or not entry.flags & PERSISTENT
         }
         return [orphan for result_key, orphan in candidates if result_key in gone_keys]
 

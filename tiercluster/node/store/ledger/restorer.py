@@ -1,4 +1,7 @@
-"""Unhides the persistent entries whose keys have not changed while this node was missing writes.
+"""Unhides a node's persistent entries (rows) once it knows which writes it has missed.
+
+After a node has missed writes, for example while it was down, its rows are hidden because they
+might be outdated. Those whose keys have not changed are restored, one slot at a time.
 
 The index can tell which rows belong to changed keys, but not which lie under a deleted prefix. So
 the keys of such a prefix's namespace are read from the disk first. Requests for the rows wait.
@@ -16,7 +19,7 @@ from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, Need
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.operations.selectors import prefix_of
 
-from .suspended import Suspension
+from .suspended import ChangedKeys, Suspension
 
 ROWS_PER_TURN = 8192  # restored in one turn, and the rest of their slot
 
@@ -36,7 +39,7 @@ class Restorer(Job):
         self._reads = reads
         self._slot = _NO_SLOT
         self._suspension: Suspension | None = None  # of that slot
-        self._heads: Fetched = {}  # the heads of its rows that were read so far
+        self._heads_by_address: Fetched = {}  # the keys and versions that were read so far
         self._is_reading = False
 
     @property
@@ -46,7 +49,7 @@ class Restorer(Job):
         return self._store.is_disk_readable and not self._store.is_sealed
 
     def tick(self, now: float) -> None:
-        """Restore the hidden entries of the next slots, pausing when a disk read is needed."""
+        """Restore hidden rows, slot by slot, until a disk read is needed or the turn is over."""
         if not self.is_busy or self._is_reading:
             return
 
@@ -61,7 +64,7 @@ class Restorer(Job):
                 self._read_heads(unread_rows, now)
                 return
 
-            restored_rows += sum(len(locations) for locations, _ in suspension.hidden)
+            restored_rows += suspension.hidden_row_count
             self._restore(suspension)
 
     def _select_slot(self) -> Suspension | None:
@@ -77,11 +80,15 @@ class Restorer(Job):
             loaded_slots = (slot for slot in ledger.restoring if slot not in ledger.unloaded)
             self._slot = next(loaded_slots, _NO_SLOT)
             self._suspension = ledger.suspended.get(self._slot)
-            self._heads = {}
+            self._heads_by_address = {}
         return self._suspension
 
     def _find_unread_rows(self, suspension: Suspension) -> list[NeedsFetch]:
-        """Return the next hidden rows whose keys must be checked against prefix deletes."""
+        """Return the next batch of hidden rows whose keys must be read from the disk.
+
+        A key is needed to tell whether a prefix delete has removed the row. The index has only
+        hashes, which narrow the search down to the prefix's namespace.
+        """
         hashes = self._store.hashes
         hash_ranges = dict.fromkeys(
             hashes.hash_range_of(prefix_of(selector)) for selector in suspension.changed.prefixes
@@ -92,7 +99,7 @@ class Restorer(Job):
             rows = self._ledger_index.rows(self._slot, hash_range, with_copied=True)
             for _, address, expires in rows:
                 is_hidden = expires == UNCHECKED
-                if is_hidden and address not in self._heads:
+                if is_hidden and address not in self._heads_by_address:
                     unread_rows.append(NeedsFetch(self._slot, address))
                     if len(unread_rows) == PORTION_ENTRIES:
                         return unread_rows
@@ -110,24 +117,38 @@ class Restorer(Job):
         self._is_reading = False
         for address, head in fetched.items():
             if not isinstance(head, Unknown):
-                self._heads[address] = head
+                self._heads_by_address[address] = head
 
     def _restore(self, suspension: Suspension) -> None:
-        """Unhide the current slot's rows, except those that may have been changed or deleted."""
-        changed = suspension.changed
-        deleted_addresses = []
-        doubtful_addresses = []
-        for address, head in self._heads.items():
-            if not isinstance(head, Record):  # without its key, the row cannot be verified
-                doubtful_addresses.append(address)
-            elif changed.is_certainly_deleted(head.key, head.version):
-                deleted_addresses.append(address)
-            elif changed.may_be_deleted(head.key, head.version):
-                doubtful_addresses.append(address)
-        self._ledger_index.unhide_unchanged_rows(self._slot, deleted_addresses, doubtful_addresses)
+        """Finish the current slot: unhide its unchanged rows, and delete all other hidden rows."""
+        deleted, unverifiable = self._match_prefix_deletes(suspension.changed)
+        self._ledger_index.unhide_unchanged_rows(
+            self._slot, deleted_addresses=deleted, unverifiable_addresses=unverifiable
+        )
 
+        # The slot no longer counts as possibly lost.
         slots = (self._slot,)
         self._completeness.mark_rows_known(slots)
         self._completeness.clear_unaccounted(slots)
+
+        # The slot's other holders may never have received the restored rows.
         if suspension.hidden:
             self._completeness.note_unshared_entries(slots)
+
+    def _match_prefix_deletes(self, changed: ChangedKeys) -> tuple[list[int], list[int]]:
+        """Compare the keys that were read from the disk with the prefix deletes that we missed.
+
+        Returns:
+            The addresses of the rows that were certainly deleted, and of those for which it is
+            impossible to tell.
+        """
+        deleted_addresses = []
+        unverifiable_addresses = []
+        for address, head in self._heads_by_address.items():
+            if not isinstance(head, Record):  # the row's key could not be read
+                unverifiable_addresses.append(address)
+            elif changed.is_certainly_deleted(head.key, head.version):
+                deleted_addresses.append(address)
+            elif changed.may_be_deleted(head.key, head.version):
+                unverifiable_addresses.append(address)
+        return deleted_addresses, unverifiable_addresses

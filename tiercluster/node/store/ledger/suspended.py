@@ -1,4 +1,7 @@
-"""Persistent entries that are hidden after a node missed writes (a gap), and may be restored.
+"""Tracks the persistent entries (rows) that a node has hidden because it has missed writes.
+
+Such rows are *suspended*: they are restored if their keys turn out to be unchanged, and deleted
+otherwise. A hidden row has the expiry UNCHECKED in the index.
 
     visible --a gap--> suspended --the owner's log covers the gap--> visible, or deleted if changed
                            '--the slot is backfilled, or is not to be held--> deleted
@@ -60,12 +63,12 @@ class ChangedKeys:
     def __bool__(self) -> bool:
         return bool(self.keys or self.prefixes)
 
-    def add_key(self, hashed: int) -> bool:
+    def add_key(self, key_fingerprint: int) -> bool:
         """Add a key's fingerprint, and return whether it is new."""
-        position = bisect_left(self.keys, hashed)
-        is_new = hashed not in self.keys[position : position + 1]
+        position = bisect_left(self.keys, key_fingerprint)
+        is_new = key_fingerprint not in self.keys[position : position + 1]
         if is_new:
-            self.keys.insert(position, hashed)
+            self.keys.insert(position, key_fingerprint)
         return is_new
 
     def add_prefix(self, selector: bytes, version: int) -> None:
@@ -101,10 +104,12 @@ class ChangedKeys:
         deleted = self.prefixes.items()
         return any(version <= highest and selects(selector, key) for selector, highest in deleted)
 
-    def has(self, key: bytes, hashed: int) -> bool:
+    def has(self, key: bytes, key_fingerprint: int) -> bool:
         """Return whether the key with this fingerprint may have changed."""
-        position = bisect_left(self.keys, hashed)
-        return hashed in self.keys[position : position + 1] or any_selects(self.prefixes, key)
+        position = bisect_left(self.keys, key_fingerprint)
+        return key_fingerprint in self.keys[position : position + 1] or any_selects(
+            self.prefixes, key
+        )
 
 
 @lru_cache(maxsize=8)  # most slots have the same prefixes
@@ -122,11 +127,11 @@ def _merge_similar_prefixes(prefixes: _Prefixes) -> _Prefixes:
         _common_prefix_length(first, second) for first, second in pairwise(sorted_prefixes)
     ]
     nonzero_lengths = [length for length in common_lengths if length > 0]
-    min_length = median_high(nonzero_lengths) if nonzero_lengths else 1
+    min_common_length = median_high(nonzero_lengths) if nonzero_lengths else 1
 
     merged = deletes[:1]
     for delete, common_length in zip(deletes[1:], common_lengths, strict=True):
-        if common_length >= min_length:
+        if common_length >= min_common_length:
             previous_selector, _ = merged[-1]
             merged[-1] = prefix_of(previous_selector)[:common_length], ANY_VERSION
         else:
@@ -179,6 +184,11 @@ class Suspension:
     hidden: list[tuple[array[int], array[float]]] = field(default_factory=list)
     is_unverifiable: bool = False
 
+    @property
+    def hidden_row_count(self) -> int:
+        """The number of rows in the saved copies of the index."""
+        return sum(len(locations) for locations, _ in self.hidden)
+
     def note(self, changes: ChangedKeys) -> None:
         """Record more changed keys and deleted prefixes, whose entries must not be restored.
 
@@ -203,26 +213,29 @@ class Suspension:
                 self.hidden.append((leaf.locations[:], leaf.expiries[:]))
 
     def unchanged_rows(
-        self, leaves: Iterable[Leaf], ended: Container[int] = ()
+        self, leaves: Iterable[Leaf], deleted_numbers: Container[int] = ()
     ) -> Iterator[tuple[Leaf, int, float]]:
         """Yield the leaf, position and former expiry of each hidden row whose key is unchanged.
 
         Args:
-            leaves: The slot's index.
-            ended: The numbers of the rows under a deleted prefix. Their expiry stays UNCHECKED.
+            leaves: The sections of the slot's index.
+            deleted_numbers: The rows under a deleted prefix. Their expiry stays UNCHECKED.
         """
-        former_expiries = {
+        # The low bits of a location are the row's number.
+        saved_expiries = {
             location: expires
             for locations, expiries in self.hidden
             for location, expires in zip(locations, expiries, strict=True)
-            if expires != UNCHECKED and location & ROW_MASK not in ended
+            if expires != UNCHECKED and location & ROW_MASK not in deleted_numbers
         }
-        changed_keys = set(self.changed.keys)
+        changed_fingerprints = set(self.changed.keys)
 
         for leaf in leaves:
             rows = zip(*leaf.columns, strict=True)
             for position, (key_hash, location, expires, _) in enumerate(rows):
                 if expires != UNCHECKED:  # the row is not hidden
                     continue
-                if fingerprint(key_hash, location >> ADDRESS_BITS) not in changed_keys:
-                    yield leaf, position, former_expiries.get(location, UNCHECKED)
+                # The high bits of a location have further bits of the key's hash.
+                key_fingerprint = fingerprint(key_hash, location >> ADDRESS_BITS)
+                if key_fingerprint not in changed_fingerprints:
+                    yield leaf, position, saved_expiries.get(location, UNCHECKED)

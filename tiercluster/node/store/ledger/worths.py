@@ -1,4 +1,4 @@
-"""The size, computing cost and hits of each persistent entry (row), in 8 bytes of memory.
+"""Packs each persistent entry's (row's) size, computing cost and hits into a number, its worth.
 
 The entry's eviction priority is derived from these, and is stored only on the disk.
 
@@ -182,8 +182,8 @@ class RowWorths:
         # Hot path: a restart loads every row. Rows that differ only in their numbers are counted
         # together, and `map` strips those numbers without a loop in Python.
         without_number = (MAX_WORTH | _IS_MANIFEST).__and__
-        for row, count in Counter(map(without_number, rows)).items():
-            self._update_totals(slot, row, count)
+        for packed_row, count in Counter(map(without_number, rows)).items():
+            self._update_totals(slot, packed_row, count)
 
     def column(self, slot: int) -> bytes:
         """Serialize a slot's array, in the form that `load` takes."""
@@ -202,18 +202,19 @@ class RowWorths:
         if position >= 0:
             self._update_totals(id >> ROW_BITS, rows.pop(position), -1)
 
-    def _update_totals(self, slot: int, row: int, count: int) -> None:
+    def _update_totals(self, slot: int, packed_row: int, count: int) -> None:
         """Add ``count`` rows like this packed one to all totals; a negative count removes them."""
-        worth = row & MAX_WORTH
+        worth = packed_row & MAX_WORTH
         band = band_in(worth)  # the computing time saved per byte, on a logarithmic scale
         self._by_band.add(band, count * bytes_in(worth))
 
-        if is_valuable(band) and not row & _IS_MANIFEST:
+        # A manifest does not count, because the files of its large value are counted instead.
+        if is_valuable(band) and not packed_row & _IS_MANIFEST:
             self.valuable.add(slot, worth, count)
-            if _seconds_in(worth) >= PRECIOUS_S:
+            if _seconds_in(worth) >= PRECIOUS_S:  # it took especially long to compute
                 self._by_band.precious[band] += count
 
-        if row & _LACKS_COPY:
+        if packed_row & _LACKS_COPY:
             self.lacking.add(slot, worth, count)
 
     # --- copies -----------------------------------------------------------------------------------
@@ -250,11 +251,12 @@ class RowWorths:
             return [], 0
 
         rows = self._slots[slot]
+        # Hot path: this scans every row of the slot, so the bit fields are unpacked inline.
         slot_bits = slot << ROW_BITS
         lacking_rows = [
-            (slot_bits | row >> WORTH_BITS, band_in(row & MAX_WORTH))
-            for row in rows
-            if row & _LACKS_COPY
+            (slot_bits | packed_row >> WORTH_BITS, band_in(packed_row & MAX_WORTH))
+            for packed_row in rows
+            if packed_row & _LACKS_COPY
         ]
         return lacking_rows, len(rows)
 

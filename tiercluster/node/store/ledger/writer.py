@@ -1,4 +1,7 @@
-"""Commits a node's persistent entries to its on-disk ledger, and delays answers until then.
+"""Writes persistent entries (rows) to the node's database (ledger) in batches, called commits.
+
+An answer that reveals a change is held back until that change is committed. If the disk fails, the
+cluster can *void* the ledger: no restart will trust it, so answers need not wait for it any more.
 
 One command is under way at a time, so the changes that come meanwhile share the next fsync. A
 commit begins at once if an answer waits for it, and otherwise after at most COMMIT_INTERVAL_S.
@@ -52,7 +55,16 @@ from tiercluster.operations.ranking import LAST, Rank, kept_tokens
 from tiercluster.tiermap import TierMap
 from tiercluster.values.serialization import PERSISTENT
 
-from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, Commit, Committed, FoundLedger, SlotRows
+from .batches import (
+    MANIFEST_BIT,
+    ROW_BITS,
+    ROW_MASK,
+    Commit,
+    Committed,
+    FoundLedger,
+    Removed,
+    SlotRows,
+)
 from .ledger_table import MAX_LAG_BYTES, MAX_PENDING_BYTES
 
 COMMIT_INTERVAL_S = 0.2  # between two commits for which nobody waits
@@ -141,7 +153,7 @@ class _HeldAnswer:
     """An answer that waits for a commit.
 
     Attributes:
-        is_needed: The wait is for correctness (invariant I8). Otherwise it only slows a writer.
+        is_for_safety: The wait is for correctness (invariant I8), not only to slow a writer.
         until: When to stop waiting.
         size_bytes: The size of the answer's body.
     """
@@ -149,7 +161,7 @@ class _HeldAnswer:
     origin: Origin
     answer: Answer
     commit: int
-    is_needed: bool
+    is_for_safety: bool
     until: float
     size_bytes: int
 
@@ -210,7 +222,7 @@ class LedgerWriter(Job):
         self._wall_offset_s = 0.0  # the wall clock's offset at the last commit
 
         # The commit or load that is under way.
-        self._is_sending = False
+        self._is_command_running = False
         self._sent_at = -inf
         self._overdue_at = inf
 
@@ -221,7 +233,7 @@ class LedgerWriter(Job):
         self._commits_at_last_outage: int | None = None
 
         # Answers that wait for a commit.
-        self._held: list[_HeldAnswer] = []
+        self._held_answers: list[_HeldAnswer] = []
         self._held_bytes = 0
 
         # Persistent entries that are in other tiers, and still need a row.
@@ -335,12 +347,13 @@ class LedgerWriter(Job):
         were_rows_discarded = self._table.discarded_rows is not None
         if were_rows_discarded:
             return self._header_map.version
-        if self._has_last_copies_in_service:
+        if self._has_last_copies_in_service:  # voiding could lose the only copies of values
             return 0
 
-        are_answers_waiting = self._is_awaited_elsewhere or any(
-            held.is_needed for held in self._held
+        are_own_answers_waiting = any(
+            held_answer.is_for_safety for held_answer in self._held_answers
         )
+        are_answers_waiting = are_own_answers_waiting or self._is_peer_awaiting_commit
         return self._header_map.version if are_answers_waiting else 0
 
     @property
@@ -362,11 +375,13 @@ class LedgerWriter(Job):
     def is_urgent(self) -> bool:
         """Whether `tick` must run in each turn: something waits, or the state may be changing."""
         table = self._table
-        is_awaited = self._held or table.unloaded or table.displaced or self._is_awaited_elsewhere
+        is_awaited = (
+            self._held_answers or table.unloaded or table.displaced or self._is_peer_awaiting_commit
+        )
         return bool(is_awaited) or self._is_failing or not table.is_open
 
     @property
-    def _is_awaited_elsewhere(self) -> bool:
+    def _is_peer_awaiting_commit(self) -> bool:
         """Whether the answers of a key's owner are waiting for a commit of this replica."""
         return self._table.awaited_commit > self._table.durable_commit
 
@@ -397,14 +412,14 @@ class LedgerWriter(Job):
         has_changes = (
             table.pending or table.displaced or table.cleared or self.store.parts.unrecorded
         )
-        return not (has_changes or self._is_sending or self.has_stale_rows)
+        return not (has_changes or self._is_command_running or self.has_stale_rows)
 
     @property
     def is_busy(self) -> bool:
         if not self._table.is_used:
             return False
         is_out = not self.store.is_disk_writable
-        return bool(self._held) or not (is_out or self.is_flushed)
+        return bool(self._held_answers) or not (is_out or self.is_flushed)
 
     @property
     def rests_until(self) -> float:
@@ -417,7 +432,10 @@ class LedgerWriter(Job):
     # --- answers ----------------------------------------------------------------------------------
 
     def delay_until_committed(self, origin: Origin, answer: Answer, now: float) -> bool:
-        """Delay the answer to a request, if it must wait until changes are committed to disk.
+        """Hold back the answer to a request, if it must wait for a commit.
+
+        There are two reasons to wait. The answer may reveal a change that a crash could still undo.
+        Or commits are lagging, so that the client should write more slowly.
 
         Returns:
             Whether the answer was taken over. If so, it comes back as a `LateAnswer`.
@@ -438,13 +456,16 @@ class LedgerWriter(Job):
             wait_until = (now + wait_until) / 2
 
         _, _, body = answer
-        held = _HeldAnswer(origin, answer, commit, is_needed_for_safety, wait_until, len(body))
+        held_answer = _HeldAnswer(
+            origin, answer, commit, is_needed_for_safety, wait_until, len(body)
+        )
         origin.has_awaited_ledger = True
-        if len(self._held) < MAX_HELD and self._held_bytes < MAX_HELD_BYTES:
-            self._held.append(held)
-            self._held_bytes += held.size_bytes
+
+        if len(self._held_answers) < MAX_HELD and self._held_bytes < MAX_HELD_BYTES:
+            self._held_answers.append(held_answer)
+            self._held_bytes += held_answer.size_bytes
         else:
-            self._stop_holding(held)
+            self._stop_holding(held_answer)
         return True
 
     def _needed_commit(self, origin: Origin) -> int:
@@ -462,7 +483,7 @@ class LedgerWriter(Job):
     def _must_slow_down(self, origin: Origin, now: float) -> bool:
         """Return whether to delay a persistent write's answer, because disk commits are lagging."""
         table = self._table
-        is_commit_slow = self._is_sending and now > self._sent_at + MAX_LAG_S
+        is_commit_slow = self._is_command_running and now > self._sent_at + MAX_LAG_S
         is_lagging = is_commit_slow or table.pending_bytes > MAX_LAG_BYTES
         if not is_lagging or not self._rules.takes_rows:
             return False
@@ -481,40 +502,42 @@ class LedgerWriter(Job):
     def _release_answers(self, now: float) -> None:
         """Send the held answers that need not wait any longer, or whose time has run out."""
         rules = self._rules
-        held_answers, self._held = self._held, []
+        held_answers = self._held_answers
+        self._held_answers = []
+
         # The commits of a disk that is short of space are small, so one does not end the lag.
         is_lagging = self._budget.is_short and self._table.pending_bytes > MAX_LAG_BYTES
 
-        for held in held_answers:
-            is_committed = held.commit <= self._table.durable_commit
-            if held.is_needed:
+        for held_answer in held_answers:
+            is_committed = held_answer.commit <= self._table.durable_commit
+            if held_answer.is_for_safety:
                 may_send = is_committed or not rules.is_trusted
-                is_out_of_time = now > held.until and now > held.origin.waits_until
+                is_out_of_time = now > held_answer.until and now > held_answer.origin.waits_until
             else:  # the answer is held only to slow its writer down
                 may_send = (is_committed and not is_lagging) or not rules.takes_rows
-                is_out_of_time = now > held.until
+                is_out_of_time = now > held_answer.until
 
             if may_send:
-                self.outbox.answer(held.origin, held.answer)
+                self.outbox.answer(held_answer.origin, held_answer.answer)
             elif is_out_of_time:
-                self._stop_holding(held)
+                self._stop_holding(held_answer)
             else:
-                self._held.append(held)
+                self._held_answers.append(held_answer)
 
-        self._held_bytes = sum([held.size_bytes for held in self._held])
+        self._held_bytes = sum([held_answer.size_bytes for held_answer in self._held_answers])
 
-    def _stop_holding(self, held: _HeldAnswer) -> None:
+    def _stop_holding(self, held_answer: _HeldAnswer) -> None:
         """Answer a request without waiting any longer for its commit.
 
         If the answer would reveal a change that a crash could still undo, send an error instead.
         """
-        origin = held.origin
-        if not held.is_needed:
+        origin = held_answer.origin
+        if not held_answer.is_for_safety:
             origin.withheld = None
-            self.outbox.answer(origin, held.answer)
+            self.outbox.answer(origin, held_answer.answer)
             return
 
-        _, fields, _ = held.answer
+        _, fields, _ = held_answer.answer
         origin.withheld = fields
         status = Status.UNKNOWN_OUTCOME if origin.client else Status.RETRY
         self.outbox.answer(origin, (status, _NOT_COMMITTED_IN_TIME, b""))
@@ -532,7 +555,7 @@ class LedgerWriter(Job):
 
         may_use_disk = not (self.is_starting() or self._is_stopped)
         table.set_open(is_open=may_use_disk and self._rules.takes_rows)
-        if self.commits and not table.is_open:
+        if self.commits and not table.is_open:  # the ledger has worked before, so this is an outage
             self._commits_at_last_outage = self.commits
         if not table.is_used:
             return
@@ -544,10 +567,12 @@ class LedgerWriter(Job):
             else:
                 self._prune_displaced(now)
 
-        if self._held:
+        if self._held_answers:
             self._release_answers(now)
 
-        must_wait = self._is_sending or now < self._pause_until or table.discarded_rows is not None
+        must_wait = (
+            self._is_command_running or now < self._pause_until or table.discarded_rows is not None
+        )
         if may_use_disk and not must_wait:
             self._send_next_command(now)
 
@@ -576,11 +601,15 @@ class LedgerWriter(Job):
         Any key of an unloaded slot may have a row. So if a returning replica made its ledger valid
         at once, all writes of its owners would wait for the index.
         """
-        is_commit_needed = self._rules.is_trusted or self._held or self.store.is_sealed
+        is_commit_needed = self._rules.is_trusted or self._held_answers or self.store.is_sealed
         return bool(self._table.wanted) or not is_commit_needed
 
     def _enforce_limits(self) -> None:
-        """Discard what has outgrown its limit, and stop tracking changes to a distrusted ledger."""
+        """Keep the ledger's bookkeeping within bounds.
+
+        This discards rows if too many changes are waiting for the index to load, or if row numbers
+        run out. It also stops waiting for the commits of a ledger that is void.
+        """
         table = self._table
         if table.has_too_many_deferred_changes:
             self.store.give_up_unloaded(list(table.deferred))
@@ -590,13 +619,13 @@ class LedgerWriter(Job):
             self.store.abandon_ledger()
             table.renumber_rows()
 
-        is_waiting_for_disk = (
+        is_waiting_for_commit = (
             table.discarded_rows
             or table.dirty
             or table.cleared
             or table.awaited_commit > table.durable_commit
         )
-        if is_waiting_for_disk and not self._rules.is_trusted:
+        if is_waiting_for_commit and not self._rules.is_trusted:
             table.note_void()
             self.on_settled()
 
@@ -605,7 +634,7 @@ class LedgerWriter(Job):
         if self._is_commit_urgent(now):
             return True
 
-        is_closing = self.store.is_sealed
+        is_closing = self.store.is_sealed  # the node is stopping, and takes no more changes
         if now < self._sent_at + COMMIT_INTERVAL_S and not is_closing:
             return False
         if self._has_changes_to_commit():
@@ -622,13 +651,13 @@ class LedgerWriter(Job):
         )
         needs_new_header = self._map_version != self.view.version and self.store.holds_slots
         must_retry = self._failure_count > 0
-        if self._held or is_batch_full or needs_new_header or must_retry:
+        if self._held_answers or is_batch_full or needs_new_header or must_retry:
             return True
 
         must_free_space = (
             self._is_too_large(now) or self.is_shrinking or bool(table.rows_to_evict_first)
         )
-        return must_free_space or self._is_awaited_elsewhere
+        return must_free_space or self._is_peer_awaiting_commit
 
     def _has_changes_to_commit(self) -> bool:
         """Return whether anything has changed in memory that the ledger should record."""
@@ -640,10 +669,12 @@ class LedgerWriter(Job):
         # Until the restoration of hidden rows is committed, a crash would hide them again.
         if table.last_unsuspend_commit > table.durable_commit:
             return True
-        # A key is dirty without having a row if it changed before its slot's index was loaded.
+        # New rows, prefix deletes, or changed keys. The latter may lack a row in the index, if they
+        # changed before their slot was loaded.
         if table.pending or table.cleared or table.dirty:
             return True
 
+        # The ledger also lists the files (parts) of large values.
         has_changed_parts = bool(self.store.parts.unrecorded)
         return self._is_header_provisional or has_changed_parts or self.has_stale_rows
 
@@ -745,11 +776,11 @@ class LedgerWriter(Job):
             max_rows=table.max_rows,
             is_retry=table.commit > table.durable_commit + 1,
             shrinks=self.is_shrinking,
-            max_swept_bytes=self._allot_sweep(now),
+            max_swept_bytes=self._allot_sweep_bytes(now),
             yielding=list(table.rows_to_evict_first),
         )
 
-    def _allot_sweep(self, now: float) -> int | None:
+    def _allot_sweep_bytes(self, now: float) -> int | None:
         """Return how many bytes of discarded entries the next commit may delete; None for any.
 
         Deleting entries costs as much as storing them did, so it is throttled while clients are
@@ -764,6 +795,7 @@ class LedgerWriter(Job):
         if not self._sweep_throttle.allows(now):
             return 0
 
+        # SWEPT_BYTES is the allowance at the smallest share of time that background work gets.
         allowed_bytes = round(SWEPT_BYTES * self.background.share(now) / MIN_SHARE)
         if self._has_rows_to_sweep:
             self._sweep_throttle.spend(work_of(allowed_bytes), now)
@@ -814,11 +846,11 @@ class LedgerWriter(Job):
         table = self._table
         operation = self.recovery.operation(COLD, is_write=commit_number is not None, had_room=True)
         lifetime_when_sent = table.lifetime
-        self._is_sending = True
+        self._is_command_running = True
         self._overdue_at = now + (self.cold_queue.deadline_s + SYNC_ALLOWANCE_S) + extra_time_s
 
         def finish(outcome: ColdResult, now: float) -> None:
-            self._is_sending = False
+            self._is_command_running = False
             table.note_commit_answered()
             self._overdue_at = inf
 
@@ -850,12 +882,13 @@ class LedgerWriter(Job):
         is_broken = self._failure_count >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
         is_in_service = self.store.is_disk_readable
         has_remedy = failure.kind in _FAILURES_WITH_REMEDY  # a full or read-only disk
-        if is_broken and is_in_service and failure.counts and not has_remedy:
+        is_disk_at_fault = failure.counts
+        if is_broken and is_in_service and is_disk_at_fault and not has_remedy:
             self.store.tier_health.trip(COLD, failure, now)
         else:
             self.recovery.failed(COLD, failure, now, operation)
 
-    def _handle_committed(self, number: int, result: Committed, now: float) -> None:
+    def _handle_committed(self, commit_number: int, result: Committed, now: float) -> None:
         """Record a successful commit, and drop the rows that it has removed from the index."""
         table = self._table
         self._committed_lifetime = table.lifetime
@@ -867,26 +900,36 @@ class LedgerWriter(Job):
 
         # Forget the changes that are durable now.
         extra_copy_ids = table.rows_to_evict_first
-        table.note_committed(number)
+        table.note_committed(commit_number)
         self.on_settled()
-        self.store.parts.note_records_committed(number)
+        self.store.parts.note_records_committed(commit_number)
 
-        # Follow the evictions that the disk has made.
+        # Apply the disk's evictions to the ranking and the index in memory.
         self._budget.ranking.age(result.clock)
         self._budget.ranking.note_lowest_row(Rank(*result.lowest))
         evicted_keys: list[tuple[bytes, int]] = []
         for row_id, key_hash, key in result.evicted:
-            if self._handle_evicted_row(
-                row_id, key_hash, key, now, is_extra_copy=row_id in extra_copy_ids
-            ):
-                evicted_keys.append((key, row_id >> ROW_BITS))
+            is_extra_copy = row_id in extra_copy_ids
+            should_report = self._handle_evicted_row(
+                row_id, key_hash, key, now, is_extra_copy=is_extra_copy
+            )
+            if should_report:
+                slot = row_id >> ROW_BITS
+                evicted_keys.append((key, slot))
         self.on_evicted(evicted_keys)
 
-        # Swept rows had expired or were hidden. If one is live, a version check has confirmed it
-        # while the commit was under way, and its slot is now incomplete.
-        for row_id, key_hash, _ in result.swept:
-            expires, _ = table.note_removed_by_disk(row_id, key_hash)
-            if expires > now:
+        self._handle_swept_rows(result.swept, now)
+
+    def _handle_swept_rows(self, swept_rows: Removed, now: float) -> None:
+        """Drop from the index the rows that the disk has deleted as expired or possibly outdated.
+
+        The slot's owner may have confirmed such a row while the commit was under way. A live entry
+        is then lost, and its slot must be copied again.
+        """
+        for row_id, key_hash, _ in swept_rows:
+            expires, _ = self._table.note_removed_by_disk(row_id, key_hash)
+            was_live = expires > now
+            if was_live:
                 self.store.completeness.lose((row_id >> ROW_BITS,))
 
     def _handle_evicted_row(
@@ -926,14 +969,19 @@ class LedgerWriter(Job):
             return False
 
         # The loss of a large value is tracked by its parts, not by its manifest.
-        if not (row_id & MANIFEST_BIT or is_extra_copy):
+        is_manifest = row_id & MANIFEST_BIT
+        if not (is_manifest or is_extra_copy):
             store.missing.note_evicted(key, worth, expires, now)
         return True
 
     # --- displaced entries ------------------------------------------------------------------------
 
     def _fetch_displaced(self, now: float) -> None:
-        """Read a batch of persistent entries from the other tiers, to add them to the ledger."""
+        """Read a batch of displaced entries, in order to add them to the ledger.
+
+        These are persistent entries that went to other tiers because the ledger could not take
+        them.
+        """
         table = self._table
         if table.pending_bytes > MAX_LAG_BYTES:
             return
@@ -968,7 +1016,11 @@ class LedgerWriter(Job):
                 displaced[key] = hits
 
     def _persist_displaced(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
-        """Queue the persistent entries read by `_fetch_displaced` for the next disk commit."""
+        """Queue persistent entries that were waiting in other tiers for the next commit.
+
+        ``outcomes`` has the result of reading each of the ``keys``. An entry that is gone, or no
+        longer persistent, is skipped.
+        """
         table = self._table
         self._is_fetching = False
 

@@ -1,4 +1,8 @@
-"""Garbage-collects the parts (files) of large values that were deleted, replaced or lost.
+"""Garbage-collects the files (parts) of large values that were deleted, replaced or lost.
+
+A large value is stored as files called *parts*, and its key holds a small *manifest* that lists
+them. While a value is being uploaded and has no manifest yet, its writer's *lease* protects it.
+Each collection is called a *round*.
 
 Nobody is told when a manifest goes. Instead each node asks about the values of which it holds
 parts, a few at a time and for ever, and removes its own parts if nobody can read them any more:
@@ -50,9 +54,7 @@ from .replicator import Replicator
 
 VALUES_PER_ROUND = 128  # in a sample, and checked at once
 MAX_SUSPECTS = 1024  # new values that one round checks, and as many deleted ones
-CLEAN_SAMPLE_DIVISOR = (
-    16  # a sample is clean if at most 1 / CLEAN_SAMPLE_DIVISOR of its bytes have ended
-)
+CLEAN_SAMPLE_DIVISOR = 16  # a sample is clean if at most this fraction (1 / n) is garbage
 MAX_CLEAN_CHANGES = 512  # parts that may come or go before another sample is due
 BUSY_PAUSE_S = 1.0  # between two rounds, for BUSY_PERIOD_S after a change
 QUIET_PAUSE_S = 10.0  # between two rounds otherwise
@@ -73,7 +75,7 @@ class InspectedEntry(NamedTuple):
 Entry = InspectedEntry | None  # None if the key is absent
 
 
-class _OpenedManifest(NamedTuple):
+class _DecodedManifest(NamedTuple):
     """A decoded manifest, with the token that each of its tags must have, by the tag's key."""
 
     manifest: Manifest
@@ -99,16 +101,16 @@ class Collector:
         self._routine_task = Task()
         self._urgent_task = Task()
         self._urgent_began_at = 0.0
-        self._clean_since = -inf  # when the last urgent round that found no garbage began
+        self._last_clean_round_at = -inf  # when the last urgent round without garbage began
 
         self._first_tick_at = inf
         self._ticked_at = -inf
-        self._seen_changes = 0  # `PartTable.changes` at the last tick
+        self._last_change_count = 0  # `PartTable.changes` at the last tick
         self._changed_at = -inf
 
         self._samples = _draw_samples(self.table)
-        self._garbage_share = 0.0  # of the last sample's bytes
-        self._clean_until = 0  # the last sample is valid until `PartTable.changes` reaches this
+        self._garbage_fraction = 0.0  # of the last sample's bytes
+        self._sample_valid_until_change = 0  # a value of `PartTable.changes`
 
     def tick(self, now: float) -> None:
         """Remove dead values that nobody is reading, and start a routine round if one is due."""
@@ -120,28 +122,35 @@ class Collector:
         for value in removable_values:
             table.remove_value(value)
 
-        if self._seen_changes != table.changes:
-            self._seen_changes = table.changes
+        if self._last_change_count != table.changes:
+            self._last_change_count = table.changes
             self._changed_at = now
 
-        # Rounds follow faster after recent changes, and if the last sample had much garbage.
-        pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_PERIOD_S else QUIET_PAUSE_S
-        pause_s /= 1 + int(CLEAN_SAMPLE_DIVISOR * self._garbage_share)
-        if self._routine_task.is_idle and table.values and now >= self._routine_task.now + pause_s:
+        last_round_at = self._routine_task.now
+        is_round_due = now >= last_round_at + self._pause_between_rounds_s(now)
+        if is_round_due and self._routine_task.is_idle and table.values:
             self._routine_task.start(self._run_routine_round(), now)
 
-    def collect_until_clean(self, since: float, now: float) -> bool:
-        """Return whether a collection that began at ``since`` or later has found no garbage.
+    def _pause_between_rounds_s(self, now: float) -> float:
+        """Return the pause, which is shorter after recent changes or a sample with much garbage."""
+        has_changed_recently = now < self._changed_at + BUSY_PERIOD_S
+        pause_s = BUSY_PAUSE_S if has_changed_recently else QUIET_PAUSE_S
+        speedup = 1 + int(CLEAN_SAMPLE_DIVISOR * self._garbage_fraction)
+        return pause_s / speedup
 
-        If not, begin one. Live values are evicted only after such a round. Among many values, a
-        recent clean sample is as good, or each write to a full disk would wait for a round.
+    def collect_until_clean(self, since: float, now: float) -> bool:
+        """Start an urgent round if needed, and return whether the garbage is gone.
+
+        It is gone once a round that began at ``since`` or later has found none. Only then may live
+        values be evicted. Among many values, a recent clean sample is as good, or each write to a
+        full disk would wait for a round.
         """
-        if self._has_clean_sample and not any(self._suspects()):
+        if self._has_clean_sample and not any(self._likely_garbage()):
             return True
-        if self._clean_since < since and self._urgent_task.is_idle:
+        if self._last_clean_round_at < since and self._urgent_task.is_idle:
             self._urgent_began_at = now
             self._urgent_task.start(self._run_urgent_round(now), now)
-        return self._clean_since >= since
+        return self._last_clean_round_at >= since
 
     def urgent_round_duration_s(self, now: float) -> float:
         """Return how long the current urgent collection has been running; 0 if there is none."""
@@ -151,25 +160,27 @@ class Collector:
 
     def check_all(self) -> Steps[None]:
         """Check all values on this node, and mark those that nobody can read as garbage."""
-        yield from self._check_pages(self.table.values.values())
+        yield from self._mark_garbage_in_batches(self.table.values.values())
 
     @property
     def _has_clean_sample(self) -> bool:
         """Whether the last sample had little garbage, and few parts have come or gone since."""
-        return self.table.changes < self._clean_until
+        return self.table.changes < self._sample_valid_until_change
 
     def _run_urgent_round(self, began_at: float) -> Steps[None]:
         """Collect garbage because space is needed, and record it if there was none."""
         collected_before = self.table.counts["large_values_collected"]
         yield from self._run_round([] if self._has_clean_sample else next(self._samples))
         if self.table.counts["large_values_collected"] == collected_before:
-            self._clean_since = began_at
+            self._last_clean_round_at = began_at
 
     def _run_routine_round(self) -> Steps[None]:
         """Collect garbage, and spot-check that the sampled values are complete and replicated."""
         live_values = yield from self._run_round(next(self._samples))
         sampled_parts = [
-            part for value, manifest in live_values.items() for part in _to_seek(value, manifest)
+            part
+            for value, manifest in live_values.items()
+            for part in _parts_to_spot_check(value, manifest)
         ]
         for value in live_values:
             self.replicator.recheck(value)
@@ -181,38 +192,43 @@ class Collector:
         Returns:
             The live values of the sample, with their manifests.
         """
-        suspects = list(self._suspects())
-        unsampled = (
-            value for value in chain(suspects, self._newest_uploads()) if value not in sample
+        likely_garbage = list(self._likely_garbage())
+        other_values = (
+            value for value in chain(likely_garbage, self._newest_uploads()) if value not in sample
         )
-        yield from self._check_pages(unsampled)
-        live_values = yield from self._check(sample)
+        yield from self._mark_garbage_in_batches(other_values)
+        live_values = yield from self._mark_garbage(sample)
 
-        for value in suspects:
+        # These values have been checked now, so take them off the queue of deleted keys.
+        for value in likely_garbage:
             self.table.deleted.pop(value, None)
         if sample:
             self._record_sample(sample)
         return live_values
 
     def _record_sample(self, sample: list[LargeValue]) -> None:
-        """Measure the garbage in a checked sample, and decide how long that stays valid."""
+        """Measure the share of garbage in a sample that was just checked.
+
+        A sample with little garbage is trusted until a number of parts have been added or removed,
+        which saves urgent rounds from drawing another.
+        """
         table = self.table
         garbage_bytes = sum([value.size_bytes for value in sample if value in table.ended])
         sample_bytes = sum([value.size_bytes for value in sample])
-        self._garbage_share = garbage_bytes / max(sample_bytes, 1)
+        self._garbage_fraction = garbage_bytes / max(sample_bytes, 1)
 
-        is_clean = CLEAN_SAMPLE_DIVISOR * self._garbage_share <= 1
+        is_clean = CLEAN_SAMPLE_DIVISOR * self._garbage_fraction <= 1
         if is_clean:
             unsampled_count = len(table.values) - VALUES_PER_ROUND
             allowed_changes = min(unsampled_count // CLEAN_SAMPLE_DIVISOR, MAX_CLEAN_CHANGES)
-            self._clean_until = table.changes + allowed_changes
+            self._sample_valid_until_change = table.changes + allowed_changes
         else:
-            self._clean_until = 0
+            self._sample_valid_until_change = 0
 
     def _newest_uploads(self) -> Iterator[LargeValue]:
         return islice(reversed(self.table.unfinished), MAX_SUSPECTS)
 
-    def _suspects(self) -> Iterator[LargeValue]:
+    def _likely_garbage(self) -> Iterator[LargeValue]:
         """Yield the values whose keys this node has seen deleted, or being overwritten."""
         table = self.table
         yield from islice(table.deleted, MAX_SUSPECTS)
@@ -223,43 +239,48 @@ class Collector:
         ]
         yield from replaced_values
 
-    def _check_pages(self, values: Iterable[LargeValue]) -> Steps[None]:
+    def _mark_garbage_in_batches(self, values: Iterable[LargeValue]) -> Steps[None]:
         """Check each of these values once, in batches, except those known to be garbage."""
         live_values = [value for value in dict.fromkeys(values) if value not in self.table.ended]
         for start in range(0, len(live_values), VALUES_PER_ROUND):
-            yield from self._check(live_values[start : start + VALUES_PER_ROUND])
+            yield from self._mark_garbage(live_values[start : start + VALUES_PER_ROUND])
 
-    def _check(self, values: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
-        """Mark the unreadable values as garbage. Return the live ones, with their manifests."""
+    def _mark_garbage(self, values: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
+        """Mark the values that nobody can read any more as garbage, and return the live ones.
+
+        A value is garbage if its upload is over and its key has no manifest of it, or if one of its
+        tags has been invalidated. The result has the manifest of each live value.
+        """
         # The lease is asked for before the manifest. The other way round:
         # 1. We find no manifest, because the writer is still at work.
         # 2. It stores the manifest, and gives up its lease.
         # 3. We find no lease, and remove a value that has just been acknowledged.
-        finished_uploads = yield from self._without_lease(values)
+        finished_uploads = yield from self._find_finished_uploads(values)
         entries = yield from self.inspect(value.key for value in values)
 
         # A value is left out if its key's owner gave no definite answer.
         manifests = {
-            value: _open_manifest(value, entries[value.key])
+            value: _decode_manifest(value, entries[value.key])
             for value in values
             if value.key in entries
         }
-        tag_keys = [key for opened in manifests.values() if opened for key in opened.tag_tokens]
+        found_manifests = [decoded for decoded in manifests.values() if decoded]
+        tag_keys = [key for decoded in found_manifests for key in decoded.tag_tokens]
         tag_entries = yield from self.inspect(tag_keys)
 
         live_values = {}
-        for value, opened in manifests.items():
-            if opened is None and value not in finished_uploads:
+        for value, decoded in manifests.items():
+            if decoded is None and value not in finished_uploads:
                 continue  # the writer may still store the manifest
 
             self.table.note_finished(value)
-            if opened is None or _is_any_tag_invalidated(opened.tag_tokens, tag_entries):
+            if decoded is None or _is_any_tag_invalidated(decoded.tag_tokens, tag_entries):
                 self.end(value.id, "large_values_collected")
             else:
-                live_values[value] = opened.manifest
+                live_values[value] = decoded.manifest
         return live_values
 
-    def _without_lease(self, values: list[LargeValue]) -> Steps[set[LargeValue]]:
+    def _find_finished_uploads(self, values: list[LargeValue]) -> Steps[set[LargeValue]]:
         """Return the values whose uploads are over, so that no manifest can be stored later."""
         table = self.table
         uploads_by_lease_key = {
@@ -273,14 +294,18 @@ class Collector:
             if lease is None:
                 table.note_finished(uploads_by_lease_key[key])
 
-        return {value for value in values if value.is_finished or value in table.with_stored_manifest}
+        return {
+            value for value in values if value.is_finished or value in table.with_stored_manifest
+        }
 
     def _is_leased_here(self, value: LargeValue) -> bool:
         """Return whether the upload lease that came with the value's parts is still running.
 
         The lease runs from the last write, or from the start of this process if that is later.
         """
-        renewed_at = max([self._first_tick_at, *(held.written_at for held in value.parts)])
+        renewed_at = max(
+            [self._first_tick_at, *(held_part.written_at for held_part in value.parts)]
+        )
         return value.lease_s > 0 and self._ticked_at < renewed_at + value.lease_s
 
     def _end_values_with_lost_parts(self, parts: list[Part]) -> Steps[None]:
@@ -318,12 +343,13 @@ class Collector:
         ]
 
     def find_parts_on_no_member(
-        self, parts: list[Part], lacks: Container[int]
+        self, parts: list[Part], absent_states: Container[int]
     ) -> Steps[list[Part]]:
         """Ask all members for these parts, and return those that none of them has.
 
-        A member lacks a file if it reports a `PartState` in ``lacks``. Only answers under one
-        version of the tier map count, and the result is empty while any member is down.
+        A member counts as not having a part if it reports a `PartState` in ``absent_states``. Only
+        answers under one version of the tier map count, and the result is empty while any member is
+        down.
         """
         placement = self.files.placement
         # Any member may have stood in for a holder, and would come back with its parts.
@@ -337,7 +363,7 @@ class Collector:
             questions = [(members.pop(0), part) for part, members in members_to_ask.items()]
             states = yield from self.replicator.find(questions, placement)
             for node, part in questions:
-                may_have_part = states.get((node, part)) not in lacks
+                may_have_part = states.get((node, part)) not in absent_states
                 if may_have_part:
                     del members_to_ask[part]
         return list(members_to_ask)
@@ -348,8 +374,10 @@ class Collector:
             self.table.counts[counter] += 1
         self.table.end(id)
 
-    def inspect(self, keys: Iterable[bytes], heads: bool = False) -> Steps[dict[bytes, Entry]]:
-        """Ask the keys' owners for their entries; with ``heads``, without the values.
+    def inspect(
+        self, keys: Iterable[bytes], without_values: bool = False
+    ) -> Steps[dict[bytes, Entry]]:
+        """Ask the nodes that own these keys for their entries, or only for their flags.
 
         Returns:
             By key, the flags and the value, or None if the key is absent. A key is left out unless
@@ -362,7 +390,7 @@ class Collector:
                 keys_by_owner[owner].append(key)
 
         requests = [
-            (owner, Inspect(tuple(owned_keys[start : start + MAX_REQUEST_KEYS]), heads))
+            (owner, Inspect(tuple(owned_keys[start : start + MAX_REQUEST_KEYS]), without_values))
             for owner, owned_keys in keys_by_owner.items()
             for start in range(0, len(owned_keys), MAX_REQUEST_KEYS)
         ]
@@ -399,24 +427,23 @@ def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
     ones.
     """
     parts: list[Part] = []
-    changes_when_listed = 0
+    change_count_when_listed = 0
     for sample_number in count():
         # A sample takes every n-th part, and starts one part later than the previous sample.
         stride = ceil(len(table) / VALUES_PER_ROUND) if len(table.values) > VALUES_PER_ROUND else 1
         offset = sample_number % stride
 
-        is_list_outdated = (
-            abs(table.changes - changes_when_listed) > len(parts) // CLEAN_SAMPLE_DIVISOR
-        )
+        changes_since_listing = abs(table.changes - change_count_when_listed)
+        is_list_outdated = changes_since_listing > len(parts) // CLEAN_SAMPLE_DIVISOR
         if offset == 0 or is_list_outdated:
             parts = list(table.held)
-            changes_when_listed = table.changes
+            change_count_when_listed = table.changes
 
         values = dict.fromkeys(table.values.get(part.id) for part in parts[offset::stride])
         yield [value for value in values if value is not None and value not in table.ended]
 
 
-def _open_manifest(value: LargeValue, entry: Entry) -> _OpenedManifest | None:
+def _decode_manifest(value: LargeValue, entry: Entry) -> _DecodedManifest | None:
     """Decode an entry as this large value's manifest, or return None if it is anything else."""
     if entry is None or entry.flags != ENVELOPE:
         return None
@@ -432,9 +459,11 @@ def _open_manifest(value: LargeValue, entry: Entry) -> _OpenedManifest | None:
     # An encoded key begins with the length of its namespace, followed by the namespace.
     namespace_length = value.key[0]
     namespace = value.key[1 : 1 + namespace_length]
+
+    # A tag's token changes when the tag is invalidated. The value has those of its write.
     tag_prefix = Space(namespace).tags().prefix
     tag_tokens = {tag_prefix + tag: token for tag, token in envelope.metadata.tokens}
-    return _OpenedManifest(manifest, tag_tokens)
+    return _DecodedManifest(manifest, tag_tokens)
 
 
 def _is_any_tag_invalidated(
@@ -450,7 +479,7 @@ def _is_any_tag_invalidated(
     return False
 
 
-def _to_seek(value: LargeValue, manifest: Manifest) -> list[Part]:
+def _parts_to_spot_check(value: LargeValue, manifest: Manifest) -> list[Part]:
     """Return the next few parts of a large value to spot-check on other members.
 
     Successive calls rotate through all files. A small sample is enough, because a lost node takes

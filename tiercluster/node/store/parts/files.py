@@ -1,4 +1,4 @@
-"""Sends the disk process commands about parts (the files of large values), and handles results.
+"""Has the disk process read, write, sync and delete parts, the files of large values.
 
 Each result counts toward the health of the cold tier, except a failure of the network.
 """
@@ -82,11 +82,9 @@ class PartFiles:
         self._table = self.store.parts
         self._tier = self.store.tier_health.tiers[COLD]
         self._placement: PartPlacement | None = None
-        self._list_at = 0.0
+        self._next_listing_at = 0.0
         self._is_syncing = False
-        self._listed_names: Iterator[re.Match[bytes]] | None = (
-            None  # names that are not compared yet
-        )
+        self._listed_names: Iterator[re.Match[bytes]] | None = None  # not compared yet
         self.needs_check = False
         self.running_transfers: dict[int, RunningTransfer] = {}
         self._has_channels = False  # whether the cold process has ever had one
@@ -118,18 +116,18 @@ class PartFiles:
 
     def state_of(self, part: Part) -> PartState:
         """Return what this node tells others about a part, such as that it is stored or absent."""
-        held = self._table.held.get(part)
+        held_part = self._table.held.get(part)
         if self.is_starting() and not self._tier.is_barred:
             return PartState.BUSY  # the node has yet to decide whether it keeps its disk's files
 
-        if held is None:
+        if held_part is None:
             return PartState.ENDED if self._table.has_ended(part.id) else PartState.ABSENT
         if not self.is_readable:
             return PartState.OUT
-        return PartState.STORED if held.is_stored else PartState.ARRIVING
+        return PartState.STORED if held_part.is_stored else PartState.ARRIVING
 
     def state_if_unresponsive(
-        self, cost_s: float, patience_s: float, now: float
+        self, compute_time_s: float, patience_s: float, now: float
     ) -> PartState | None:
         """Return BUSY or OUT if the disk has stopped responding, and None if it can be asked.
 
@@ -137,14 +135,14 @@ class PartFiles:
         shared storage pauses, so OUT is returned only once this disk could count as hung.
 
         Args:
-            cost_s: How long the value took to compute. It is worth waiting for that long.
+            compute_time_s: How long the value took to compute. It is worth waiting for that long.
             patience_s: How long the requester would wait.
             now: The monotonic time.
         """
         silent_s = self.cold_queue.silent_s(now)
         if silent_s < SILENT_S or not self.is_readable:
             return None
-        if silent_s < max(cost_s, patience_s, HUNG_S):
+        if silent_s < max(compute_time_s, patience_s, HUNG_S):
             return PartState.BUSY
 
         self._table.note_reads(are_failing=True)
@@ -163,7 +161,12 @@ class PartFiles:
     # --- one part ---------------------------------------------------------------------------------
 
     def start_transfer(
-        self, held: HeldPart, order: ColdMovePart, done: Done, now: float, sender: Sender = UNBOUND
+        self,
+        held_part: HeldPart,
+        command: ColdMovePart,
+        done: Done,
+        now: float,
+        sender: Sender = UNBOUND,
     ) -> bool:
         """Start a read or write of a part's file, and return whether it could begin.
 
@@ -171,12 +174,12 @@ class PartFiles:
         disk has failed or the part was removed meanwhile. The first write creates the file, and no
         other can begin until it has ended.
         """
-        if held not in self._table or not self.is_readable or held.is_being_created:
+        if held_part not in self._table or not self.is_readable or held_part.is_being_created:
             return False
 
-        if order.is_write and not held.has_file:
-            order = replace(order, creates=True)
-        self._submit_transfer(order, held, done, now, sender)
+        if command.is_write and not held_part.has_file:
+            command = replace(command, creates=True)
+        self._submit_transfer(command, held_part, done, now, sender)
         return True
 
     def abort_revoked_transfers(self, admitted: Admitted, now: float) -> None:
@@ -194,47 +197,53 @@ class PartFiles:
             self.cold_queue.submit(command, lambda outcome, now: None, now, DIRECTORY_TIMEOUT_S)
 
     def _submit_transfer(
-        self, order: ColdMovePart, held: HeldPart, done: Done, now: float, sender: Sender
+        self, command: ColdMovePart, held_part: HeldPart, done: Done, now: float, sender: Sender
     ) -> None:
-        """Send a read or write of a part to the disk process, and call ``done`` when it ends."""
-        is_write = order.is_write
-        if order.creates:
+        """Send a read or write of a part to the disk process, and call ``done`` when it ends.
+
+        ``done`` gets None if the disk has failed, or if the part was removed meanwhile.
+        """
+        is_write = command.is_write
+        if command.creates:
             self.unlink(now)  # the new file may need the space of removed ones
-        operation = self.recovery.operation(COLD, is_write=is_write, had_room=order.creates)
+        operation = self.recovery.operation(COLD, is_write=is_write, had_room=command.creates)
 
         def finish(outcome: ColdResult, now: float) -> None:
             del self.running_transfers[request_id]
             if is_write:
-                held.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
+                held_part.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
 
-            is_still_held = held in self._table
+            is_still_held = held_part in self._table
             if is_still_held and isinstance(outcome, ColdPartDone):
-                self._handle_success(held, order, outcome, operation, now)
+                self._handle_success(held_part, command, outcome, operation, now)
                 done(outcome, now)
                 return
             if is_still_held and isinstance(outcome, Failure):
-                self._handle_failure(held, outcome, operation, now)
+                self._handle_failure(held_part, outcome, operation, now)
             done(None, now)
 
         if is_write:
-            held.begin_write()
-        if order.ticket:  # the bytes go over a direct connection, not through this process
+            held_part.begin_write()
+        if command.ticket:  # the bytes go over a direct connection, not through this process
             self._has_channels = True
 
-        patience_s = TRANSFER_S if order.ticket else SILENT_S
-        request_id = self.cold_queue.transfer(order, finish, now, patience_s)
+        patience_s = TRANSFER_S if command.ticket else SILENT_S
+        request_id = self.cold_queue.transfer(command, finish, now, patience_s)
         needed_right = Right.WRITE if is_write else Right.READ
-        self.running_transfers[request_id] = RunningTransfer(sender, needed_right, held.part)
+        self.running_transfers[request_id] = RunningTransfer(sender, needed_right, held_part.part)
 
     def _handle_success(
         self,
-        held: HeldPart,
-        order: ColdMovePart,
+        held_part: HeldPart,
+        command: ColdMovePart,
         outcome: ColdPartDone,
         operation: FailedOperation,
         now: float,
     ) -> None:
-        """Record a transfer that had no disk error, unless it was cut short."""
+        """Record a read or write that had no disk error, as a sign that the disk is healthy.
+
+        A transfer that was cut short is ignored.
+        """
         if not outcome.is_complete:
             return
 
@@ -243,23 +252,24 @@ class PartFiles:
         self.recovery.succeeded(COLD, is_write, now)
         self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
 
-        counter = "part_bytes_direct" if order.ticket else "part_bytes_relayed"
-        self._table.counts[counter] += order.end - order.start
+        used_direct_connection = bool(command.ticket)
+        counter = "part_bytes_direct" if used_direct_connection else "part_bytes_relayed"
+        self._table.counts[counter] += command.end - command.start
         if is_write:
-            self._table.note_written(held, order.end)
+            self._table.note_written(held_part, command.end)
 
     def _handle_failure(
-        self, held: HeldPart, failure: Failure, operation: FailedOperation, now: float
+        self, held_part: HeldPart, failure: Failure, operation: FailedOperation, now: float
     ) -> None:
         """Handle a disk error on a part: remove its file if it is incomplete or corrupt.
 
         The error is reported to the tier's recovery only afterwards. Recovery shrinks a full tier
         based on its current size, which must not include the space reserved for the failed file.
         """
-        if not held.is_stored:
-            self._table.remove(held)
+        if not held_part.is_stored:
+            self._table.remove(held_part)
         elif failure.kind is FailureKind.CORRUPT:
-            self.discard_damaged([held])
+            self.discard_damaged([held_part])
         elif failure.counts:
             self._table.note_reads(are_failing=True)
         if failure is not GIVEN_UP:
@@ -267,18 +277,18 @@ class PartFiles:
 
     def discard_damaged(self, damaged: Iterable[HeldPart]) -> None:
         """Remove stored parts whose files are missing or corrupt, so that they are sent again."""
-        lost_parts = [held for held in damaged if held in self._table]
+        lost_parts = [held_part for held_part in damaged if held_part in self._table]
         if not lost_parts:
             return
 
-        for held in lost_parts:
-            band = self._table.values[held.part.id].band
-            self.store.missing.note_parts([held.part], band, Loss.DAMAGED)
-            self._table.remove(held)
+        for held_part in lost_parts:
+            band = self._table.values[held_part.part.id].band  # how valuable it is
+            self.store.missing.note_parts([held_part.part], band, Loss.DAMAGED)
+            self._table.remove(held_part)
 
         self._table.counts["parts_lost"] += len(lost_parts)
-        self.needs_check = True
-        value_ids = list(dict.fromkeys(held.part.id for held in lost_parts))
+        self.needs_check = True  # more files may be damaged
+        value_ids = list(dict.fromkeys(held_part.part.id for held_part in lost_parts))
         self.on_damage(value_ids)
 
     # --- the directory ----------------------------------------------------------------------------
@@ -286,9 +296,11 @@ class PartFiles:
     def tick(self, now: float) -> None:
         """Clean up abandoned uploads, delete and sync files, and look for stray files."""
         table = self._table
-        abandoned_parts = [held for held in table.arriving if not held.is_active(now, ABANDONED_S)]
-        for held in abandoned_parts:
-            table.remove(held)
+        abandoned_parts = [
+            held_part for held_part in table.arriving if not held_part.is_active(now, ABANDONED_S)
+        ]
+        for held_part in abandoned_parts:
+            table.remove(held_part)
 
         self.unlink(now)
         self._sync_files(now)
@@ -297,10 +309,10 @@ class PartFiles:
             # Anything may happen to the files meanwhile, so list them again when the disk is back.
             self._listed_names = None
             table.request_listing()
-        elif table.needs_listing and now >= self._list_at and not self.is_starting():
+        elif table.needs_listing and now >= self._next_listing_at and not self.is_starting():
             table.begin_listing()
-            self._list_at = now + LISTING_INTERVAL_S
-            self._list(now)
+            self._next_listing_at = now + LISTING_INTERVAL_S
+            self._list_directory(now)
         elif self.is_listing:
             self._remove_strays()
 
@@ -344,14 +356,14 @@ class PartFiles:
             if isinstance(outcome, Failure):
                 self.recovery.failed(COLD, outcome, now, operation)
                 return
-            for held in batch:
-                table.note_synced(held)
+            for held_part in batch:
+                table.note_synced(held_part)
             self._sync_files(now)
 
-        names = " ".join([held.part.name for held in batch])
+        names = " ".join([held_part.part.name for held_part in batch])
         self.cold_queue.submit(partial(ColdSyncParts, names=names), finish, now, TRANSFER_S)
 
-    def _list(self, now: float) -> None:
+    def _list_directory(self, now: float) -> None:
         """List the directory to delete unknown files, and request a check for missing ones."""
 
         def finish(outcome: ColdResult, now: float) -> None:

@@ -1,7 +1,6 @@
-"""Answers a GET of a large value with the value itself, instead of its manifest, where possible.
+"""Answers a GET with a large value itself, instead of the list of its files (its manifest).
 
-A manifest is the small entry that lists a large value's parts (files). Replacing it saves the
-client two round trips.
+Replacing the manifest saves the client two round trips. Each of the files is called a part.
 
 A value's first part belongs to its key's slot, so the key's owner usually has the file of a value
 of one part. If not, or if its disk is slow or busy, the manifest stays in the answer, and the
@@ -72,24 +71,24 @@ class Inliner(Job):
     note_hit: Callable[[bytes, float], None]
 
     def __post_init__(self) -> None:
-        self._reading: list[
-            _PendingAnswer
-        ] = []  # until the disk answers, even if they have been sent
+        # An answer stays here until the disk replies, even if it has been sent meanwhile.
+        self._waiting_answers: list[_PendingAnswer] = []
         # By the file and its manifest's entry; the least recently read first.
         self._cached_values: dict[tuple[HeldPart, bytes], bytes] = {}
 
     @property
     def is_busy(self) -> bool:
-        return any(answer.entries for answer in self._reading)
+        return any(answer.entries for answer in self._waiting_answers)
 
     @property
     def _free_bytes(self) -> int:
-        return MAX_WAITING_BYTES - sum(answer.size_bytes for answer in self._reading)
+        return MAX_WAITING_BYTES - sum(answer.size_bytes for answer in self._waiting_answers)
 
     @property
     def _cached_bytes(self) -> int:
         return sum(
-            disk_bytes_of(held.part) + 2 * len(manifest) for held, manifest in self._cached_values
+            disk_bytes_of(held_part.part) + 2 * len(manifest)
+            for held_part, manifest in self._cached_values
         )
 
     def inline_and_send(self, origin: Origin, fields: Values, body: bytes, now: float) -> None:
@@ -99,6 +98,7 @@ class Inliner(Job):
         """
         manifests = dict(origin.manifests)
         origin.manifests = ()
+
         size_bytes = len(body) + sum(manifest.size_bytes for manifest in manifests.values())
         deadline = (now + until_of(origin, now)) / 2  # half of the request's remaining time
         answer = _PendingAnswer(
@@ -111,7 +111,7 @@ class Inliner(Job):
             deadline=deadline,
         )
 
-        is_disk_slow = any(now >= other.send_at for other in self._reading)
+        is_disk_slow = any(now >= other.send_at for other in self._waiting_answers)
         is_memory_full = size_bytes > self._free_bytes
         if is_disk_slow or is_memory_full or not self.may_start_transfer(origin.sender, now):
             self._send(answer)
@@ -120,7 +120,7 @@ class Inliner(Job):
 
     def tick(self, now: float) -> None:
         """Send the answers that have waited too long for a file, with their remaining manifests."""
-        for answer in self._reading:
+        for answer in self._waiting_answers:
             if answer.entries and now >= answer.send_at:
                 self._send(answer)
 
@@ -129,25 +129,33 @@ class Inliner(Job):
         while answer.unread:
             index, manifest = answer.unread.popitem()
             part = manifest.part(answer.origin.keys[index], 0)
-            held = self.table.held.get(part)
-            if not (held and held.is_stored and self.files.is_readable):
+            held_part = self.table.held.get(part)
+            if not (held_part and held_part.is_stored and self.files.is_readable):
                 continue  # the client will download this value itself
 
-            cached_entry = self._cached_values.pop((held, answer.entries[index]), None)
+            # A value that is taken from the cache goes back in as the most recently read.
+            cached_entry = self._cached_values.pop((held_part, answer.entries[index]), None)
             if cached_entry:
-                self._replace_manifest(answer, index, held, cached_entry, now)
+                self._replace_manifest(answer, index, held_part, cached_entry, now)
                 continue
 
-            self._start_read(answer, index, held, manifest, now)
+            self._start_read(answer, index, held_part, manifest, now)
             return
 
         self._send(answer)
 
     def _start_read(
-        self, answer: _PendingAnswer, index: int, held: HeldPart, manifest: Manifest, now: float
+        self,
+        answer: _PendingAnswer,
+        index: int,
+        held_part: HeldPart,
+        manifest: Manifest,
+        now: float,
     ) -> None:
         """Ask the disk process for the value at ``index`` of the answer, as a complete entry."""
-        part = held.part
+        part = held_part.part
+
+        # The disk process wraps the file's bytes in an entry with the manifest's own metadata.
         metadata = unseal(answer.entries[index]).metadata
         head = envelope_head(manifest.flags, metadata, part.size_bytes)
         command = ColdMovePart(
@@ -158,9 +166,9 @@ class Inliner(Job):
             head=head,
             tail=metadata.trace,
         )
-        on_read = partial(self._on_file_read, answer, index, held)
-        self.files.start_transfer(held, command, on_read, now, answer.origin.sender)
-        self._reading.append(answer)
+        on_read = partial(self._on_file_read, answer, index, held_part)
+        self.files.start_transfer(held_part, command, on_read, now, answer.origin.sender)
+        self._waiting_answers.append(answer)
 
         # The cache may only use the memory that waiting answers leave free.
         while self._cached_values and self._cached_bytes > self._free_bytes:
@@ -171,34 +179,34 @@ class Inliner(Job):
         self,
         answer: _PendingAnswer,
         index: int,
-        held: HeldPart,
-        read: ColdPartDone | None,
+        held_part: HeldPart,
+        outcome: ColdPartDone | None,
         now: float,
     ) -> None:
         """Put a value from the disk into its answer, and go on with the next file.
 
-        If the read has failed, ``read`` is None, and the manifest stays in the answer.
+        If the read has failed, ``outcome`` is None, and the manifest stays in the answer.
         """
-        self._reading.remove(answer)
+        self._waiting_answers.remove(answer)
         was_already_sent = not answer.entries
         if was_already_sent:
             return
 
-        if read and read.is_complete and len(read.data) <= MAX_VALUE_BYTES:
-            entry = cast(bytes, read.data)  # it may be a memoryview, which sockets accept too
-            self._replace_manifest(answer, index, held, entry, now)
+        if outcome and outcome.is_complete and len(outcome.data) <= MAX_VALUE_BYTES:
+            entry = cast(bytes, outcome.data)  # it may be a memoryview, which sockets accept too
+            self._replace_manifest(answer, index, held_part, entry, now)
 
         answer.send_at = min(now + MAX_FILE_WAIT_S, answer.deadline)
         self._read_next_file(answer, now)
 
     def _replace_manifest(
-        self, answer: _PendingAnswer, index: int, held: HeldPart, entry: bytes, now: float
+        self, answer: _PendingAnswer, index: int, held_part: HeldPart, entry: bytes, now: float
     ) -> None:
         """Replace a manifest with its value, and cache the value if it was read before."""
-        if self.table.values[held.part.id].hits:
-            self._cached_values[held, answer.entries[index]] = entry
+        if self.table.values[held_part.part.id].hits:
+            self._cached_values[held_part, answer.entries[index]] = entry
         answer.entries[index] = entry
-        self.note_hit(held.part.id, now)
+        self.note_hit(held_part.part.id, now)
 
     def _send(self, answer: _PendingAnswer) -> None:
         """Send the answer with the values that it has by now."""

@@ -1,4 +1,4 @@
-"""The table of this node's parts (the files of large values), and their eviction order.
+"""The in-memory table of this node's parts (the files of large values), and their eviction order.
 
     reserved --its file is created--> being written --all bytes are there--> stored --> removed
 
@@ -115,7 +115,7 @@ class LargeValue:
 
     def is_being_written(self, now: float) -> bool:
         return not self.is_finished and any(
-            held.is_active(now, UPLOAD_GRACE_S) for held in self.parts
+            held_part.is_active(now, UPLOAD_GRACE_S) for held_part in self.parts
         )
 
     def note_use(self, now: float) -> None:
@@ -137,7 +137,7 @@ class LargeValue:
 
     def index_of(self, number: int) -> int:
         """Return the position in ``parts`` at which the part with this number is, or belongs."""
-        return bisect_left(self.parts, number, key=lambda held: held.part.number)
+        return bisect_left(self.parts, number, key=lambda held_part: held_part.part.number)
 
     def has_part(self, number: int) -> bool:
         return self.index_of(number) < self.index_of(number + 1)
@@ -247,7 +247,10 @@ class PartTotals:
         self._count_value(value, 1)
 
     def _count_value(self, value: LargeValue, count: int) -> None:
-        """Add a value to the totals if ``count`` is 1, or take it out of them if it is -1."""
+        """Add a value to the totals if ``count`` is 1, or take it out of them if it is -1.
+
+        Live values that are costly or frequently read are also counted in totals of their own.
+        """
         if not value.size_bytes:
             return
 
@@ -319,11 +322,11 @@ class SavedParts:
             self.values[part.id] = value
         value.priority = priority
         value.lease_s = max(value.lease_s, lease_s)
-        value.stamp = max(value.stamp, stamp)
+        value.stamp = max(value.stamp, stamp)  # its position in the order of writes
 
-        held = HeldPart(part, _NEVER, has_file=True, written=part.size_bytes)
-        value.parts.insert(value.index_of(part.number), held)
-        self.held[part] = held
+        held_part = HeldPart(part, _NEVER, has_file=True, written=part.size_bytes)
+        value.parts.insert(value.index_of(part.number), held_part)
+        self.held[part] = held_part
         self.totals.add(value, disk_bytes_of(part))
 
         # Work out how far the earlier process's eviction counters must at least have got.
@@ -362,7 +365,7 @@ class PartTable:
         self.are_reads_failing = False
         self.counts = Counter[str]()
         self._ended_ids = OrderedDict[bytes, None]()
-        self._on_removal: Callable[[HeldPart], None] = lambda held: None
+        self._on_removal: Callable[[HeldPart], None] = lambda held_part: None
         self.held: dict[Part, HeldPart] = {}
         self.clear()
 
@@ -373,8 +376,8 @@ class PartTable:
     def clear(self) -> None:
         """Forget all parts: the disk has been emptied, or is no longer trusted."""
         while self.held:
-            _, held = self.held.popitem()
-            self._on_removal(held)
+            _, held_part = self.held.popitem()
+            self._on_removal(held_part)
         self._adopt(SavedParts(None))
         self.needs_listing = self.changes > 0
 
@@ -416,9 +419,9 @@ class PartTable:
     def __len__(self) -> int:
         return len(self.held)
 
-    def __contains__(self, held: HeldPart) -> bool:
+    def __contains__(self, held_part: HeldPart) -> bool:
         """Return whether this exact object is in the table, not a newer one for the same file."""
-        return self.held.get(held.part) is held
+        return self.held.get(held_part.part) is held_part
 
     @property
     def size_bytes(self) -> int:
@@ -484,10 +487,10 @@ class PartTable:
         if not value.is_finished:
             self.unfinished[value] = None
 
-        held = HeldPart(part, written_at=now)
-        self.held[part] = held
-        self.arriving[held] = None
-        value.parts.insert(value.index_of(part.number), held)
+        held_part = HeldPart(part, written_at=now)
+        self.held[part] = held_part
+        self.arriving[held_part] = None
+        value.parts.insert(value.index_of(part.number), held_part)
         self._change_size(value, disk_bytes_of(part))
 
         # The value is now the most recently written one, which protects it from eviction.
@@ -495,24 +498,26 @@ class PartTable:
         self._budget.note_newcomer(value.stamp, value.size_bytes)
         self._newcomers.pop(value, None)
         self._newcomers[value] = None
-        return held
+        return held_part
 
-    def note_written(self, held: HeldPart, end: int) -> None:
+    def note_written(self, held_part: HeldPart, end: int) -> None:
         """Record that the part's file has all bytes up to the offset ``end``."""
-        held.written = max(held.written, end)
-        has_just_completed = held.is_stored and held in self.arriving
+        held_part.written = max(held_part.written, end)
+        has_just_completed = held_part.is_stored and held_part in self.arriving
         if not has_just_completed:
             return
 
-        del self.arriving[held]
-        self.unverified[held] = None
+        del self.arriving[held_part]
+        self.unverified[held_part] = None
         if self._is_recorded:
-            self.unrecorded[held.part] = _NOT_SENT
-            self.unsynced[held] = None
+            self.unrecorded[held_part.part] = _NOT_SENT
+            self.unsynced[held_part] = None
 
     def mark_unverified(self, parts: Iterable[HeldPart]) -> None:
         """Have the replicator look for the other copies of those parts that are stored."""
-        self.unverified |= {held: None for held in parts if held.is_stored and held in self}
+        self.unverified |= {
+            held_part: None for held_part in parts if held_part.is_stored and held_part in self
+        }
 
     def note_finished(self, value: LargeValue) -> None:
         """Record that the value's writer no longer has an upload lease."""
@@ -524,14 +529,15 @@ class PartTable:
     def end_lease(self, value: LargeValue) -> None:
         """End the lease that came with the value's parts, also for the next process."""
         if value.lease_s and self._is_recorded:
-            self.unrecorded |= {held.part: _NOT_SENT for held in value.parts}
+            self.unrecorded |= {held_part.part: _NOT_SENT for held_part in value.parts}
         value.lease_s = 0.0
 
     def note_entries(
         self, keys: Iterable[bytes], flags: Iterable[int], datas: Iterable[bytes]
     ) -> None:
         """Look among entries that are being stored for the manifests of unfinished values."""
-        for key, manifest in zip(keys, map(manifest_in, datas, flags), strict=True):
+        manifests = map(manifest_in, datas, flags)
+        for key, manifest in zip(keys, manifests, strict=True):
             value = self.values.get(manifest.id) if manifest else None
             if value and value.key == key and not value.is_finished:
                 self.with_stored_manifest.add(value)
@@ -555,18 +561,18 @@ class PartTable:
                 value.hits = hits
             self._update_priority(value)
 
-    def note_copies(self, held: HeldPart, *, is_short: bool) -> None:
+    def note_copies(self, held_part: HeldPart, *, is_short: bool) -> None:
         """Record whether the part has too few copies."""
-        if held.lacks_copies == is_short:
+        if held_part.lacks_copies == is_short:
             return
 
-        held.lacks_copies = is_short
-        value = self.values[held.part.id]
+        held_part.lacks_copies = is_short
+        value = self.values[held_part.part.id]
         with self._totals.changing(value):
             if is_short:
-                value.short_bytes += disk_bytes_of(held.part)
+                value.short_bytes += disk_bytes_of(held_part.part)
             else:
-                value.short_bytes -= disk_bytes_of(held.part)
+                value.short_bytes -= disk_bytes_of(held_part.part)
 
     def end(self, id: bytes) -> None:
         """Mark a value as deleted or replaced, so that its parts are refused from now on."""
@@ -580,29 +586,29 @@ class PartTable:
                 self.ended[value] = None
 
     def remove_value(self, value: LargeValue) -> None:
-        for held in list(value.parts):
-            self.remove(held)
+        for held_part in list(value.parts):
+            self.remove(held_part)
 
-    def remove(self, held: HeldPart) -> None:
+    def remove(self, held_part: HeldPart) -> None:
         """Remove the part if it is still here, free its space, and queue its file's deletion."""
-        if held not in self:
+        if held_part not in self:
             return
-        part = held.part
+        part = held_part.part
         value = self.values[part.id]
 
         # Take the part out of the table and all of its queues.
-        self.note_copies(held, is_short=False)
+        self.note_copies(held_part, is_short=False)
         del self.held[part]
         del value.parts[value.index_of(part.number)]
-        self.arriving.pop(held, None)
-        self.unverified.pop(held, None)
-        self.extra.pop(held, None)
-        self.unsynced.pop(held, None)
+        self.arriving.pop(held_part, None)
+        self.unverified.pop(held_part, None)
+        self.extra.pop(held_part, None)
+        self.unsynced.pop(held_part, None)
 
         # The ledger, the replicator and the disk process each have to learn of the removal.
-        if self._is_recorded and held.is_stored:
+        if self._is_recorded and held_part.is_stored:
             self.unrecorded[part] = _NOT_SENT
-        self._on_removal(held)
+        self._on_removal(held_part)
         self.files_to_unlink.append(part.name)
 
         self._change_size(value, -disk_bytes_of(part))
@@ -704,9 +710,9 @@ class PartTable:
 
         # Older values go first, by priority, and recently written ones only after them.
         victims: dict[LargeValue, None] = {}
-        popped: dict[bytes, LargeValue] = {}
+        popped_values: dict[bytes, LargeValue] = {}
         freed_bytes = 0
-        for value in chain(self._pop_by_priority(popped), self._newcomers):
+        for value in chain(self._pop_by_priority(popped_values), self._newcomers):
             is_spared = value is newcomer or (spares_uploads and value.is_being_written(now))
             if is_spared or value in victims:
                 continue
@@ -716,7 +722,7 @@ class PartTable:
                 break
 
         # The caller may not evict them after all, so put all values back into the heap.
-        for value in popped.values():
+        for value in popped_values.values():
             heapq.heappush(self._heap, (value.priority, value.id))
         return list(victims)
 
@@ -734,21 +740,23 @@ class PartTable:
             value.stamp = 0
             heapq.heappush(self._heap, (value.priority, value.id))
 
-    def _pop_by_priority(self, popped: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
+    def _pop_by_priority(self, popped_values: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
         """Take values off the eviction heap, and yield them, the lowest priority first.
 
-        Each value is also added to ``popped``, so that the caller can put it back.
+        Each value is also added to ``popped_values``, so that the caller can put it back.
         """
         while self._heap:
             priority_in_heap, value_id = heapq.heappop(self._heap)
             value = self.values.get(value_id)
-            if value is None or value.stamp:  # it was removed, or written to again
+            if value is None:  # it was removed
+                continue
+            if value.stamp:  # it was written to again, and so is a newcomer
                 continue
 
             if priority_in_heap < value.priority:  # it has been read since it was pushed
                 heapq.heappush(self._heap, (value.priority, value_id))
             else:
-                popped[value_id] = value
+                popped_values[value_id] = value
                 yield value
 
     # --- the ledger's record of the parts ---------------------------------------------------------
@@ -757,7 +765,7 @@ class PartTable:
         """Queue all parts for the first commit of a new ledger, and track their changes."""
         self._is_recorded = True
         self.unrecorded = {}
-        self.queue_for_ledger(part for part, held in self.held.items() if held.is_stored)
+        self.queue_for_ledger(part for part, held_part in self.held.items() if held_part.is_stored)
 
     def resume_records(self) -> None:
         """Queue the parts in which an adopted ledger differs from the table, and track changes."""
@@ -767,8 +775,8 @@ class PartTable:
 
     def parts_with_unsettled_records(self) -> list[Part]:
         """Return the parts whose records in the ledger may differ from those of `saved`."""
-        dead_parts = [held for value in self.ended for held in value.parts]
-        return [*self.unrecorded, *(held.part for held in (*self.unsynced, *dead_parts))]
+        dead_parts = [held_part for value in self.ended for held_part in value.parts]
+        return [*self.unrecorded, *(held_part.part for held_part in (*self.unsynced, *dead_parts))]
 
     def queue_for_ledger(self, parts: Iterable[Part]) -> None:
         """Queue these parts for the ledger's next commit, and sync the files that exist."""
@@ -787,10 +795,10 @@ class PartTable:
 
         records = dict.fromkeys([part.name for part in self.unrecorded])
         for part in self.unrecorded:
-            held = self.held.get(part)
-            if held and held.is_stored:
-                is_synced = held not in self.unsynced
-                records[held.part.name] = self.row_of(held), is_synced
+            held_part = self.held.get(part)
+            if held_part and held_part.is_stored:
+                is_synced = held_part not in self.unsynced
+                records[held_part.part.name] = self.row_of(held_part), is_synced
         return records
 
     def note_records_committed(self, commit: int) -> None:
@@ -799,16 +807,23 @@ class PartTable:
             part: sent_in for part, sent_in in self.unrecorded.items() if sent_in != commit
         }
 
-    def note_synced(self, held: HeldPart) -> None:
+    def note_synced(self, held_part: HeldPart) -> None:
         """Record that the part's file was flushed to the disk, and queue that for the ledger."""
-        if held in self.unsynced:
-            del self.unsynced[held]
-            self.unrecorded[held.part] = _NOT_SENT
+        if held_part in self.unsynced:
+            del self.unsynced[held_part]
+            self.unrecorded[held_part.part] = _NOT_SENT
 
-    def row_of(self, held: HeldPart) -> PartRow:
+    def row_of(self, held_part: HeldPart) -> PartRow:
         """Return what is saved of a part for a restart: `Part.pack`, its rank and its lease."""
-        value = self.values[held.part.id]
-        return held.part.pack(), value.cost, value.hits, value.priority, value.stamp, value.lease_s
+        value = self.values[held_part.part.id]
+        return (
+            held_part.part.pack(),
+            value.cost,
+            value.hits,
+            value.priority,
+            value.stamp,
+            value.lease_s,
+        )
 
     # --- a restart --------------------------------------------------------------------------------
 
@@ -826,11 +841,13 @@ class PartTable:
         for value in self.values.values():
             if value in self.ended:
                 continue
+
+            # Once its manifest is stored, a value no longer needs the protection of a lease.
             lease_s = 0.0 if value in self.with_stored_manifest else value.lease_s
-            for held in value.parts:
-                if held.is_stored:
+            for held_part in value.parts:
+                if held_part.is_stored:
                     yield (
-                        held.part.pack(),
+                        held_part.part.pack(),
                         value.cost,
                         value.hits,
                         value.priority,

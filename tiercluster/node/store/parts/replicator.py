@@ -1,4 +1,8 @@
-"""Copies each part (one file of a large value) to the other members that should store it.
+"""Checks that other members have each part (a large value's file), and sends missing copies.
+
+They are stored as files called *parts*. Each node asks the members that should have its parts
+(their *holders*) whether they do, and sends the missing copies. A part is *unverified* until that
+is done. A node that is leaving first gets its parts onto members that stay.
 
     unverified --all holders have it--> verified; dropped here if this node is not one of them
        ^   '--one lacks it--> copied there, from disk process to disk process --.
@@ -12,7 +16,7 @@ stand-ins.
 The most valuable parts go first. `second_copies` says what they may evict; the last copy of a part
 is worth as much as a new write. A valuable one first looks for a member with room to spare.
 
-A part for which a copy finds no room has a `_Repair` record, until it has its copies or the map
+A part for which a copy finds no room has a `_RetryState` record, until it has its copies or the map
 changes. All other parts only wait in a queue, so a new map creates no object for them.
 """
 
@@ -91,23 +95,23 @@ class _Search(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class _Repair:
+class _RetryState:
     """The retry state of a part that could not be replicated for lack of disk space.
 
     Attributes:
-        state: What the next copy may evict, or that no member is left to ask.
-        refused: The members that were full. They are passed over until the next attempt.
+        stage: What the next copy may evict, or that no member is left to ask.
+        full_members: The members that had no room. They are skipped until the next attempt.
     """
 
-    state: _Search = _Search.ASKING
-    refused: tuple[str, ...] = ()
+    stage: _Search = _Search.ASKING
+    full_members: tuple[str, ...] = ()
 
 
-_UNTRIED = _Repair()
+_UNTRIED = _RetryState()
 
 
 @dataclass(slots=True)
-class _Pass:
+class _CheckProgress:
     """The progress of checking the parts' replicas since the cluster last changed.
 
     Attributes:
@@ -138,7 +142,7 @@ class _Upload:
 
     task: Task
     node: str
-    held: HeldPart
+    held_part: HeldPart
     value: LargeValue
     hits: int
     evicts: Evicts
@@ -183,21 +187,21 @@ class Replicator:
         # Verifying that other members have the parts.
         self._task = Task()
         self._next_round_at = 0.0
-        self._pass = _Pass()
+        self._check_progress = _CheckProgress()
         self._parts_to_queue: Iterator[HeldPart | None] = iter(())  # as unverified, after a new map
         self._unqueued_count = 0  # about how many those are; 0 only if there are none
         self._rechecks: dict[HeldPart, None] = {}  # verified, but due for another check
-        self._deferred: dict[HeldPart, None] = {}  # their receivers were busy in this round
+        self._parts_with_busy_receiver: dict[HeldPart, None] = {}
 
         # Sending copies.
         self._copiers = [Task() for _ in range(MAX_SMALL_COPIES)]
-        self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}  # by receiver and part
+        self._queued_copies: dict[tuple[str, HeldPart], Evicts] = {}  # by receiver and part
         self._detours = Detours()
         self._channels = IdleChannels[bytes](lambda name: None)  # the cold process closes them
-        self._rests_until = 0.0  # the end of the pause that receivers have asked for
+        self._paused_until = 0.0  # the end of the pause that receivers have asked for
 
         # Parts for which no member has room.
-        self._repairs: dict[HeldPart, _Repair] = {}  # written by `_set_repair`
+        self._retry_states: dict[HeldPart, _RetryState] = {}  # written by `_set_retry_state`
         self.stranded = 0  # how many of those are STRANDED
         self.keeps_last_copies = False  # this node is stopping, and a valuable part found no room
 
@@ -208,7 +212,7 @@ class Replicator:
         return self.view.me is None or not takes_parts(self.view.me)
 
     @property
-    def _awaits_stand_ins(self) -> bool:
+    def _waits_for_all_replicas(self) -> bool:
         """Whether only this node's disk is being drained, so there is time to make all replicas."""
         me = self.view.me
         return me is not None and not (me.is_placed or me.is_leaving) and self.files.is_readable
@@ -242,7 +246,9 @@ class Replicator:
         # The writer of a fresh part is probably still sending its other copies.
         fresh_since = max(self._ticked_at - NEW_PART_AGE_S, self.view.applied_at)
         latest_parts = islice(reversed(self.table.unverified), MAX_FOUND_PARTS)
-        fresh_parts = [held for held in latest_parts if held.written_at > fresh_since]
+        fresh_parts = [
+            held_part for held_part in latest_parts if held_part.written_at > fresh_since
+        ]
         return self._unverified_count - len(fresh_parts)
 
     @property
@@ -250,16 +256,16 @@ class Replicator:
         """An estimate of what is left to send. Many unverified parts will need no copy."""
         if not (self._unverified_count and self.files.is_readable):
             return 0
-        return self._queued_copy_bytes + self._pass.expected_bytes
+        return self._queued_copy_bytes + self._check_progress.expected_bytes
 
     @property
     def _queued_copy_bytes(self) -> int:
-        return sum([disk_bytes_of(held.part) for _, held in self._to_copy])
+        return sum([disk_bytes_of(held_part.part) for _, held_part in self._queued_copies])
 
     @property
     def without_room(self) -> int:
         """The number of parts that lack a copy because no member has room for it, or takes it."""
-        return len(self._repairs)
+        return len(self._retry_states)
 
     @property
     def at_risk(self) -> Amount:
@@ -291,9 +297,9 @@ class Replicator:
         """Recheck all parts' replicas after a cluster change, which may lose or move some."""
         if self._map_version != self.view.version:
             self._map_version = self.view.version
-            self._start_over()
+            self._restart_verification()
 
-    def _start_over(self) -> None:
+    def _restart_verification(self) -> None:
         """Queue all parts to have their copies verified again.
 
         Parts that are still unverified stay ahead, or frequent changes would starve the last ones.
@@ -308,15 +314,15 @@ class Replicator:
 
         # Forget the decisions that were made under the old map.
         self._awaited_holders = ()
-        self._to_copy = {}
-        self._repairs = {}
+        self._queued_copies = {}
+        self._retry_states = {}
         self.stranded = 0
         self.keeps_last_copies = False
 
         self._next_round_at = 0.0
         self._parts_to_queue = self.table.parts_by_priority()
         self._unqueued_count = len(self.table)
-        self._pass = _Pass(total_bytes=self.table.room_bytes)
+        self._check_progress = _CheckProgress(total_bytes=self.table.room_bytes)
         self._queue_some_unverified()
 
     def _queue_some_unverified(self) -> None:
@@ -325,7 +331,9 @@ class Replicator:
             return
 
         batch = list(islice(self._parts_to_queue, PARTS_QUEUED_PER_TURN))
-        parts = [held for held in batch if held is not None]  # None stands for time spent sorting
+        parts = [
+            held_part for held_part in batch if held_part is not None
+        ]  # None stands for time spent sorting
         may_have_more = len(batch) == PARTS_QUEUED_PER_TURN
         if may_have_more:
             self._unqueued_count = max(self._unqueued_count - len(parts), 1)
@@ -337,7 +345,9 @@ class Replicator:
         """Queue a check of the value's replicas, which also sends its hit count to their nodes."""
         if self.view.others_up:
             self._rechecks |= {
-                held: None for held in value.parts if held.is_stored and held in self.table
+                held_part: None
+                for held_part in value.parts
+                if held_part.is_stored and held_part in self.table
             }
 
     def tick(self, now: float) -> None:
@@ -346,60 +356,74 @@ class Replicator:
 
         # Copies may have been postponed for a restarting member that is no longer expected.
         if self._awaited_holders and self._awaited_holders != self.usual_holders(now):
-            self._start_over()
+            self._restart_verification()
         self._queue_some_unverified()
         self._start_copies(now)
 
-        is_copying = self._to_copy or not all(copier.is_idle for copier in self._copiers)
+        is_copying = self._queued_copies or not all(copier.is_idle for copier in self._copiers)
         is_round_due = now >= max(self._next_round_at, self._throttle.next_batch_at)
         if is_round_due and self._task.is_idle and not is_copying:
             self._start_round(now)
 
     def _start_round(self, now: float) -> None:
         """Choose a batch of parts, and start to ask other members whether they have them."""
-        table = self.table
         self._next_round_at = now + RETRY_S
-        if not table.unverified:
-            table.unverified.clear()  # a dict that was emptied item by item keeps its memory
-        elif not (self.view.others_up or self._is_leaving or table.at_risk.amount.values):
-            table.unverified.clear()  # there is no member to ask, and no risk to report
 
-        # Parts whose receivers were busy (deferred parts) are retried first. Otherwise:
+        unverified = self.table.unverified
+        has_other_members = bool(self.view.others_up)
+        has_risk_to_report = self._is_leaving or self.table.at_risk.amount.values > 0
+        if not unverified:
+            unverified.clear()  # a dict that was emptied item by item keeps its memory
+        elif not (has_other_members or has_risk_to_report):
+            unverified.clear()  # there is nothing to find out
+
+        batch = self._take_next_batch(now)
+        has_joined = bool(self.view.incarnation)
+        if batch and has_joined and not self.view.map.is_stopped:
+            self._throttle.spend(work_of(entries=len(batch)), now)
+            self._task.start(self._verify(batch), now)
+
+    def _take_next_batch(self, now: float) -> list[HeldPart]:
+        """Choose the parts to verify next: some from each queue, so that no queue starves."""
+        # Parts whose receivers were busy are retried first. Otherwise:
         # 1. A full member says BUSY, and looks for dead values before it evicts or refuses.
         # 2. We offer it all our other parts, and it forgets that this one has waited (`POLL_S`).
         # 3. It says BUSY again, for ever.
-        idle_unverified = (
-            held for held in table.unverified if not held.is_active(now, WRITER_HEAD_START_S)
+        retries = self._parts_with_busy_receiver
+        self._parts_with_busy_receiver = {}
+
+        # The writer of a very new part is probably still sending the other copies itself.
+        unverified = (
+            held_part
+            for held_part in self.table.unverified
+            if not held_part.is_active(now, WRITER_HEAD_START_S)
         )
-        queues = (self._deferred, idle_unverified, self._rechecks)
-        self._deferred = {}
-        batch = dict.fromkeys(held for queue in queues for held in islice(queue, ROUND_PARTS))
+        queues = (retries, unverified, self._rechecks)
+        return list(
+            dict.fromkeys(held_part for queue in queues for held_part in islice(queue, ROUND_PARTS))
+        )
 
-        if batch and self.view.incarnation and not self.view.map.is_stopped:
-            self._throttle.spend(work_of(entries=len(batch)), now)
-            self._task.start(self._verify(list(batch)), now)
-
-    def forget(self, held: HeldPart) -> None:
+    def forget(self, held_part: HeldPart) -> None:
         """Drop all records of a part that was removed from the table."""
-        self._rechecks.pop(held, None)
-        self._deferred.pop(held, None)
-        self._set_repair(held, None)
+        self._rechecks.pop(held_part, None)
+        self._parts_with_busy_receiver.pop(held_part, None)
+        self._set_retry_state(held_part, None)
 
-    def _repair_of(self, held: HeldPart) -> _Repair:
-        return self._repairs.get(held, _UNTRIED)
+    def _retry_state_of(self, held_part: HeldPart) -> _RetryState:
+        return self._retry_states.get(held_part, _UNTRIED)
 
-    def _set_repair(self, held: HeldPart, repair: _Repair | None) -> None:
+    def _set_retry_state(self, held_part: HeldPart, retry_state: _RetryState | None) -> None:
         """Set a part's retry state, or clear it with None.
 
         This also updates ``stranded``, the number of files that no other member will take.
         """
-        old_repair = self._repairs.pop(held, _UNTRIED)
-        if old_repair.state is _Search.STRANDED:
+        old_state = self._retry_states.pop(held_part, _UNTRIED)
+        if old_state.stage is _Search.STRANDED:
             self.stranded -= 1
 
-        if repair is not None:
-            self._repairs[held] = repair
-            if repair.state is _Search.STRANDED:
+        if retry_state is not None:
+            self._retry_states[held_part] = retry_state
+            if retry_state.stage is _Search.STRANDED:
                 self.stranded += 1
 
     # --- verifying --------------------------------------------------------------------------------
@@ -461,31 +485,38 @@ class Replicator:
         states = yield from self._gather_states(batch, placement)
 
         if placement.map.version == self.view.version:
-            unverified_parts = {held for held in batch if held in table.unverified}
-            for held in batch:
-                if held in table:
-                    self._act_on_answers(held, placement, states)
+            unverified_parts = {held_part for held_part in batch if held_part in table.unverified}
+            for held_part in batch:
+                if held_part in table:
+                    self._act_on_answers(held_part, placement, states)
 
             # Update the progress of a handover, and the estimate of what is left to copy.
-            if self._is_leaving and any(held not in table.unverified for held in unverified_parts):
+            has_verified_any = any(
+                held_part not in table.unverified for held_part in unverified_parts
+            )
+            if self._is_leaving and has_verified_any:
                 self.background.progress.advance("parts", self.pending)
-            self._pass.seen_bytes += sum([disk_bytes_of(held.part) for held in unverified_parts])
-            self._pass.lacking_bytes += self._queued_copy_bytes
+            self._check_progress.seen_bytes += sum(
+                [disk_bytes_of(held_part.part) for held_part in unverified_parts]
+            )
+            self._check_progress.lacking_bytes += self._queued_copy_bytes
 
         self._start_copies(self._task.now)
 
     def _requeue(self, batch: list[HeldPart]) -> None:
         """Update the queues for a batch of parts that is about to be verified."""
         unverified = self.table.unverified
-        for held in batch:
-            if held in unverified:
+        for held_part in batch:
+            if held_part in unverified:
                 # Move the part to the end, so that one silent member holds up no other parts.
-                del unverified[held]
-                unverified[held] = None
-            elif held in self._repairs:
+                del unverified[held_part]
+                unverified[held_part] = None
+            elif held_part in self._retry_states:
                 # The members that were full may have room by now.
-                self._set_repair(held, _Repair(self._repairs[held].state, refused=()))
-            self._rechecks.pop(held, None)
+                self._set_retry_state(
+                    held_part, _RetryState(self._retry_states[held_part].stage, full_members=())
+                )
+            self._rechecks.pop(held_part, None)
 
     def _gather_states(self, batch: list[HeldPart], placement: PartPlacement) -> Steps[States]:
         """Ask the relevant members about these parts. A member that is silent counts as BUSY.
@@ -496,10 +527,10 @@ class Replicator:
         states: States = {}
         while True:
             questions = [
-                (node, held.part)
-                for held in batch
-                for node in self._members_to_ask(held, placement, states)
-                if (node, held.part) not in states
+                (node, held_part.part)
+                for held_part in batch
+                for node in self._members_to_ask(held_part, placement, states)
+                if (node, held_part.part) not in states
             ]
             if not questions:
                 return states
@@ -507,25 +538,38 @@ class Replicator:
             states |= dict.fromkeys(questions, PartState.BUSY)
             states |= yield from self.find(questions, placement)
 
-    def _act_on_answers(self, held: HeldPart, placement: PartPlacement, states: States) -> None:
-        """Use the members' answers to mark a part as replicated, or to queue its copies."""
+    def _act_on_answers(
+        self, held_part: HeldPart, placement: PartPlacement, states: States
+    ) -> None:
+        """Use the members' answers about a part to mark it as replicated, or to queue copies.
+
+        ``states`` has what each member has reported about the part.
+        """
         table = self.table
-        repair = self._repair_of(held)
-        if repair.state is _Search.STRANDED:  # no member took the part last time, so try again
-            self._set_repair(held, _Repair(_Search.INSISTING, repair.refused))
-        is_retry = held in self._repairs and not self._is_leaving
+        retry_state = self._retry_state_of(held_part)
+        if retry_state.stage is _Search.STRANDED:
+            # No member took the part last time, so try again.
+            self._set_retry_state(
+                held_part, _RetryState(_Search.INSISTING, retry_state.full_members)
+            )
+        is_retry = held_part in self._retry_states and not self._is_leaving
 
-        self._record_copy_count(held, placement, states)
-        if slot_of_part(held.part) in self.rule.extra_slots:
-            table.extra[held] = None
+        self._record_copy_count(held_part, placement, states)
+        if slot_of_part(held_part.part) in self.rule.extra_slots:  # held in place of an absent node
+            table.extra[held_part] = None
 
-        is_done = table.has_ended(held.part.id) or self._order_copies(held, placement, states)
+        if table.has_ended(held_part.part.id):  # a deleted value needs no copies
+            is_done = True
+        else:
+            is_done = self._queue_copies(held_part, placement, states)
+
         if is_done:
-            self._mark_verified(held, was_refused=bool(repair.refused))
-        elif not is_retry:  # nobody should wait for another attempt at a copy that was declined
-            table.unverified[held] = None
+            self._mark_verified(held_part, was_refused=bool(retry_state.full_members))
+        elif not is_retry:
+            # A retry does not count as unverified, or others would wait for a declined copy.
+            table.unverified[held_part] = None
 
-    def _mark_verified(self, held: HeldPart, *, was_refused: bool) -> None:
+    def _mark_verified(self, held_part: HeldPart, *, was_refused: bool) -> None:
         """Record that a part needs no further work for now.
 
         Its retry state is kept if a full member has refused it, or no member takes it at all.
@@ -534,25 +578,27 @@ class Replicator:
 
         # Start the next round at once only for real repair work. A few new parts and rechecks wait
         # for the regular round, or writes and hits would keep the shard ticking.
-        is_repair = held in unverified and not held.is_active(self._task.now, NEW_PART_AGE_S)
+        is_repair = held_part in unverified and not held_part.is_active(
+            self._task.now, NEW_PART_AGE_S
+        )
         has_backlog = max(len(unverified), len(self._rechecks)) >= ROUND_PARTS
         if is_repair or has_backlog:
             self._next_round_at = 0.0
 
-        unverified.pop(held, None)
-        if not was_refused and self._repair_of(held).state is not _Search.STRANDED:
-            self._set_repair(held, None)
+        unverified.pop(held_part, None)
+        if not was_refused and self._retry_state_of(held_part).stage is not _Search.STRANDED:
+            self._set_retry_state(held_part, None)
 
     def _members_to_ask(
-        self, held: HeldPart, placement: PartPlacement, states: States
+        self, held_part: HeldPart, placement: PartPlacement, states: States
     ) -> list[str]:
         """Return the members to ask whether they have a part: at first, those that should.
 
         If their answers (``states``) show too few copies of a costly or often-read value, the
         result includes the members to which the client may have uploaded the file instead.
         """
-        part = held.part
-        targets = self._targets(held, placement, states)
+        part = held_part.part
+        targets = self._target_members(held_part, placement, states)
         have_all_answered = all((node, part) in states for node in targets)
         if not have_all_answered:
             return targets
@@ -574,30 +620,36 @@ class Replicator:
         ]
         return reported_states.count(PartState.STORED) < others_needed(self.view.me, placement.map)
 
-    def _record_copy_count(self, held: HeldPart, placement: PartPlacement, states: States) -> None:
+    def _record_copy_count(
+        self, held_part: HeldPart, placement: PartPlacement, states: States
+    ) -> None:
         """Record whether the part is under-replicated, unless a copy may be on its way."""
-        part = held.part
+        part = held_part.part
         if not self._has_too_few_copies(part, placement, states):
-            self.table.note_copies(held, is_short=False)
+            self.table.note_copies(held_part, is_short=False)
             return
 
-        reported_states = {states[node, part] for node in self._targets(held, placement, states)}
+        reported_states = {
+            states[node, part] for node in self._target_members(held_part, placement, states)
+        }
         # The writer of a new part is probably still sending its other copies.
-        is_new = PartState.ABSENT in reported_states and held.is_active(
+        is_new = PartState.ABSENT in reported_states and held_part.is_active(
             self._task.now, NEW_PART_AGE_S
         )
         may_be_arriving = PartState.ARRIVING in reported_states or PartState.BUSY in reported_states
         if not (is_new or may_be_arriving):
-            self.table.note_copies(held, is_short=True)
+            self.table.note_copies(held_part, is_short=True)
 
-    def _targets(self, held: HeldPart, placement: PartPlacement, states: States) -> list[str]:
+    def _target_members(
+        self, held_part: HeldPart, placement: PartPlacement, states: States
+    ) -> list[str]:
         """Return the other members that should have a copy of this part.
 
         These are the members to which it is assigned, except those that are full or have no working
         disk. If that leaves none and this node is leaving, it is the next member that can take it.
         """
-        part = held.part
-        full_members = self._repair_of(held).refused
+        part = held_part.part
+        full_members = self._retry_state_of(held_part).full_members
         candidates = [
             node
             for node in placement.takers(part)
@@ -610,71 +662,78 @@ class Replicator:
             return assigned_members
         return candidates[:1] if self._is_leaving else []
 
-    def _order_copies(self, held: HeldPart, placement: PartPlacement, states: States) -> bool:
-        """Queue transfers to the members that lack a part. Return True if no work remains."""
-        part = held.part
-        targets = self._targets(held, placement, states)
+    def _queue_copies(self, held_part: HeldPart, placement: PartPlacement, states: States) -> bool:
+        """Queue transfers to the members that lack a part. Return True if no work remains.
+
+        If all holders have the part and this node is not one of them, its own copy is removed.
+        """
+        part = held_part.part
+        targets = self._target_members(held_part, placement, states)
         receivers = [node for node in targets if states[node, part] != PartState.STORED]
 
-        if self._is_leaving and receivers == targets:  # no member that stays has the part
-            return self._order_last_copy(held, targets, states)
-        if self._is_leaving and not self._awaits_stand_ins:
+        is_last_copy = self._is_leaving and receivers == targets  # no member that stays has it
+        if is_last_copy:
+            return self._queue_last_copy(held_part, targets, states)
+        if self._is_leaving and not self._waits_for_all_replicas:
             return True  # one copy that stays is enough: its node makes the others
 
         is_fully_replicated_elsewhere = not receivers and len(targets) >= placement.map.copies
         if is_fully_replicated_elsewhere and self._is_surplus(part, placement):
-            self.table.remove(held)
+            self.table.remove(held_part)
 
-        receivers = [node for node in receivers if not self._is_copy_postponed(node, part)]
-        for node in receivers:
+        due_receivers = [node for node in receivers if not self._postpone_copy(node, part)]
+        for node in due_receivers:
             if self._can_send(states[node, part]):
-                self._to_copy[node, held] = self.rule.evicts(
-                    node, slot_of_part(part), self._task.now
-                )
-        return not receivers
+                eviction_limit = self.rule.evicts(node, slot_of_part(part), self._task.now)
+                self._queued_copies[node, held_part] = eviction_limit
+        return not due_receivers
 
-    def _order_last_copy(self, held: HeldPart, targets: list[str], states: States) -> bool:
+    def _queue_last_copy(self, held_part: HeldPart, targets: list[str], states: States) -> bool:
         """Queue a copy of a part that only this leaving node has. Return True if all is done.
 
         For a valuable part, members are first asked to use only the room that they can spare. If
         all refuse, this node insists, and they may evict as they would for a write.
         """
-        part = held.part
+        part = held_part.part
         if not targets:
-            return self._handle_no_receiver(held)
+            return self._handle_no_receiver(held_part)
 
         receiver = targets[0]
         if not self._can_send(states[receiver, part]):
             return False
 
-        if not self._is_insisting(held):
-            evicts = self.rule.evicts(receiver, slot_of_part(part), self._task.now)
+        if not self._may_force_eviction(held_part):
+            eviction_limit = self.rule.evicts(receiver, slot_of_part(part), self._task.now)
         elif stops_with_disk(self.view.me):  # the part will come back with this node's disk
-            evicts = Evicts.CHEAP
+            eviction_limit = Evicts.CHEAP
         else:
-            evicts = Evicts.ALWAYS
-        self._to_copy[receiver, held] = evicts
+            eviction_limit = Evicts.ALWAYS
+        self._queued_copies[receiver, held_part] = eviction_limit
         return False
 
-    def _handle_no_receiver(self, held: HeldPart) -> bool:
-        """Handle a last copy that no member takes. Return True if nothing is left to try."""
-        if not self._is_insisting(held):
+    def _handle_no_receiver(self, held_part: HeldPart) -> bool:
+        """Handle a part that only this leaving node has, and that no member will take.
+
+        The result is True if nothing is left to try. The part is then stranded (it will be lost),
+        unless it comes back with this node's disk after a restart.
+        """
+        if not self._may_force_eviction(held_part):
             # Ask all members again, and this time allow them to evict more.
-            self._set_repair(held, _Repair(_Search.INSISTING, refused=()))
+            self._set_retry_state(held_part, _RetryState(_Search.INSISTING, full_members=()))
             return False
 
-        full_members = self._repair_of(held).refused
+        full_members = self._retry_state_of(held_part).full_members
         stays_on_this_disk = stops_with_disk(self.view.me) and bool(full_members)
         if not stays_on_this_disk:
-            self._set_repair(held, _Repair(_Search.STRANDED, full_members))
-        elif self.table.values[held.part.id].is_valuable:
+            self._set_retry_state(held_part, _RetryState(_Search.STRANDED, full_members))
+        elif self.table.values[held_part.part.id].is_valuable:
             self.keeps_last_copies = True
         return True
 
-    def _is_insisting(self, held: HeldPart) -> bool:
+    def _may_force_eviction(self, held_part: HeldPart) -> bool:
         """Return whether the receiver of this part's last copy may evict as for a write."""
-        is_cheap = not self.table.values[held.part.id].is_valuable
-        return is_cheap or self._repair_of(held).state is _Search.INSISTING
+        is_cheap = not self.table.values[held_part.part.id].is_valuable
+        return is_cheap or self._retry_state_of(held_part).stage is _Search.INSISTING
 
     def _can_send(self, receiver_state: int) -> bool:
         """Return whether a part can be sent now to a member that reports this `PartState`."""
@@ -690,8 +749,11 @@ class Replicator:
         is_holder = self.view.node in placement.holders(part)
         return is_in_sync and not is_holder and self.files.takes_parts
 
-    def _is_copy_postponed(self, node: str, part: Part) -> bool:
-        """Return whether to skip a copy to a member that only stands in for a restarting one."""
+    def _postpone_copy(self, node: str, part: Part) -> bool:
+        """Skip a copy to a member that only stands in for a restarting one; return True if so.
+
+        This remembers the holders that are awaited, so that `tick` notices when the wait is over.
+        """
         usual_holders = self.usual_holders(self._task.now)  # empty unless a member is restarting
         if not self._awaited_holders:
             self._awaited_holders = usual_holders
@@ -702,93 +764,103 @@ class Replicator:
     def _start_copies(self, now: float) -> None:
         """Set idle tasks to work on the queued copies."""
         for copier in self._copiers:
-            if self._to_copy and copier.is_idle:
+            if self._queued_copies and copier.is_idle:
                 copier.start(self._copy_queued_parts(copier), now)
 
     def _copy_queued_parts(self, task: Task) -> Steps[None]:
         """Send queued copies one after the other, until none is left or a pause is due."""
-        while self._to_copy and task.now >= max(self._throttle.next_batch_at, self._rests_until):
-            node, held = next(iter(self._to_copy))
+        while self._queued_copies and task.now >= max(
+            self._throttle.next_batch_at, self._paused_until
+        ):
+            node, held_part = next(iter(self._queued_copies))
 
             # Only a few tasks may copy at once, except for small parts on a node without clients.
-            is_unlimited = _is_small(held.part) and not self.background.has_clients(task.now)
-            if not (is_unlimited or task in self._copiers[:MAX_COPIES]):
+            may_all_tasks_copy = _is_small(held_part.part) and not self.background.has_clients(
+                task.now
+            )
+            if not (may_all_tasks_copy or task in self._copiers[:MAX_COPIES]):
                 return
 
-            evicts = self._to_copy.pop((node, held))
+            evicts = self._queued_copies.pop((node, held_part))
             map_version = self.view.version
-            state = yield from self._copy_part(task, node, held, evicts)
+            state = yield from self._copy_part(task, node, held_part, evicts)
             if state == PartState.STORED:
-                self._handle_copied(node, held, map_version, task.now)
+                self._handle_copied(node, held_part, map_version, task.now)
             else:
-                self._handle_not_copied(node, held, state, task.now)
+                self._handle_not_copied(node, held_part, state, task.now)
 
-    def _handle_copied(self, node: str, held: HeldPart, map_version: int, now: float) -> None:
+    def _handle_copied(self, node: str, held_part: HeldPart, map_version: int, now: float) -> None:
         """Record that a member has stored a copy, which was begun under ``map_version``."""
-        self.background.copied.add(held.part.size_bytes, now)
-        self._throttle.spend(work_of_part(held.part), now)
+        self.background.copied.add(held_part.part.size_bytes, now)
+        self._throttle.spend(work_of_part(held_part.part), now)
 
         if self._is_leaving:
-            self.background.progress.advance(("part", node, held.part), 0)
+            self.background.progress.advance(("part", node, held_part.part), 0)
             # One copy is enough for a node that leaves. Count the part as verified right away, or
             # the stop would have to wait for another pass over all parts.
-            if not self._awaits_stand_ins and map_version == self.view.version:
-                self.table.unverified.pop(held, None)
+            if not self._waits_for_all_replicas and map_version == self.view.version:
+                self.table.unverified.pop(held_part, None)
 
-        if held in self._repairs:
-            self._rechecks[held] = None
-        self._next_round_at = 0.0
+        if (
+            held_part in self._retry_states
+        ):  # an earlier copy found no room, so count its copies again
+            self._rechecks[held_part] = None
+        self._next_round_at = 0.0  # at once
 
-    def _handle_not_copied(self, node: str, held: HeldPart, state: int, now: float) -> None:
+    def _handle_not_copied(self, node: str, held_part: HeldPart, state: int, now: float) -> None:
         """Plan what to do after a member has answered a copy with a state other than STORED."""
         self._throttle.spend(WORK_PER_FILE_S, now)
-        is_still_held = held in self.table
+        is_still_held = held_part in self.table
 
         if state in _FULL_STATES:
             if is_still_held:
-                repair = self._repair_of(held)
-                self._set_repair(held, _Repair(repair.state, (*repair.refused, node)))
+                retry_state = self._retry_state_of(held_part)
+                self._set_retry_state(
+                    held_part, _RetryState(retry_state.stage, (*retry_state.full_members, node))
+                )
             self._next_round_at = 0.0  # look for another member at once
         elif state in (PartState.BUSY, PartState.QUEUED) and is_still_held:
-            self._deferred[held] = None
+            self._parts_with_busy_receiver[held_part] = None
         elif state == PartState.FAILED:
             # Drop the other copies to this member, as each would wait for a timeout too.
-            self._to_copy = {
+            self._queued_copies = {
                 (receiver, queued_part): evicts
-                for (receiver, queued_part), evicts in self._to_copy.items()
+                for (receiver, queued_part), evicts in self._queued_copies.items()
                 if receiver != node
             }
 
-    def _copy_part(self, task: Task, node: str, held: HeldPart, evicts: Evicts) -> Steps[int]:
+    def _copy_part(self, task: Task, node: str, held_part: HeldPart, evicts: Evicts) -> Steps[int]:
         """Upload a part to a member as a client would, and return its `PartState` there.
 
         ``evicts`` says which values that member may evict to make room.
         """
-        if held not in self.table:
+        if held_part not in self.table:
             return PartState.ABSENT
 
-        value = self.table.values[held.part.id]
+        value = self.table.values[held_part.part.id]
         upload = _Upload(
             task=task,
             node=node,
-            held=held,
+            held_part=held_part,
             value=value,
             hits=min(value.hits, MAX_SENT_HITS),
             evicts=evicts,
         )
 
-        # Prefer a direct connection (a channel) between the two disk processes.
+        # Prefer a direct connection (a channel) between the two disk processes, unless such
+        # connections to this member have failed lately.
         member = self.view.members.get(node)
-        if member and not _is_small(held.part) and not self._detours.is_needed(node, task.now):
+        is_worth_a_channel = not _is_small(held_part.part)
+        if member and is_worth_a_channel and not self._detours.is_needed(node, task.now):
             idle_channel = self._channels.take(member, task.now) or b""
             answer = yield from self._request_write(
-                upload, 0, held.part.size_bytes, Via.CHANNEL, channel=idle_channel
+                upload, 0, held_part.part.size_bytes, Via.CHANNEL, channel=idle_channel
             )
             if answer.state != PartState.READY:
                 return answer.state
 
             state = yield from self._send_over_channel(
-                task, member, held, answer.ticket, idle_channel
+                task, member, held_part, answer.ticket, idle_channel
             )
             if state is not None:
                 return state
@@ -797,12 +869,12 @@ class Replicator:
 
     def _relay(self, upload: _Upload) -> Steps[int]:
         """Send a part in ordinary requests, a piece at a time. Return its `PartState` there."""
-        held = upload.held
-        size_bytes = held.part.size_bytes
+        held_part = upload.held_part
+        size_bytes = held_part.part.size_bytes
 
         # If a refusal would waste much work, or is likely, first ask with an empty write.
         answer = PartMoved(PartState.READY)
-        if not _is_small(held.part) or held in self._repairs:
+        if not _is_small(held_part.part) or held_part in self._retry_states:
             answer = yield from self._request_write(upload, 0, 0, Via.RELAY)
 
         # The receiver says where to continue. Stop if it has less than was already sent.
@@ -810,8 +882,8 @@ class Replicator:
         while answer.state == PartState.READY and sent_bytes <= answer.written < size_bytes:
             start = answer.written
             end = min(start + bytes_of(1), size_bytes)
-            command = ColdMovePart(request_id=0, part=held.part.pack(), start=start, end=end)
-            (piece,) = yield [partial(self.files.start_transfer, held, command)]
+            command = ColdMovePart(request_id=0, part=held_part.part.pack(), start=start, end=end)
+            (piece,) = yield [partial(self.files.start_transfer, held_part, command)]
             if piece is None:
                 return PartState.ABSENT
 
@@ -840,7 +912,7 @@ class Replicator:
         one. Without a valid answer, the result has the state FAILED.
         """
         request = MovePart(
-            upload.held.part.pack(),
+            upload.held_part.part.pack(),
             start,
             end,
             via,
@@ -860,18 +932,21 @@ class Replicator:
 
         self.table.counts["large_values_displaced"] += answer.evicted
         requested_pause_end = end_of_rest(answer.rest_ms, upload.task.now)
-        self._rests_until = max(self._rests_until, requested_pause_end)
+        self._paused_until = max(self._paused_until, requested_pause_end)
         return answer
 
     def _send_over_channel(
-        self, task: Task, member: Member, held: HeldPart, ticket: bytes, idle_channel: bytes
+        self, task: Task, member: Member, held_part: HeldPart, ticket: bytes, idle_channel: bytes
     ) -> Steps[int | None]:
-        """Send a part over a direct connection: ``idle_channel``, or a new one if that is empty.
+        """Send a part over a direct connection between the two disk processes.
+
+        ``ticket`` is the member's authorization for the transfer. ``idle_channel`` names an open
+        connection to reuse; if it is empty, a new one is opened.
 
         Returns:
             The part's `PartState` on the member, or None if no connection could be opened.
         """
-        part = held.part
+        part = held_part.part
         outcome = None
         if ticket:  # a member without a direct port gives no ticket
             command = ColdMovePart(
@@ -883,7 +958,7 @@ class Replicator:
                 to=member.address,
                 channel=idle_channel,
             )
-            (outcome,) = yield [partial(self.files.start_transfer, held, command)]
+            (outcome,) = yield [partial(self.files.start_transfer, held_part, command)]
             if outcome is None:
                 return PartState.ABSENT
 

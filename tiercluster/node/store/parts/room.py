@@ -1,4 +1,8 @@
-"""Frees disk space for a part (one file of a large value) by evicting whole values.
+"""Frees disk space for a new part (one file of a large value), by evicting other values.
+
+Deleted values go first, and then live ones in the order of their eviction rank. Large values share
+the disk with the *ledger* (the database of small persistent entries) and the *log* (of ordinary
+entries).
 
 It takes the space from these sources, in this order:
 
@@ -74,10 +78,10 @@ class Room:
         self._table = self.store.parts
         self._budget = self.store.budget
         # The times of the first and the last request for room; None stands for the log.
-        self._waiting = OrderedDict[Part | None, tuple[float, float]]()
-        self._wanted_until = 0.0  # until when space stays set aside for a waiting writer
-        self._loading_at = 0.0  # when a wait for the ledger to load was last needed
-        self._seen_bytes = 0  # the size of the tier at the last tick
+        self._requests_for_room = OrderedDict[Part | None, tuple[float, float]]()
+        self._reserved_until = 0.0  # until when space stays set aside for a waiting writer
+        self._last_loading_wait_at = 0.0  # when a wait for the ledger to load was last needed
+        self._used_bytes_at_last_tick = 0  # the size of the tier at the last tick
         self._is_loan_ending = False
 
     @property
@@ -88,12 +92,18 @@ class Room:
         begins at once.
         """
         budget = self._budget
-        if self._table.values and budget.used_bytes > max(self._seen_bytes, budget.limit):
+        if self._table.values and budget.used_bytes > max(
+            self._used_bytes_at_last_tick, budget.limit
+        ):
             return True
-        return bool(budget.wanted_bytes) or None in self._waiting
+        return bool(budget.wanted_bytes) or None in self._requests_for_room
 
-    def make_room(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
-        """Make room for a part, evicting at most what ``evicts`` (an `Evicts`) allows.
+    def make_room(
+        self, value: LargeValue, part: Part, eviction_limit: int, now: float
+    ) -> PartState:
+        """Make room on the disk for a new part of ``value``.
+
+        ``eviction_limit`` is an `Evicts`, which says how valuable the evicted values may be.
 
         Returns:
             READY if the part fits now, BUSY if its writer should ask again, or else why it is
@@ -107,9 +117,9 @@ class Room:
         room_bytes = budget.ranked_room(value.size_bytes + needed_bytes) - needed_bytes
         min_ledger_bytes = min(budget.ledger_bytes, budget.min_reserve_bytes)
         if value.size_bytes > room_bytes - min_ledger_bytes:
-            return PartState.NO_ROOM
+            return PartState.NO_ROOM  # the value would not fit even if it were the only one
 
-        # A discarded ledger stays on the disk until the cluster has recorded that it is void.
+        # A discarded ledger stays on the disk until the cluster has recorded that it is invalid.
         old_ledger = self.store.ledger_index.discarded_rows
         if (
             old_ledger
@@ -119,46 +129,50 @@ class Room:
 
         account = self.store.accounts.get(value.namespace)
         if account:
-            refusal = self._make_room_in_quota(account, value, part, evicts, now)
+            refusal = self._make_room_in_quota(account, value, part, eviction_limit, now)
             if refusal is not None:
                 return refusal
 
         max_file_bytes = room_bytes - budget.ledger_bytes
-        refusal = self._shrink_files(value, part, max_file_bytes, evicts, now)
+        refusal = self._shrink_files(value, part, max_file_bytes, eviction_limit, now)
         if refusal is not None:
             return refusal
 
         if budget.file_bytes > max_file_bytes or budget.used_bytes + needed_bytes > budget.limit:
-            # The ledger or the log must shrink first.
+            # The ledger or the log must shrink first, so ask them for the space.
             budget.want(needed_bytes, value.size_bytes + needed_bytes)
-            self._wanted_until = now + POLL_S
+            self._reserved_until = now + POLL_S
             return PartState.BUSY
 
-        self._waiting.pop(part, None)
+        # The part fits, so withdraw any earlier request for space.
+        self._requests_for_room.pop(part, None)
         budget.want(0, 0)
         return PartState.READY
 
     def _shrink_files(
-        self, value: LargeValue, part: Part, max_bytes: int, evicts: int, now: float
+        self, value: LargeValue, part: Part, max_total_bytes: int, eviction_limit: int, now: float
     ) -> PartState | None:
-        """Try to shrink the existing files to ``max_bytes``, to make room for a new part.
+        """Try to shrink the existing parts to ``max_total_bytes``, to make room for a new part.
 
-        Dead values go first, then copies held for absent nodes, and only then live values.
+        Deleted values go first, then copies held for absent nodes, and only then live values.
+        ``eviction_limit`` is an `Evicts`, which says how valuable those live values may be.
 
         Returns:
             Why the part has to wait or is refused, or None if neither is the case.
         """
-        needed_bytes = disk_bytes_of(part)
-        fits_without_dead_values = self._remove_ended(max_bytes)
+        new_part_bytes = disk_bytes_of(part)
+        fits_without_dead_values = self._remove_dead_values(max_total_bytes)
         if not fits_without_dead_values:
-            if not self._may_evict_live_values(part, now):
-                return PartState.BUSY
-            self.extras.evict_to_make_room(needed_bytes)
-            if self.extras.has_pending_evictions:
+            is_collection_over = self._poll_garbage_collection(part, now)
+            if not is_collection_over:
                 return PartState.BUSY
 
-        if self._budget.file_bytes > max_bytes:
-            return self._evict_for(value, needed_bytes, max_bytes, evicts, now)
+            self.extras.evict_to_make_room(new_part_bytes)
+            if self.extras.has_pending_evictions:  # the next commit will free some space
+                return PartState.BUSY
+
+        if self._budget.file_bytes > max_total_bytes:
+            return self._evict_for(value, new_part_bytes, max_total_bytes, eviction_limit, now)
         return None
 
     def tick(self, now: float) -> None:
@@ -168,18 +182,20 @@ class Room:
         entries with a higher priority arrive, or the disk's limit falls.
         """
         budget = self._budget
-        self._seen_bytes = budget.used_bytes
-        if now >= self._wanted_until:  # no writer is waiting for space any more
+        self._used_bytes_at_last_tick = budget.used_bytes
+        if now >= self._reserved_until:  # no writer is waiting for space any more
             budget.want(0, 0)
 
         max_file_bytes = budget.kept_room() - budget.ledger_bytes
         is_urgent = budget.is_short or self.store.is_sealed
-        fits_without_dead_values = self._remove_ended(max_file_bytes)
+        fits_without_dead_values = self._remove_dead_values(max_file_bytes)
         if fits_without_dead_values or not self._table.values:
-            self._waiting.pop(None, None)
+            self._requests_for_room.pop(None, None)
             return
-        if not (is_urgent or self._may_evict_live_values(None, now)):
-            return
+        if not is_urgent:
+            is_collection_over = self._poll_garbage_collection(None, now)
+            if not is_collection_over:
+                return
 
         # Copies held for absent nodes go before this node's own values.
         self.extras.evict_to_make_room()
@@ -222,7 +238,7 @@ class Room:
             self._is_loan_ending = False
             self._budget.lend(0)
 
-    def _remove_ended(self, max_bytes: int) -> bool:
+    def _remove_dead_values(self, max_bytes: int) -> bool:
         """Remove dead large values, even if being read, until the rest fit in ``max_bytes``.
 
         The result says whether they fit now.
@@ -232,22 +248,23 @@ class Room:
                 self._table.remove_value(value)
         return self._budget.file_bytes <= max_bytes
 
-    def _may_evict_live_values(self, part: Part | None, now: float) -> bool:
-        """Return whether live values may now be evicted, as garbage collection was tried first.
+    def _poll_garbage_collection(self, part: Part | None, now: float) -> bool:
+        """Start or continue a wait for the garbage collector, and return whether it is over.
 
-        The first call starts a collection. The result is True once that finds no more garbage, or
-        takes too long. ``part`` is the one that needs space; None if the disk is simply too full.
+        Live values may be evicted only after that wait, which ends when the collector finds no more
+        garbage or takes too long. ``part`` is the one that needs space; None if the disk is simply
+        too full.
         """
-        first_asked_at, last_asked_at = self._waiting.pop(part, (now, now))
+        first_asked_at, last_asked_at = self._requests_for_room.pop(part, (now, now))
         if now >= last_asked_at + POLL_S:  # the earlier request was abandoned, so start again
             first_asked_at = now
-        self._waiting[part] = first_asked_at, now
-        if len(self._waiting) > MAX_WAITING:
-            self._waiting.popitem(last=False)
+        self._requests_for_room[part] = first_asked_at, now
+        if len(self._requests_for_room) > MAX_WAITING:
+            self._requests_for_room.popitem(last=False)
 
         # The collector cannot tell that a value is dead until its manifest is loaded from the disk.
         if self.store.is_loading and now < first_asked_at + MAX_LOADING_WAIT_S:
-            self._loading_at = now
+            self._last_loading_wait_at = now
             return False
 
         waiting_since = first_asked_at
@@ -258,13 +275,13 @@ class Room:
 
         # Time spent waiting for the ledger to load does not count, up to MAX_LOADING_WAIT_S.
         waiting_since = min(
-            max(waiting_since, self._loading_at), waiting_since + MAX_LOADING_WAIT_S
+            max(waiting_since, self._last_loading_wait_at), waiting_since + MAX_LOADING_WAIT_S
         )
         is_garbage_gone = self.collector.collect_until_clean(waiting_since, now)
         return is_garbage_gone or now >= waiting_since + MAX_COLLECTION_WAIT_S
 
     def _evict_for(
-        self, value: LargeValue, needed_bytes: int, max_bytes: int, evicts: int, now: float
+        self, value: LargeValue, needed_bytes: int, max_bytes: int, eviction_limit: int, now: float
     ) -> PartState | None:
         """Evict live large values to make room for a new part of ``value``.
 
@@ -275,14 +292,14 @@ class Room:
             value: The large value that is being written.
             needed_bytes: The bytes that the new file takes.
             max_bytes: The size to which the existing files must shrink.
-            evicts: Which values may be evicted, as an `Evicts`.
+            eviction_limit: Which values may be evicted, as an `Evicts`.
             now: The monotonic time.
 
         Returns:
             The reason why the file is refused, or None if it is not.
         """
         excess_bytes = self._budget.file_bytes - max_bytes
-        if not self._budget.admits(needed_bytes, value.band, evicts):
+        if not self._budget.admits(needed_bytes, value.band, eviction_limit):
             return PartState.NO_ROOM
 
         victims, row_rank = self._choose_victims(value, needed_bytes, max_bytes, now)
@@ -291,12 +308,12 @@ class Room:
             return PartState.NO_ROOM
         victims = self._take_ranked_below(row_rank, victims)
 
-        may_evict_only_cheaper = evicts in (Evicts.CHEAP, Evicts.LESSER)
-        if may_evict_only_cheaper and not _are_cheap_enough(victims, value, evicts):
+        may_evict_only_cheaper = eviction_limit in (Evicts.CHEAP, Evicts.LESSER)
+        if may_evict_only_cheaper and not _are_cheap_enough(victims, value, eviction_limit):
             return PartState.NO_ROOM
 
         ranking = self._budget.ranking
-        if evicts == Evicts.IF_WORTH_IT:
+        if eviction_limit == Evicts.IF_WORTH_IT:
             highest_priority = self._highest_evicted_priority(victims, row_rank, excess_bytes, now)
             if not self._is_worth_it(value, needed_bytes, highest_priority):
                 ranking.age(value.priority)  # as if it had been stored, and evicted
@@ -308,16 +325,16 @@ class Room:
         return None
 
     def _highest_evicted_priority(
-        self, victims: list[LargeValue], row: Rank, excess: int, now: float
+        self, victims: list[LargeValue], row_rank: Rank, excess_bytes: int, now: float
     ) -> float:
-        """Return the highest eviction priority among the values evicted to free ``excess`` bytes.
+        """Return the highest eviction priority of anything that would go to free these bytes.
 
         If the large values in ``victims`` free too little, the next small persistent entry, whose
-        rank is ``row``, counts too.
+        rank is ``row_rank``, counts too.
         """
         priorities = [victim.priority for victim in victims if not victim.is_being_written(now)]
-        if _size_of(victims) < excess:
-            priorities.append(row.priority)
+        if _size_of(victims) < excess_bytes:
+            priorities.append(row_rank.priority)
         return max(priorities, default=self._budget.ranking.clock)
 
     def _is_worth_it(self, value: LargeValue, needed_bytes: int, highest_priority: float) -> bool:
@@ -377,6 +394,7 @@ class Room:
         """Evict these values, and tell the other members, which may drop their parts too."""
         ranking = self._budget.ranking
         highest_priority = max([victim.priority for victim in victims], default=0.0)
+        # Each eviction raises the baseline priority, so that values which are never read age.
         ranking.age(min(highest_priority, ranking.newest))
 
         for victim in victims:
@@ -392,13 +410,13 @@ class Room:
 
         if self.view.map.copies == 1:  # without replicas, the values' other parts are useless now
             self._drop_everywhere(own_ids)
-        elif is_new(self.view, self.view.node):  # nobody should follow a node that is joining
+        elif is_new(self.view, self.view.node):  # others must not repeat a joining node's evictions
             self._announce_drop(own_ids, NOT_TO_FOLLOW, is_final=False)
         else:
             self._announce_drop(own_ids, self._budget.standing, is_final=False)
 
     def _is_extra(self, value: LargeValue) -> bool:
-        return all(self.extras.includes(held.part) for held in value.parts)
+        return all(self.extras.includes(held_part.part) for held_part in value.parts)
 
     def _evict(self, victims: list[LargeValue]) -> None:
         self._table.counts["large_values_evicted"] += len(victims)
@@ -445,16 +463,17 @@ class Room:
         return False
 
     def _make_room_in_quota(
-        self, account: Account, value: LargeValue, part: Part, evicts: int, now: float
+        self, account: Account, value: LargeValue, part: Part, eviction_limit: int, now: float
     ) -> PartState | None:
         """Evict a namespace's large values until a new part fits its quota on this node.
 
-        The result is None on success, BUSY if the writer should ask again, or OVER_QUOTA.
+        ``eviction_limit`` is an `Evicts`, which says how much the part may evict. The result is
+        None on success, BUSY if the writer should ask again, or OVER_QUOTA.
         """
         needed_bytes = disk_bytes_of(part)
         max_bytes = account.max_part_bytes(value.size_bytes + needed_bytes) - needed_bytes
         may_exceed_quota = self._table.bytes_by_namespace[account.name] > max_bytes
-        live_values = self._collect_live_values(account) if may_exceed_quota else []
+        live_values = self._purge_and_list_live_values(account) if may_exceed_quota else []
 
         # Parts written since the quota was last resized always count. Otherwise a writer could fill
         # this node with parts of slots that it does not hold.
@@ -463,9 +482,10 @@ class Room:
         if excess_bytes <= 0:
             return None
 
-        if not self._may_evict_live_values(part, now):
+        is_collection_over = self._poll_garbage_collection(part, now)
+        if not is_collection_over:
             return PartState.BUSY
-        if evicts <= Evicts.LESSER:  # a redundant copy must not evict for the quota
+        if eviction_limit <= Evicts.LESSER:  # a redundant copy must not evict for the quota
             return PartState.OVER_QUOTA
 
         evictable_bytes = {
@@ -481,12 +501,12 @@ class Room:
         return None
 
     def _bytes_charged_to_quota(
-        self, values: list[LargeValue], moving_until: float
+        self, values: list[LargeValue], exempt_until: float
     ) -> dict[LargeValue, int]:
         """Return the bytes of each large value that count against its namespace's quota, if any.
 
         During a rebalance, parts in slots that this node no longer holds do not count if they were
-        written by the time ``moving_until``. Their share of the quota has moved with the slots, and
+        written by the time ``exempt_until``. Their share of the quota has moved with the slots, and
         a rebalance must not cause evictions.
         """
         if not (values and self.may_have_parts_to_send()):
@@ -497,7 +517,9 @@ class Room:
         )  # EPOCH_NOT_KEPT for the slots that this node does not hold
         charged_bytes = {}
         for value in values:
-            old_parts = [held.part for held in value.parts if held.written_at <= moving_until]
+            old_parts = [
+                held_part.part for held_part in value.parts if held_part.written_at <= exempt_until
+            ]
             leaving_parts = [
                 part for part in old_parts if min_epochs[slot_of_part(part)] == EPOCH_NOT_KEPT
             ]
@@ -507,12 +529,15 @@ class Room:
         return charged_bytes
 
     def trim_to_quota(self, account: Account, now: float) -> float:
-        """Evict a namespace's large values down to its quota. Return the bytes still charged."""
+        """Evict a namespace's large values down to its quota. Return the bytes still charged.
+
+        While it waits for the garbage collector, the result already leaves out the excess.
+        """
         # Values that are being written are evicted last.
         values = sorted(
-            self._collect_live_values(account), key=lambda value: value.is_being_written(now)
+            self._purge_and_list_live_values(account), key=lambda value: value.is_being_written(now)
         )
-        charged_bytes = self._bytes_charged_to_quota(values, moving_until=inf)
+        charged_bytes = self._bytes_charged_to_quota(values, exempt_until=inf)
         total_bytes = sum(charged_bytes.values())
 
         # The limit on this node depends on the size of the largest value that fits at all.
@@ -529,13 +554,13 @@ class Room:
                 account.note_over(over_since)
                 return total_bytes - excess_bytes
 
-        account.note_over(inf)
+        account.note_over(inf)  # the namespace is about to be within its quota
         freed_bytes = self._evict_from_namespace(
             account, charged_bytes, excess_bytes, new_priority=inf
         )
         return total_bytes - freed_bytes
 
-    def _collect_live_values(self, account: Account) -> list[LargeValue]:
+    def _purge_and_list_live_values(self, account: Account) -> list[LargeValue]:
         """Return a namespace's live large values in eviction order, and remove its dead ones."""
         table = self._table
         for value in [ended for ended in table.ended if ended.namespace == account.name]:
@@ -546,7 +571,7 @@ class Room:
     def _evict_from_namespace(
         self,
         account: Account,
-        sizes: dict[LargeValue, int],
+        charged_bytes: dict[LargeValue, int],
         excess_bytes: float,
         new_priority: float,
     ) -> int:
@@ -554,33 +579,38 @@ class Room:
 
         Args:
             account: The namespace's quota account.
-            sizes: The values in eviction order, each with the bytes that it is charged.
+            charged_bytes: The values in eviction order, each with the bytes that it is charged.
             excess_bytes: The least to free.
             new_priority: The eviction priority of the value that needs the room.
         """
         if excess_bytes <= 0:
             return 0
 
-        min_victims = len(sizes) // EVICTION_BATCH_DIVISOR  # ranking is slow, so evict in batches
+        min_victims = (
+            len(charged_bytes) // EVICTION_BATCH_DIVISOR
+        )  # ranking is slow, so evict in batches
         victims: list[LargeValue] = []
         freed_bytes = 0
-        for value, size_bytes in sizes.items():
+        for value, size_bytes in charged_bytes.items():
             if freed_bytes >= excess_bytes and len(victims) >= min_victims:
                 break
             victims.append(value)
             freed_bytes += size_bytes
 
         if victims:
-            self._table.lower_priorities(sizes, min(new_priority, victims[-1].priority))
+            # Age the namespace's other values, so that they do not outrank new ones for ever.
+            evicted_priority = min(new_priority, victims[-1].priority)
+            self._table.lower_priorities(charged_bytes, evicted_priority)
+
             account.note_evicted(len(victims))
             self._evict(victims)
             self._drop_everywhere([victim.id for victim in victims])
         return freed_bytes
 
 
-def _are_cheap_enough(victims: list[LargeValue], value: LargeValue, evicts: int) -> bool:
+def _are_cheap_enough(victims: list[LargeValue], value: LargeValue, eviction_limit: int) -> bool:
     """Return whether all victims are worth little enough for ``value`` to evict them."""
-    return all(victim.band <= highest_evicted(value.band, evicts) for victim in victims)
+    return all(victim.band <= highest_evicted(value.band, eviction_limit) for victim in victims)
 
 
 def _size_of(values: list[LargeValue]) -> int:

@@ -1,5 +1,8 @@
 """Serves requests to find, read, write and drop parts, the files of large values.
 
+A part's bytes travel either inside requests and answers (a *relay*), or over a direct TCP
+connection to the disk process (a *channel*). A *ticket* authorizes one transfer over a channel.
+
 The shard decides on each request, and the cold process moves the bytes.
 
     MovePart --a write of a new part--> room is made; the first bytes will create its file --.
@@ -86,12 +89,12 @@ class _Ticket(NamedTuple):
     """An authorized transfer of a part, for which the requester has yet to connect."""
 
     expires: float
-    held: HeldPart
-    order: ColdMovePart
+    held_part: HeldPart
+    command: ColdMovePart
     sender: Sender
 
 
-class _MoveRequest(NamedTuple):
+class _TransferRequest(NamedTuple):
     """A validated request to read or write a range of a part."""
 
     args: MovePart
@@ -167,10 +170,10 @@ class PartService(Job):
         )
 
         # Transfers over direct connections (channels), each of which needs a ticket.
-        self._offer = ChannelOffer()
+        self._channel_settings = ChannelOffer()
         self._issued_count = 0
-        self._tickets: dict[bytes, _Ticket] = {}  # not used yet; the oldest first
-        self._begun_tickets: dict[MovePart, bytes] = {}  # in use on an open channel, by request
+        self._unused_tickets: dict[bytes, _Ticket] = {}  # by number; the oldest first
+        self._tickets_in_use: dict[MovePart, bytes] = {}  # on an open channel, by request
 
     @property
     def hits(self) -> int:
@@ -182,8 +185,8 @@ class PartService(Job):
 
         Their requesters' credentials may have been revoked.
         """
-        self._offer = offer
-        self._tickets = {}
+        self._channel_settings = offer
+        self._unused_tickets = {}
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
         """End the transfers and uploads that the current credentials no longer allow."""
@@ -200,8 +203,8 @@ class PartService(Job):
         value readable by storing its manifest.
         """
         self._table.note_finished(value)
-        for held in [arriving for arriving in value.parts if not arriving.is_stored]:
-            self._table.remove(held)
+        for held_part in [arriving for arriving in value.parts if not arriving.is_stored]:
+            self._table.remove(held_part)
 
     def counters(self) -> Counters:
         return (
@@ -263,16 +266,18 @@ class PartService(Job):
                     return self._handle_find(args, parts, origin, now)
                 case MovePart():
                     part = self._validate(args, body)
-                    return self._handle_move(_MoveRequest(args, part, body, sender, origin), now)
+                    return self._handle_transfer_request(
+                        _TransferRequest(args, part, body, sender, origin), now
+                    )
         except SerializationError as error:
             return Status.BAD_REQUEST, Refusal(str(error)), b""
 
         # The remaining kind of request is DropValues.
         for value_id in args.ids:
-            self._note_evicted(value_id, args)
+            self._handle_peer_eviction(value_id, args)
         return ACK
 
-    def _note_evicted(self, value_id: bytes, drop: DropValues) -> None:
+    def _handle_peer_eviction(self, value_id: bytes, drop: DropValues) -> None:
         """Handle another member's eviction: drop the value here too, or recheck its copies."""
         value = self._table.values.get(value_id)
         if value is None:
@@ -306,7 +311,7 @@ class PartService(Job):
             if value is not None and value.key == part.key:
                 table.note_hits(value, hits)
 
-        if args.ends_lease:
+        if args.ends_lease:  # the requester has finished its upload
             for part in parts:
                 if part in table.held:
                     table.end_lease(table.values[part.id])
@@ -335,8 +340,8 @@ class PartService(Job):
         value = self._table.values[part.id]
         compute_time_s = value.cost * value.size_bytes
         patience_s = until_of(origin, now) - now
-        silent_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
-        return state if silent_state is None else silent_state
+        unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
+        return state if unresponsive_state is None else unresponsive_state
 
     def _note_hit(self, value_id: bytes, now: float) -> None:
         """Count a read of a large value, and have the new count sent to its other holders."""
@@ -371,19 +376,20 @@ class PartService(Job):
             raise SerializationError("the part contradicts another of the same value")
         return part
 
-    def _handle_move(self, request: _MoveRequest, now: float) -> Answer | None:
+    def _handle_transfer_request(self, request: _TransferRequest, now: float) -> Answer | None:
         """Serve a request to read or write a part. Return None if the answer is sent later."""
         args = request.args
 
-        # A client repeats a request if this node pauses, and uses whichever answer it reads first.
-        # Told BUSY, it would wait for its own first transfer, which in turn waits for the client.
-        if args.channel and args in self._begun_tickets:
-            return _ticket_answer(self._begun_tickets[args])
+        # If this is a retry of a transfer that has already begun, repeat the first answer. A
+        # refusal would deadlock: the client would wait for that transfer, which waits for it.
+        if args.channel and args in self._tickets_in_use:
+            return _ticket_answer(self._tickets_in_use[args])
 
-        if not args.is_copy:
+        is_from_client = not args.is_copy  # as opposed to a member that replicates the part
+        if is_from_client:
             self._background.note_request(now, work_of(args.end - args.start))
 
-        held = self._table.held.get(request.part)
+        held_part = self._table.held.get(request.part)  # None if this node does not have the part
         if args.is_write:
             state = self._state_for_writer(args, request.part, request.origin, now)
             can_transfer = state in (PartState.ABSENT, PartState.ARRIVING)
@@ -391,22 +397,30 @@ class PartService(Job):
             state = self._state_for_reader(request.part, request.origin, now)
             can_transfer = state == PartState.STORED
         if not can_transfer:
-            return _move_answer(state, held)
+            return _state_answer(state, held_part)
 
         if not self._may_start_transfer(request.sender, now):
-            self._table.counts["transfers_deferred"] += 1
-            return _move_answer(
-                PartState.QUEUED if self._files.is_disk_busy(now) else PartState.BUSY
-            )
-
-        if held is None:
+            return self._defer_transfer(now)
+        if held_part is None:
             return self._reserve_and_transfer(request, now)
-        return self._transfer(request, held, now)
+        return self._transfer(request, held_part, now)
+
+    def _defer_transfer(self, now: float) -> Answer:
+        """Tell a requester to ask again, because too many transfers are running.
+
+        The answer is QUEUED if the disk itself has a backlog of work, and BUSY otherwise.
+        """
+        self._table.counts["transfers_deferred"] += 1
+        return _state_answer(PartState.QUEUED if self._files.is_disk_busy(now) else PartState.BUSY)
 
     def _state_for_writer(
         self, args: MovePart, part: Part, origin: Origin, now: float
     ) -> PartState:
-        """Return a part's state for a writer. It may write only if that is ABSENT or ARRIVING."""
+        """Return the state of a part as it is reported to somebody who wants to write it.
+
+        The write may go ahead only if that is ABSENT or ARRIVING. NO_DISK sends the writer to
+        another member, and BUSY makes it ask again.
+        """
         state = self._files.state_of(part)
         is_absent = state is PartState.ABSENT
         if state is PartState.OUT or (is_absent and not self._files.takes_parts):
@@ -416,24 +430,24 @@ class PartService(Job):
 
         compute_time_s = args.cost * args.value_bytes
         patience_s = until_of(origin, now) - now
-        silent_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
-        if silent_state is not None and state in (PartState.ABSENT, PartState.ARRIVING):
-            should_wait = silent_state is PartState.BUSY and args.is_patient
+        unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
+        if unresponsive_state is not None and state in (PartState.ABSENT, PartState.ARRIVING):
+            should_wait = unresponsive_state is PartState.BUSY and args.is_patient
             return PartState.BUSY if should_wait else PartState.NO_DISK
 
-        held = self._table.held.get(part)
-        if held is None or state is not PartState.ARRIVING:
+        held_part = self._table.held.get(part)
+        if held_part is None or state is not PartState.ARRIVING:
             return state
 
         # Two writers of one part do each other no harm, but a replica need not race the first.
         is_redundant_copy = args.evicts <= Evicts.LESSER
-        is_first_request = args.via == Via.CHANNEL or args.end == 0
+        is_first_request = args.via == Via.CHANNEL or args.end == 0  # relays begin with no bytes
         would_race = (
-            is_redundant_copy and is_first_request and held.is_active(now, WRITER_HEAD_START_S)
+            is_redundant_copy and is_first_request and held_part.is_active(now, WRITER_HEAD_START_S)
         )
-        return PartState.BUSY if would_race or held.is_being_created else state
+        return PartState.BUSY if would_race or held_part.is_being_created else state
 
-    def _reserve_and_transfer(self, request: _MoveRequest, now: float) -> Answer | None:
+    def _reserve_and_transfer(self, request: _TransferRequest, now: float) -> Answer | None:
         """Make room for a new part, and begin to write it. None means a later answer."""
         args = request.args
         part = request.part
@@ -445,7 +459,7 @@ class PartService(Job):
         is_extra_copy = self.extras.includes(part) and not is_last_copy
         refusal = self._check_admission(request, value, is_extra_copy=is_extra_copy)
         if refusal is not None:
-            return _move_answer(refusal)
+            return _state_answer(refusal)
 
         evictions_before = self._table.counts["large_values_evicted"]
         if args.is_copy and self._rule.is_repair(args.evicts):
@@ -453,20 +467,22 @@ class PartService(Job):
         state = self.room.make_room(value, part, args.evicts, now)
         evicted_count = self._table.counts["large_values_evicted"] - evictions_before
         if state is not PartState.READY:
-            return _with_costs(_move_answer(state), evicted_count)
+            return _add_evictions_and_pause(_state_answer(state), evicted_count)
 
-        held = self._table.reserve(value, part, now)
+        held_part = self._table.reserve(value, part, now)
         if is_extra_copy:
-            self._table.extra[held] = None
-        rest_ms = self._throttle.spend_for_peer(work_of_part(part), now) if args.is_copy else 0
+            self._table.extra[held_part] = None
 
-        answer = self._transfer(request, held, now)
+        # Replication is background work, so its sender may be asked to pause.
+        pause_ms = self._throttle.spend_for_peer(work_of_part(part), now) if args.is_copy else 0
+
+        answer = self._transfer(request, held_part, now)
         if answer is None:
             return None
-        return _with_costs(answer, evicted_count, rest_ms)
+        return _add_evictions_and_pause(answer, evicted_count, pause_ms)
 
     def _check_admission(
-        self, request: _MoveRequest, value: LargeValue, *, is_extra_copy: bool
+        self, request: _TransferRequest, value: LargeValue, *, is_extra_copy: bool
     ) -> PartState | None:
         """Return why a new part is refused without any eviction, or None if it is not."""
         if self.room.refuse_if_over_quota(value, request.args.value_bytes):
@@ -480,19 +496,21 @@ class PartService(Job):
             return PartState.NO_ROOM
         return None
 
-    def _transfer(self, request: _MoveRequest, held: HeldPart, now: float) -> Answer | None:
+    def _transfer(
+        self, request: _TransferRequest, held_part: HeldPart, now: float
+    ) -> Answer | None:
         """Start to read or write the requested bytes. Return None if the answer is sent later."""
         args = request.args
-        value = self._table.values[held.part.id]
+        value = self._table.values[held_part.part.id]
         if args.is_write:
-            held.note_writer(now)
+            held_part.note_writer(now)
             value.note_writer(request.sender.application)
         else:
             value.note_use(now)
 
         # For an empty range, or one beyond the file's end, only say where to continue.
-        if args.start == args.end or args.start > held.written:
-            return _progress_answer(args, held)
+        if args.start == args.end or args.start > held_part.written:
+            return _progress_answer(args, held_part)
 
         command = ColdMovePart(
             request_id=0,
@@ -504,16 +522,16 @@ class PartService(Job):
         )
         if args.via == Via.CHANNEL:
             command = replace(command, channel=args.channel, is_patient=args.is_patient)
-            return _ticket_answer(self._issue_ticket(args, held, command, request.sender, now))
+            return _ticket_answer(self._issue_ticket(args, held_part, command, request.sender, now))
 
         def on_done(outcome: ColdPartDone | None, now: float) -> None:
             if outcome:
-                self._answer_late(request.origin, _progress_answer(args, held, outcome.data))
+                self._answer_late(request.origin, _progress_answer(args, held_part, outcome.data))
             else:
-                self._answer_late(request.origin, _move_answer(PartState.FAILED))
+                self._answer_late(request.origin, _state_answer(PartState.FAILED))
 
-        has_begun = self._files.start_transfer(held, command, on_done, now, request.sender)
-        return None if has_begun else _move_answer(PartState.FAILED)
+        has_begun = self._files.start_transfer(held_part, command, on_done, now, request.sender)
+        return None if has_begun else _state_answer(PartState.FAILED)
 
     def _answer_late(self, origin: Origin, answer: Answer) -> None:
         """Send the answer to a request that has waited for the disk, without awaiting replicas.
@@ -529,62 +547,71 @@ class PartService(Job):
 
         A transfer that is authorized but not yet connected counts until its ticket expires.
         """
-        expired_numbers = [
-            number for number, ticket in self._tickets.items() if ticket.expires <= now
-        ]
-        for number in expired_numbers:
-            del self._tickets[number]
+        self._drop_expired_tickets(now)
 
         transfers_by_application = Counter(
-            [ticket.sender.application for ticket in self._tickets.values()]
+            [ticket.sender.application for ticket in self._unused_tickets.values()]
         )
         transfers_by_application.update(
             [transfer.sender.application for transfer in self._files.running_transfers.values()]
         )
+
+        # The limit depends on the node's memory, and applications get fair shares of it.
         max_transfers = self._store.memory.transfers(MAX_TRANSFERS)
         return may_take(transfers_by_application, sender.application, max_transfers)
 
+    def _drop_expired_tickets(self, now: float) -> None:
+        """Forget the authorized transfers whose requesters have not connected in time."""
+        expired_numbers = [
+            number for number, ticket in self._unused_tickets.items() if ticket.expires <= now
+        ]
+        for number in expired_numbers:
+            del self._unused_tickets[number]
+
     def _issue_ticket(
-        self, args: MovePart, held: HeldPart, order: ColdMovePart, sender: Sender, now: float
+        self, args: MovePart, held_part: HeldPart, command: ColdMovePart, sender: Sender, now: float
     ) -> bytes:
         """Authorize a transfer over a direct connection, and return the ticket for the requester.
 
         The result is empty if this node offers no direct connections.
         """
-        offer = self._offer
+        settings = self._channel_settings
         self._issued_count += 1
-        if not offer.port:
+        if not settings.port:
             return b""
 
-        random_bytes = hmac.digest(offer.secret, b"%d" % self._issued_count, "sha256")
+        # Each ticket gets its own unguessable number and secret.
+        random_bytes = hmac.digest(settings.secret, b"%d" % self._issued_count, "sha256")
         number = random_bytes[:NUMBER_BYTES]
         secret = random_bytes[NUMBER_BYTES:]
-        packed_ticket = ChannelTicket(offer.port, number, secret, offer.fingerprint).pack()
-        order = replace(order, ticket=packed_ticket, identity=offer.identity)
+        packed_ticket = ChannelTicket(settings.port, number, secret, settings.fingerprint).pack()
+        command = replace(command, ticket=packed_ticket, identity=settings.identity)
 
-        if not order.channel:  # the transfer begins when the requester connects
-            self._tickets[number] = _Ticket(now + TICKET_LIFETIME_S, held, order, sender)
+        if not command.channel:  # the transfer begins when the requester connects
+            self._unused_tickets[number] = _Ticket(
+                now + TICKET_LIFETIME_S, held_part, command, sender
+            )
             return packed_ticket
 
         # The requester has a connection open already, so the transfer begins at once.
         def forget_ticket(outcome: ColdPartDone | None, now: float) -> None:
-            self._begun_tickets.pop(args, None)
+            self._tickets_in_use.pop(args, None)
 
-        self._begun_tickets[args] = packed_ticket
-        has_begun = self._files.start_transfer(held, order, forget_ticket, now, sender)
+        self._tickets_in_use[args] = packed_ticket
+        has_begun = self._files.start_transfer(held_part, command, forget_ticket, now, sender)
         if not has_begun:
-            self._begun_tickets.pop(args, None)
+            self._tickets_in_use.pop(args, None)
         return packed_ticket
 
     def connected(self, number: bytes, descriptor: int, now: float) -> None:
         """Begin the transfer on a new connection, if it has presented a valid ticket's number."""
-        ticket = self._tickets.pop(number, None)
+        ticket = self._unused_tickets.pop(number, None)
         if ticket is None or now >= ticket.expires:
             return
 
-        order = replace(ticket.order, descriptor=descriptor)
+        command = replace(ticket.command, descriptor=descriptor)
         self._files.start_transfer(
-            ticket.held, order, lambda outcome, now: None, now, ticket.sender
+            ticket.held_part, command, lambda outcome, now: None, now, ticket.sender
         )
 
 
@@ -593,20 +620,20 @@ def _ticket_answer(ticket: bytes) -> Answer:
     return Status.OK, PartMoved(PartState.READY, written=0, ticket=ticket), b""
 
 
-def _progress_answer(args: MovePart, held: HeldPart, data: bytes | memoryview = b"") -> Answer:
+def _progress_answer(args: MovePart, held_part: HeldPart, data: bytes | memoryview = b"") -> Answer:
     """Build the answer to a successful read or write, with the ``data`` that was read."""
-    is_write_complete = args.is_write and held.is_stored
+    is_write_complete = args.is_write and held_part.is_stored
     state = PartState.STORED if is_write_complete else PartState.READY
-    return _move_answer(state, held, bytes(data))
+    return _state_answer(state, held_part, bytes(data))
 
 
-def _with_costs(answer: Answer, evicted: int, rest_ms: int = 0) -> Answer:
+def _add_evictions_and_pause(answer: Answer, evicted: int, rest_ms: int = 0) -> Answer:
     """Add to an answer how many values were evicted, and how long the sender should pause."""
     status, fields, body = answer
     assert isinstance(fields, PartMoved)
     return status, replace(fields, evicted=evicted, rest_ms=rest_ms), body
 
 
-def _move_answer(state: PartState, held: HeldPart | None = None, data: bytes = b"") -> Answer:
+def _state_answer(state: PartState, held_part: HeldPart | None = None, data: bytes = b"") -> Answer:
     """Build the answer to a `MovePart`, which says how many bytes of the part are written."""
-    return Status.OK, PartMoved(state, held.written if held else 0), data
+    return Status.OK, PartMoved(state, held_part.written if held_part else 0), data
