@@ -160,7 +160,7 @@ class Nodes:
     def lose(self, part: Part, *nodes: str) -> None:
         """Remove a part from the tables of these nodes, or of all nodes if none is named."""
         for table in map(self.table, nodes or self.having(part)):
-            table.remove(table.held[part])
+            table.remove(table.held_parts[part])
 
 
 Make = Callable[..., Nodes]

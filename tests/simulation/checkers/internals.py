@@ -41,7 +41,7 @@ def counters(node: SimNode) -> dict[str, int]:
 
 def parts(node: SimNode) -> Collection[Part]:
     """Return the parts that the node believes it has or is receiving."""
-    held: Collection[Part] = _engine(node).store.parts.held
+    held: Collection[Part] = _engine(node).store.parts.held_parts
     return held
 
 
@@ -117,7 +117,7 @@ def ledger_work(node: SimNode) -> list[str]:
     )
     on_disk = {put.id for put in ledger.rows()} if ledger else set()
     work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
-    stored = {part.name for part, held in store.parts.held.items() if held.is_stored}
+    stored = {part.name for part, held in store.parts.held_parts.items() if held.is_stored}
     work["other files"] = stored.symmetric_difference(ledger.synced_files() if ledger else ())
     work["void"] = dict(engine.ledger_writer.counters())["ledger_void"]
     return [f"{name}: {what}" for name, what in work.items() if what]

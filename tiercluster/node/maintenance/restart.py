@@ -1478,7 +1478,7 @@ class Startup(Job):
         ledger = self._found_ledger
         part_records = ledger.parts if ledger is not None else None
         parts = SavedParts(part_records)
-        if not parts.held:
+        if not parts.held_parts:
             self.wipe(now)
             return
 

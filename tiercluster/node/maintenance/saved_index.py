@@ -408,7 +408,7 @@ def restore(
 
     log = index.log
     has_saved_blocks = log is not None and any(slot in slots for slot in log.leaves)
-    has_anything_saved = has_ledger or has_saved_blocks or bool(index.parts.held)
+    has_anything_saved = has_ledger or has_saved_blocks or bool(index.parts.held_parts)
     has_new_blocks = store.packed.numbers.last > 0
     if not has_anything_saved or has_new_blocks:
         return False

@@ -112,7 +112,7 @@ class Batch(NamedTuple):
         return Batch((slot,), (key,), (version,), (flags,), (expires,), (value,))
 
     def split(self, max_entries: int) -> Sequence[Batch]:
-        """Split this batch into batches of at max_entries ``max_entries`` entries, in order."""
+        """Split this batch into batches of at most ``max_entries`` entries, in order."""
         if len(self.keys) <= max_entries:
             return (self,)
         starts = range(0, len(self.keys), max_entries)

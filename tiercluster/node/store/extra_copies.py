@@ -99,13 +99,13 @@ class ExtraCopies:
         victims = []
         freed_bytes = 0
 
-        for _ in range(min(len(table.extra), COPIES_PER_TURN)):
+        for _ in range(min(len(table.extra_copies), COPIES_PER_TURN)):
             if freed_bytes >= bytes_to_free(_LOWEST_BAND):
                 break
 
             # Rotate the queue, so that the next call continues with other parts.
-            held_part = next(iter(table.extra))
-            table.extra.move_to_end(held_part)
+            held_part = next(iter(table.extra_copies))
+            table.extra_copies.move_to_end(held_part)
 
             is_replicated = held_part.is_stored and not held_part.lacks_copies
             is_space_needed = freed_bytes < bytes_to_free(table.values[held_part.part.id].band)

@@ -98,7 +98,7 @@ class Reclaimer(Job):
 
         # Delete the files of dead large values.
         yield from self.parts.collector.check_all()
-        dead_values = set(store.parts.ended)
+        dead_values = set(store.parts.dead_values)
         yield from wait_until(lambda: self.parts.are_removed(dead_values))
 
         # Shrink the log of ordinary entries.

@@ -118,13 +118,13 @@ class LightScrub(_Scrub):
     def tick(self, now: float) -> None:
         if not self._task.is_idle:
             self._task.tick(now)
-        elif self._files.needs_check or (self._parts.held and now >= self._next_command_at):
+        elif self._files.needs_check or (self._parts.held_parts and now >= self._next_command_at):
             self._task.start(self._run_lap(), now)
 
     def _run_lap(self) -> Steps[None]:
         """Check once that the file of every part exists, a page of parts at a time."""
         self._is_lap_hurried = self._files.take_needs_check()
-        parts = list(self._parts.held.values())
+        parts = list(self._parts.held_parts.values())
         page_count = ceil(len(parts) / PAGE_PARTS)
 
         for page_number in range(page_count):
@@ -243,7 +243,7 @@ class DeepScrub(_Scrub):
 
     def _parts_by_slot(self) -> Steps[dict[int, list[HeldPart]]]:
         """Group all parts by slot, letting other work run between pages."""
-        parts = [*self._parts.held.values()]
+        parts = [*self._parts.held_parts.values()]
         by_slot = defaultdict[int, list[HeldPart]](list)
         for start in range(0, len(parts), PAGE_PARTS):
             if start > 0:

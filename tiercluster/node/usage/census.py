@@ -449,7 +449,11 @@ class _Count:
         store = self._store
         stored_parts = [record.part for record in value.parts if record.is_stored]
 
-        if stored_parts and value not in store.parts.ended and not store.is_out_of_service(COLD):
+        if (
+            stored_parts
+            and value not in store.parts.dead_values
+            and not store.is_out_of_service(COLD)
+        ):
             owned_bytes = sum(
                 part.size_bytes for part in stored_parts if store.owned[slot_of_part(part)]
             )

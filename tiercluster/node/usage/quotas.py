@@ -297,7 +297,7 @@ class Quotas(Job):
         return _StoreState(
             entry_count=store.held,
             hot_count=store.count(HOT),
-            part_changes=store.parts.changes,
+            part_changes=store.parts.change_count,
             map_version=self._view.version,
             unchecked_slot_count=len(store.unchecked),
             unloaded_slot_count=len(store.ledger_index.unloaded),

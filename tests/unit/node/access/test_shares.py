@@ -176,7 +176,7 @@ def test_a_writer_that_has_reserved_its_share_evicts_nothing_of_others(disk: Dis
     disk.upload(TEAM, part := part_of(0))
     disk.table.note_finished(disk.table.values[part.id])
     assert disk.fill(GUEST, map(part_of, count(1)))
-    assert part in disk.table.held
+    assert part in disk.table.held_parts
 
 
 def test_an_application_that_is_alone_can_reserve_the_whole_disk(disk: Disk) -> None:
@@ -189,10 +189,10 @@ def test_revocation_ends_unfinished_uploads(disk: Disk, admitted: Admitted) -> N
     disk.upload(GUEST, stored)
     assert disk.reserve(GUEST, reserved) is disk.reserve(TEAM, of_team) is PartState.READY
     disk.shard.parts.keep_only(ROTATION, disk.now)
-    assert len(disk.table.held) == 3
+    assert len(disk.table.held_parts) == 3
     disk.shard.parts.keep_only(admitted, disk.now)
-    assert list(disk.table.held) == [stored, of_team]  # a manifest may name the first by now
-    assert [value.id for value in disk.table.unfinished] == [of_team.id]
+    assert list(disk.table.held_parts) == [stored, of_team]  # a manifest may name the first by now
+    assert [value.id for value in disk.table.unfinished_uploads] == [of_team.id]
 
 
 # --- subscriptions, and other tables --------------------------------------------------------------

@@ -205,7 +205,7 @@ class Tiering(Job):
         After False, the caller must store each entry with `place`.
         """
         store = self.store
-        if store.parts.unfinished:
+        if store.parts.unfinished_uploads:
             store.parts.note_entries(batch.keys, batch.flags, batch.values)
 
         is_hot_healthy = HOT in self._tier_health.writable and not store.hot.faults.is_on

@@ -259,7 +259,7 @@ class Verbs:
             max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
             reply = gathering.answer(now, max_bytes)  # which may leave out more
 
-            if self.store.parts.changes and self.store.is_disk_writable:
+            if self.store.parts.change_count and self.store.is_disk_writable:
                 self._count_evicted_files(gathering, args)
             self.read_counts.note(args.keys, gathering.sizes)
             return reply

@@ -1,6 +1,6 @@
 """Cleans up orphans: metadata entries (rows) that describe values which no longer exist.
 
-There are two kinds of orphans. A *manifest* lists the files of a large value, and a *catalog record* describes
+There are two kinds. A *manifest* lists the files of a large value, and a *catalog record* describes
 one result of a cached function.
 
     a manifest            --its value's first part is gone------------> an orphan

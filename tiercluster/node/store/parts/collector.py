@@ -105,12 +105,12 @@ class Collector:
 
         self._first_tick_at = inf
         self._ticked_at = -inf
-        self._last_change_count = 0  # `PartTable.changes` at the last tick
+        self._last_change_count = 0  # `PartTable.change_count` at the last tick
         self._changed_at = -inf
 
         self._samples = _draw_samples(self.table)
         self._garbage_fraction = 0.0  # of the last sample's bytes
-        self._sample_valid_until_change = 0  # a value of `PartTable.changes`
+        self._sample_valid_until_change = 0  # a value of `PartTable.change_count`
 
     def tick(self, now: float) -> None:
         """Remove dead values that nobody is reading, and start a routine round if one is due."""
@@ -118,12 +118,14 @@ class Collector:
         self._ticked_at = now
         table = self.table
 
-        removable_values = [value for value in table.ended if now >= value.read_at + READER_GRACE_S]
+        removable_values = [
+            value for value in table.dead_values if now >= value.read_at + READER_GRACE_S
+        ]
         for value in removable_values:
             table.remove_value(value)
 
-        if self._last_change_count != table.changes:
-            self._last_change_count = table.changes
+        if self._last_change_count != table.change_count:
+            self._last_change_count = table.change_count
             self._changed_at = now
 
         last_round_at = self._routine_task.now
@@ -165,7 +167,7 @@ class Collector:
     @property
     def _has_clean_sample(self) -> bool:
         """Whether the last sample had little garbage, and few parts have come or gone since."""
-        return self.table.changes < self._sample_valid_until_change
+        return self.table.change_count < self._sample_valid_until_change
 
     def _run_urgent_round(self, began_at: float) -> Steps[None]:
         """Collect garbage because space is needed, and record it if there was none."""
@@ -213,7 +215,7 @@ class Collector:
         which saves urgent rounds from drawing another.
         """
         table = self.table
-        garbage_bytes = sum([value.size_bytes for value in sample if value in table.ended])
+        garbage_bytes = sum([value.size_bytes for value in sample if value in table.dead_values])
         sample_bytes = sum([value.size_bytes for value in sample])
         self._garbage_fraction = garbage_bytes / max(sample_bytes, 1)
 
@@ -221,12 +223,12 @@ class Collector:
         if is_clean:
             unsampled_count = len(table.values) - VALUES_PER_ROUND
             allowed_changes = min(unsampled_count // CLEAN_SAMPLE_DIVISOR, MAX_CLEAN_CHANGES)
-            self._sample_valid_until_change = table.changes + allowed_changes
+            self._sample_valid_until_change = table.change_count + allowed_changes
         else:
             self._sample_valid_until_change = 0
 
     def _newest_uploads(self) -> Iterator[LargeValue]:
-        return islice(reversed(self.table.unfinished), MAX_SUSPECTS)
+        return islice(reversed(self.table.unfinished_uploads), MAX_SUSPECTS)
 
     def _likely_garbage(self) -> Iterator[LargeValue]:
         """Yield the values whose keys this node has seen deleted, or being overwritten."""
@@ -241,7 +243,9 @@ class Collector:
 
     def _mark_garbage_in_batches(self, values: Iterable[LargeValue]) -> Steps[None]:
         """Check each of these values once, in batches, except those known to be garbage."""
-        live_values = [value for value in dict.fromkeys(values) if value not in self.table.ended]
+        live_values = [
+            value for value in dict.fromkeys(values) if value not in self.table.dead_values
+        ]
         for start in range(0, len(live_values), VALUES_PER_ROUND):
             yield from self._mark_garbage(live_values[start : start + VALUES_PER_ROUND])
 
@@ -318,7 +322,7 @@ class Collector:
             if value is None:  # its local parts have gone meanwhile, which `Losses` investigates
                 continue
 
-            is_expected = value.was_evicted or value in self.table.ended
+            is_expected = value.was_evicted or value in self.table.dead_values
             if value.is_valuable and not is_expected:
                 cause = self.missing.parts.get(part, Loss.HOLDERS_GONE)
                 self.missing.lose(cause)
@@ -433,14 +437,14 @@ def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
         stride = ceil(len(table) / VALUES_PER_ROUND) if len(table.values) > VALUES_PER_ROUND else 1
         offset = sample_number % stride
 
-        changes_since_listing = abs(table.changes - change_count_when_listed)
+        changes_since_listing = abs(table.change_count - change_count_when_listed)
         is_list_outdated = changes_since_listing > len(parts) // CLEAN_SAMPLE_DIVISOR
         if offset == 0 or is_list_outdated:
-            parts = list(table.held)
-            change_count_when_listed = table.changes
+            parts = list(table.held_parts)
+            change_count_when_listed = table.change_count
 
         values = dict.fromkeys(table.values.get(part.id) for part in parts[offset::stride])
-        yield [value for value in values if value is not None and value not in table.ended]
+        yield [value for value in values if value is not None and value not in table.dead_values]
 
 
 def _decode_manifest(value: LargeValue, entry: Entry) -> _DecodedManifest | None:

@@ -116,7 +116,7 @@ class PartFiles:
 
     def state_of(self, part: Part) -> PartState:
         """Return what this node tells others about a part, such as that it is stored or absent."""
-        held_part = self._table.held.get(part)
+        held_part = self._table.held_parts.get(part)
         if self.is_starting() and not self._tier.is_barred:
             return PartState.BUSY  # the node has yet to decide whether it keeps its disk's files
 

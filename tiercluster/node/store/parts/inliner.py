@@ -129,7 +129,7 @@ class Inliner(Job):
         while answer.unread:
             index, manifest = answer.unread.popitem()
             part = manifest.part(answer.origin.keys[index], 0)
-            held_part = self.table.held.get(part)
+            held_part = self.table.held_parts.get(part)
             if not (held_part and held_part.is_stored and self.files.is_readable):
                 continue  # the client will download this value itself
 

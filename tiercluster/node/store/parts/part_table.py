@@ -287,7 +287,7 @@ class SavedParts:
         self.clock = 0.0
         self.written = 0
         self.values: dict[bytes, LargeValue] = {}
-        self.held: dict[Part, HeldPart] = {}
+        self.held_parts: dict[Part, HeldPart] = {}
         self.totals = PartTotals()
         for row in rows_in(pages or ()):
             self._add_part(row)
@@ -296,14 +296,14 @@ class SavedParts:
 
         # Build the table's queues and lookups. The dicts with None values are ordered sets.
         values = self.values.values()
-        self.unverified: dict[HeldPart, None] = dict.fromkeys(self.held.values())
+        self.unverified: dict[HeldPart, None] = dict.fromkeys(self.held_parts.values())
         self.unfinished = {value: None for value in values if value.lease_s}
         self.newest = {value.key: value.id for value in values}
         self.newcomers = dict.fromkeys(sorted(values, key=attrgetter("stamp")))
 
     def _find_differences(self, recorded: PartPages) -> list[Part]:
         """Return the parts that are either saved here or recorded in the ledger, but not both."""
-        only_saved = self.held.copy()
+        only_saved = self.held_parts.copy()
         only_recorded = []
         for packed_part, *_ in rows_in(recorded):
             part = read_part(packed_part)
@@ -326,7 +326,7 @@ class SavedParts:
 
         held_part = HeldPart(part, _NEVER, has_file=True, written=part.size_bytes)
         value.parts.insert(value.index_of(part.number), held_part)
-        self.held[part] = held_part
+        self.held_parts[part] = held_part
         self.totals.add(value, disk_bytes_of(part))
 
         # Work out how far the earlier process's eviction counters must at least have got.
@@ -341,12 +341,12 @@ class PartTable:
         values: By id.
         arriving: The parts that are not stored yet.
         unverified: The stored parts whose other copies the replicator has yet to look for.
-        extra: The parts that are or were held in place of an absent node, in the order of eviction.
-        unfinished: The values whose writers may still be at work.
+        extra_copies: The parts that are or were held for an absent node, in the order of eviction.
+        unfinished_uploads: The values whose writers may still be at work.
         with_stored_manifest: The unfinished values whose manifests have passed this node under the
             current ring.
         deleted: The values whose keys were deleted here since the collector last checked them.
-        ended: The deleted, replaced or lost values, whose files stay until their last readers
+        dead_values: The deleted, replaced or lost values, whose files stay until their last readers
             finish or the space is needed.
         files_to_unlink: The names of the files that the cold process has yet to be told to remove.
         unrecorded: The parts whose changes the ledger lacks, each with the number of the commit
@@ -355,18 +355,18 @@ class PartTable:
             ledger.
         are_reads_failing: A read has failed or hung since the last successful transfer.
         needs_listing: The disk may have other files than the table, or lack some.
-        changes: Counts the parts that have come or gone; 0 if this disk has never had one.
+        change_count: Counts the parts that have come or gone; 0 if this disk has never had one.
     """
 
     def __init__(self, budget: DiskBudget) -> None:
         self._budget = budget
         self._ranking = budget.ranking
-        self.changes = 0
+        self.change_count = 0
         self.are_reads_failing = False
         self.counts = Counter[str]()
         self._ended_ids = OrderedDict[bytes, None]()
         self._on_removal: Callable[[HeldPart], None] = lambda held_part: None
-        self.held: dict[Part, HeldPart] = {}
+        self.held_parts: dict[Part, HeldPart] = {}
         self.clear()
 
     def watch_removals(self, on_removal: Callable[[HeldPart], None]) -> None:
@@ -375,26 +375,26 @@ class PartTable:
 
     def clear(self) -> None:
         """Forget all parts: the disk has been emptied, or is no longer trusted."""
-        while self.held:
-            _, held_part = self.held.popitem()
+        while self.held_parts:
+            _, held_part = self.held_parts.popitem()
             self._on_removal(held_part)
         self._adopt(SavedParts(None))
-        self.needs_listing = self.changes > 0
+        self.needs_listing = self.change_count > 0
 
     def _adopt(self, saved: SavedParts) -> None:
         """Replace the table's contents with saved parts. The class documents the attributes."""
         self.values = saved.values
-        self.held = saved.held
+        self.held_parts = saved.held_parts
         self._newest_id_by_key = saved.newest
 
         # Parts and values that wait for some work. The dicts with None values are ordered sets.
         self.arriving: dict[HeldPart, None] = {}
         self.unverified = saved.unverified
-        self.extra = OrderedDict[HeldPart, None]()
-        self.unfinished = saved.unfinished
+        self.extra_copies = OrderedDict[HeldPart, None]()
+        self.unfinished_uploads = saved.unfinished
         self.with_stored_manifest: set[LargeValue] = set()
         self.deleted: dict[LargeValue, None] = {}
-        self.ended = saved.totals.ended
+        self.dead_values = saved.totals.ended
         self.files_to_unlink: list[str] = []
 
         # The ledger's record of the parts.
@@ -417,16 +417,16 @@ class PartTable:
         self._report_sizes()
 
     def __len__(self) -> int:
-        return len(self.held)
+        return len(self.held_parts)
 
     def __contains__(self, held_part: HeldPart) -> bool:
         """Return whether this exact object is in the table, not a newer one for the same file."""
-        return self.held.get(held_part.part) is held_part
+        return self.held_parts.get(held_part.part) is held_part
 
     @property
     def size_bytes(self) -> int:
         """The memory that this table uses."""
-        return len(self.held) * ROW_BYTES
+        return len(self.held_parts) * ROW_BYTES
 
     @property
     def room_bytes(self) -> int:
@@ -485,10 +485,10 @@ class PartTable:
             self.values[value.id] = value
             self._newest_id_by_key[value.key] = value.id
         if not value.is_finished:
-            self.unfinished[value] = None
+            self.unfinished_uploads[value] = None
 
         held_part = HeldPart(part, written_at=now)
-        self.held[part] = held_part
+        self.held_parts[part] = held_part
         self.arriving[held_part] = None
         value.parts.insert(value.index_of(part.number), held_part)
         self._change_size(value, disk_bytes_of(part))
@@ -522,7 +522,7 @@ class PartTable:
     def note_finished(self, value: LargeValue) -> None:
         """Record that the value's writer no longer has an upload lease."""
         value.is_finished = True
-        self.unfinished.pop(value, None)
+        self.unfinished_uploads.pop(value, None)
         self.with_stored_manifest.discard(value)
         self.end_lease(value)
 
@@ -583,7 +583,7 @@ class PartTable:
         value = self.values.get(id)
         if value is not None:
             with self._totals.changing(value):
-                self.ended[value] = None
+                self.dead_values[value] = None
 
     def remove_value(self, value: LargeValue) -> None:
         for held_part in list(value.parts):
@@ -598,11 +598,11 @@ class PartTable:
 
         # Take the part out of the table and all of its queues.
         self.note_copies(held_part, is_short=False)
-        del self.held[part]
+        del self.held_parts[part]
         del value.parts[value.index_of(part.number)]
         self.arriving.pop(held_part, None)
         self.unverified.pop(held_part, None)
-        self.extra.pop(held_part, None)
+        self.extra_copies.pop(held_part, None)
         self.unsynced.pop(held_part, None)
 
         # The ledger, the replicator and the disk process each have to learn of the removal.
@@ -619,9 +619,9 @@ class PartTable:
         """Remove all traces of a value whose last part on this node has been removed."""
         del self.values[value.id]
         self.with_stored_manifest.discard(value)
-        self.unfinished.pop(value, None)
+        self.unfinished_uploads.pop(value, None)
         self.deleted.pop(value, None)
-        self.ended.pop(value, None)
+        self.dead_values.pop(value, None)
         self._newcomers.pop(value, None)
         if self._newest_id_by_key.get(value.key) == value.id:
             del self._newest_id_by_key[value.key]
@@ -636,7 +636,7 @@ class PartTable:
 
     def _change_size(self, value: LargeValue, size_bytes: int) -> None:
         """Account for a new part of the value, or for a removed one if the size is negative."""
-        self.changes += 1
+        self.change_count += 1
         self._totals.add(value, size_bytes)
         self._report_sizes()
 
@@ -765,7 +765,9 @@ class PartTable:
         """Queue all parts for the first commit of a new ledger, and track their changes."""
         self._is_recorded = True
         self.unrecorded = {}
-        self.queue_for_ledger(part for part, held_part in self.held.items() if held_part.is_stored)
+        self.queue_for_ledger(
+            part for part, held_part in self.held_parts.items() if held_part.is_stored
+        )
 
     def resume_records(self) -> None:
         """Queue the parts in which an adopted ledger differs from the table, and track changes."""
@@ -775,15 +777,15 @@ class PartTable:
 
     def parts_with_unsettled_records(self) -> list[Part]:
         """Return the parts whose records in the ledger may differ from those of `saved`."""
-        dead_parts = [held_part for value in self.ended for held_part in value.parts]
+        dead_parts = [held_part for value in self.dead_values for held_part in value.parts]
         return [*self.unrecorded, *(held_part.part for held_part in (*self.unsynced, *dead_parts))]
 
     def queue_for_ledger(self, parts: Iterable[Part]) -> None:
         """Queue these parts for the ledger's next commit, and sync the files that exist."""
         for part in parts:
             self.unrecorded[part] = _NOT_SENT
-            if part in self.held:
-                self.unsynced[self.held[part]] = None
+            if part in self.held_parts:
+                self.unsynced[self.held_parts[part]] = None
 
     def records_for_commit(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
         """Return the changes of parts to write in this commit, and mark them as sent.
@@ -795,7 +797,7 @@ class PartTable:
 
         records = dict.fromkeys([part.name for part in self.unrecorded])
         for part in self.unrecorded:
-            held_part = self.held.get(part)
+            held_part = self.held_parts.get(part)
             if held_part and held_part.is_stored:
                 is_synced = held_part not in self.unsynced
                 records[held_part.part.name] = self.row_of(held_part), is_synced
@@ -832,14 +834,14 @@ class PartTable:
 
         A value whose manifest is saved along with it needs no lease in the next process.
         """
-        if not self.changes:
+        if not self.change_count:
             return None
         return in_pages(self._rows_to_save())
 
     def _rows_to_save(self) -> Iterator[PartRow]:
         """Yield the record of each complete part of a live value."""
         for value in self.values.values():
-            if value in self.ended:
+            if value in self.dead_values:
                 continue
 
             # Once its manifest is stored, a value no longer needs the protection of a lease.
@@ -864,5 +866,5 @@ class PartTable:
         self._adopt(saved)
         self._ended_ids.clear()
         self.needs_listing = saved.had_parts
-        self.changes = len(saved.held) + 1 if saved.had_parts else 0
+        self.change_count = len(saved.held_parts) + 1 if saved.had_parts else 0
         self._ranking.resume(saved.clock, saved.written)

@@ -556,7 +556,7 @@ class Replicator:
 
         self._record_copy_count(held_part, placement, states)
         if slot_of_part(held_part.part) in self.rule.extra_slots:  # held in place of an absent node
-            table.extra[held_part] = None
+            table.extra_copies[held_part] = None
 
         if table.has_ended(held_part.part.id):  # a deleted value needs no copies
             is_done = True

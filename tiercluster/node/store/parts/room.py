@@ -243,7 +243,7 @@ class Room:
 
         The result says whether they fit now.
         """
-        for value in sorted(self._table.ended, key=lambda value: value.read_at):
+        for value in sorted(self._table.dead_values, key=lambda value: value.read_at):
             if self._budget.file_bytes > max_bytes:
                 self._table.remove_value(value)
         return self._budget.file_bytes <= max_bytes
@@ -360,7 +360,7 @@ class Room:
         value_bytes = value.size_bytes + needed_bytes
         other_uploads = [
             upload
-            for upload in self._table.unfinished
+            for upload in self._table.unfinished_uploads
             if upload is not value and upload.is_being_written(now)
         ]
         reserved_by_writer = Counter[int]()
@@ -512,14 +512,13 @@ class Room:
         if not (values and self.may_have_parts_to_send()):
             return {value: value.size_bytes for value in values}
 
-        min_epochs = (
-            self.store.min_epochs
-        )  # EPOCH_NOT_KEPT for the slots that this node does not hold
+        min_epochs = self.store.min_epochs
         charged_bytes = {}
         for value in values:
             old_parts = [
                 held_part.part for held_part in value.parts if held_part.written_at <= exempt_until
             ]
+            # EPOCH_NOT_KEPT marks the slots that this node does not hold.
             leaving_parts = [
                 part for part in old_parts if min_epochs[slot_of_part(part)] == EPOCH_NOT_KEPT
             ]
@@ -563,7 +562,7 @@ class Room:
     def _purge_and_list_live_values(self, account: Account) -> list[LargeValue]:
         """Return a namespace's live large values in eviction order, and remove its dead ones."""
         table = self._table
-        for value in [ended for ended in table.ended if ended.namespace == account.name]:
+        for value in [ended for ended in table.dead_values if ended.namespace == account.name]:
             table.remove_value(value)
         live = [value for value in table.values.values() if value.namespace == account.name]
         return sorted(live, key=attrgetter("priority"))
@@ -586,9 +585,8 @@ class Room:
         if excess_bytes <= 0:
             return 0
 
-        min_victims = (
-            len(charged_bytes) // EVICTION_BATCH_DIVISOR
-        )  # ranking is slow, so evict in batches
+        # Ranking the values is slow, so evict in batches.
+        min_victims = len(charged_bytes) // EVICTION_BATCH_DIVISOR
         victims: list[LargeValue] = []
         freed_bytes = 0
         for value, size_bytes in charged_bytes.items():

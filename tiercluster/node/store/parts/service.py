@@ -191,7 +191,7 @@ class PartService(Job):
     def keep_only(self, admitted: Admitted, now: float) -> None:
         """End the transfers and uploads that the current credentials no longer allow."""
         self._files.abort_revoked_transfers(admitted, now)
-        for value in list(self._table.unfinished):
+        for value in list(self._table.unfinished_uploads):
             if not (admitted.knows(value.writer) and admitted.may_write(value.writer, value.key)):
                 self._end_upload(value)
         self._files.unlink(now)
@@ -217,17 +217,19 @@ class PartService(Job):
     @property
     def sole_parts(self) -> int:
         """The number of parts to copy elsewhere before this node stops; 0 if unreadable."""
-        return self.replicator.sole_parts if self._table.held and self._files.is_readable else 0
+        return (
+            self.replicator.sole_parts if self._table.held_parts and self._files.is_readable else 0
+        )
 
     @property
     def is_busy(self) -> bool:
         if self._files.is_listing or self.room.is_busy:
             return True
-        return bool(self._table.held) and self.replicator.is_busy
+        return bool(self._table.held_parts) and self.replicator.is_busy
 
     def tick(self, now: float) -> None:
         """Run the background work for parts, unless this node has never had or needed one."""
-        if not (self._table.changes or self._store.budget.wanted_bytes):
+        if not (self._table.change_count or self._store.budget.wanted_bytes):
             return
 
         if not self._store.is_sealed:
@@ -239,7 +241,7 @@ class PartService(Job):
 
     def are_removed(self, values: Iterable[LargeValue]) -> bool:
         """Return whether the files of these dead large values have been deleted from the disk."""
-        still_in_table = [value for value in values if value in self._table.ended]
+        still_in_table = [value for value in values if value in self._table.dead_values]
         return not (
             still_in_table or self._table.files_to_unlink or self._files.running_unlink_count
         )
@@ -313,7 +315,7 @@ class PartService(Job):
 
         if args.ends_lease:  # the requester has finished its upload
             for part in parts:
-                if part in table.held:
+                if part in table.held_parts:
                     table.end_lease(table.values[part.id])
 
         if args.use:  # the requester is about to read the parts
@@ -325,7 +327,7 @@ class PartService(Job):
 
     def _note_reader(self, parts: list[Part], now: float, *, is_hit: bool) -> None:
         """Record that a client is reading these parts, once for each value that this node has."""
-        value_ids = dict.fromkeys(part.id for part in parts if part in self._table.held)
+        value_ids = dict.fromkeys(part.id for part in parts if part in self._table.held_parts)
         for value_id in value_ids:
             self._table.values[value_id].note_use(now)
             if is_hit:
@@ -371,7 +373,7 @@ class PartService(Job):
             raise SerializationError(f"a part has at most {bytes_of(PART_PIECES)} bytes")
 
         value = self._table.values.get(part.id)
-        is_new_part = args.is_write and part not in self._table.held
+        is_new_part = args.is_write and part not in self._table.held_parts
         if is_new_part and value and (value.key != part.key or value.has_part(part.number)):
             raise SerializationError("the part contradicts another of the same value")
         return part
@@ -389,7 +391,9 @@ class PartService(Job):
         if is_from_client:
             self._background.note_request(now, work_of(args.end - args.start))
 
-        held_part = self._table.held.get(request.part)  # None if this node does not have the part
+        held_part = self._table.held_parts.get(
+            request.part
+        )  # None if this node does not have the part
         if args.is_write:
             state = self._state_for_writer(args, request.part, request.origin, now)
             can_transfer = state in (PartState.ABSENT, PartState.ARRIVING)
@@ -435,7 +439,7 @@ class PartService(Job):
             should_wait = unresponsive_state is PartState.BUSY and args.is_patient
             return PartState.BUSY if should_wait else PartState.NO_DISK
 
-        held_part = self._table.held.get(part)
+        held_part = self._table.held_parts.get(part)
         if held_part is None or state is not PartState.ARRIVING:
             return state
 
@@ -471,7 +475,7 @@ class PartService(Job):
 
         held_part = self._table.reserve(value, part, now)
         if is_extra_copy:
-            self._table.extra[held_part] = None
+            self._table.extra_copies[held_part] = None
 
         # Replication is background work, so its sender may be asked to pause.
         pause_ms = self._throttle.spend_for_peer(work_of_part(part), now) if args.is_copy else 0

@@ -49,8 +49,8 @@ def test_values_that_have_ended_unseen_make_room_before_many_live_ones(node: Nod
 
 def test_a_write_to_a_full_disk_has_only_a_few_values_checked(node: Nodes) -> None:
     fill(node, "old", FITTING + 10)
-    check = Collector._check  # noqa: SLF001 - no counter shows this work
-    with patch.object(Collector, "_check", autospec=True, side_effect=check) as checks:
+    check = Collector._mark_garbage  # noqa: SLF001 - no counter shows this work
+    with patch.object(Collector, "_mark_garbage", autospec=True, side_effect=check) as checks:
         fill(node, "new", 50)
     assert node.count("large_values_evicted") >= 50
     assert sum(len(call.args[1]) for call in checks.call_args_list) < 5 * 50
@@ -100,4 +100,4 @@ def test_a_start_needs_no_more_memory_than_the_table_reports() -> None:
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak_bytes < table.size_bytes
-    assert not table.unfinished  # each eviction looks at those
+    assert not table.unfinished_uploads  # each eviction looks at those

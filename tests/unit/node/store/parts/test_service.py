@@ -306,7 +306,7 @@ INVALID = [
 
 def test_what_no_client_would_send_is_refused_and_changes_nothing() -> None:
     shard, (valid, _) = Shard(), write(ABSENT)
-    before = len(shard.cold.log), shard.table.changes
+    before = len(shard.cold.log), shard.table.change_count
     longer = ABSENT._replace(size_bytes=(RELAYED_PIECES + 1) * PIECE)
     ranges = (1, PIECE + 1), (0, 1), (PIECE, 0), (2 * PIECE, 3 * PIECE)
     for request in (
@@ -321,7 +321,7 @@ def test_what_no_client_would_send_is_refused_and_changes_nothing() -> None:
         write(STORED._replace(number=1, key=key("another"))),
     ):
         assert shard.answers[shard.send(*request)][0] is Status.BAD_REQUEST, request[0]
-    assert (len(shard.cold.log), shard.table.changes) == before
+    assert (len(shard.cold.log), shard.table.change_count) == before
 
 
 def hostile(random: Random) -> tuple[FindParts | MovePart | DropValues, bytes]:
@@ -361,11 +361,11 @@ def test_any_requests_are_answered_and_leave_no_stray_file(seed: int) -> None:
         if random.random() < 0.003:
             shard.fail(Tier.COLD)
             shard.recover(Tier.COLD, keep=random.random() < 0.7)
-        assert budget.file_bytes == sum(map(disk_bytes_of, shard.table.held)) <= MiB
+        assert budget.file_bytes == sum(map(disk_bytes_of, shard.table.held_parts)) <= MiB
     shard.hold_cold, shard.cold.failing = False, None
     shard.run()
     DISKS["back"][0](shard)
     shard.tick(0.1, 10 * int(ABANDONED_S + LISTING_INTERVAL_S))
     assert len(shard.answers) == shard.rid
     assert not shard.table.arriving
-    assert shard.cold.files.keys() == {part.name for part in shard.table.held}
+    assert shard.cold.files.keys() == {part.name for part in shard.table.held_parts}

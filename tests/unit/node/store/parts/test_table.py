@@ -250,7 +250,7 @@ VERBS = ("reserve reserve write write hit finish end remove evict " * 9 + "resta
 
 def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> None:
     """``model``: whether each part is stored."""
-    held, value, gone = table.held.get(part), table.value_for(part, part.number), []
+    held, value, gone = table.held_parts.get(part), table.value_for(part, part.number), []
     match verb:
         case "reserve" if not held:
             table.reserve(value, part, 0.0)
@@ -271,7 +271,9 @@ def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> 
             table.remove_value(value)
             gone = [one for one in model if one.id == part.id]
         case "restart":
-            gone = [one for one in model if not model[one] or table.values[one.id] in table.ended]
+            gone = [
+                one for one in model if not model[one] or table.values[one.id] in table.dead_values
+            ]
             table.restore(SavedParts(table.saved()))
         case "clear":
             table.clear()
@@ -290,13 +292,13 @@ def test_the_table_adds_up_after_any_changes(seed: int) -> None:
         change(table, model, verb, part_of(id, random.randrange(2), 1 + id * MiB))
         values = set(table.values.values())
         sizes = [value.size_bytes for value in values]
-        assert {part: held.is_stored for part, held in table.held.items()} == model
+        assert {part: held.is_stored for part, held in table.held_parts.items()} == model
         assert budget.file_bytes == sum(map(disk_bytes_of, model)) == sum(sizes)
         assert budget.largest_value_bytes in (0, *sizes)
         assert table.values.keys() == {part.id for part in model}
         assert {held.part for held in table.arriving} == {one for one in model if not model[one]}
         assert {held.part for held in table.unverified} == {one for one in model if model[one]}
-        assert values >= {*table.ended, *table.unfinished}
+        assert values >= {*table.dead_values, *table.unfinished_uploads}
         ranks = [victim.rank for victim in table.choose_victims(2**60, 0.0)]
         assert ranks == sorted(value.rank for value in values)
 
