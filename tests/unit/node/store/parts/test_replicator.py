@@ -246,7 +246,7 @@ def test_a_disk_may_leave_only_once_others_have_its_parts(
 ) -> None:
     three = make(replicas)
     three.set("k", WIDE)
-    for part in (mine := list(three.table().held)):
+    for part in (mine := list(three.table().held_parts)):
         for other in three.having(part)[1:]:
             three.lose(part, other)
     assert sole_parts(three, "n1") == len(mine) > 0
