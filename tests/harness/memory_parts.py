@@ -154,7 +154,7 @@ class Nodes:
 
     def having(self, part: Part) -> list[str]:
         """Return the nodes that have all of the part."""
-        found = {node.id: self.table(node.id).held.get(part) for node in self.running}
+        found = {node.id: self.table(node.id).held_parts.get(part) for node in self.running}
         return [node for node, held in found.items() if held and held.is_stored]
 
     def lose(self, part: Part, *nodes: str) -> None:
