@@ -453,7 +453,7 @@ class _Count:
         store = self._store
         stored_parts = [record.part for record in value.parts if record.is_stored]
 
-        is_live = bool(stored_parts) and value not in store.parts.ended
+        is_live = bool(stored_parts) and value not in store.parts.dead_values
         if is_live and not store.is_out_of_service(COLD):
             owned_bytes = sum(
                 part.size_bytes for part in stored_parts if store.owned[slot_of_part(part)]
