@@ -85,8 +85,8 @@ def test_too_many_prefixes_are_merged_and_spare_other_keys() -> None:
     for changes in log.missed_by("n2", Baseline(1)), suspension.changed:
         assert changes is not None
         assert len(changes.prefixes) <= MAX_PREFIXES
-        assert all(changes.clears(prefix, 5) for prefix in deleted)
-        assert not changes.clears(key("result:b"), 1)
+        assert all(changes.may_be_deleted(prefix, 5) for prefix in deleted)
+        assert not changes.may_be_deleted(key("result:b"), 1)
 
 
 @pytest.mark.parametrize("seed", range(10))
