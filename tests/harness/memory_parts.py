@@ -154,13 +154,13 @@ class Nodes:
 
     def having(self, part: Part) -> list[str]:
         """Return the nodes that have all of the part."""
-        found = {node.id: self.table(node.id).held.get(part) for node in self.running}
+        found = {node.id: self.table(node.id).held_parts.get(part) for node in self.running}
         return [node for node, held in found.items() if held and held.is_stored]
 
     def lose(self, part: Part, *nodes: str) -> None:
         """Remove a part from the tables of these nodes, or of all nodes if none is named."""
         for table in map(self.table, nodes or self.having(part)):
-            table.remove(table.held[part])
+            table.remove(table.held_parts[part])
 
 
 Make = Callable[..., Nodes]
