@@ -39,9 +39,9 @@ def _in_memory_only(original: Any) -> Any:
     """Apply a change to the index, but hide it from the disk and from the answers."""
 
     def change(self: Any, *asked: Any) -> Any:
-        before = dict(self.expiries), dict(self.dirty), dict(self.cleared), self.hidden_in
+        before = dict(self.expiries), dict(self.dirty), dict(self.cleared), self.last_hiding_commit
         result = original(self, *asked)
-        self.expiries, self.dirty, self.cleared, self.hidden_in = before
+        self.expiries, self.dirty, self.cleared, self.last_hiding_commit = before
         return result
 
     return change
@@ -51,7 +51,7 @@ def _header_first(original: Any) -> Any:
     def commit(self: Any, now: float) -> None:
         table = self._table
         later = {}
-        if self._map_version != self.view.version and not self._held:
+        if self._map_version != self.view.version and not self._held_answers:
             later, table.expiries = table.expiries, {}
         original(self, now)
         table.expiries |= {id: (table.commit, expires) for id, (_, expires) in later.items()}
@@ -81,8 +81,8 @@ def _any_ping(self: Any, tier_map: Any, incarnation: str) -> bool:
 
 def _gives_up_hidden(original: Any) -> Any:
     def own_keys(self: Any, listing: Any, *more: Any) -> Any:
-        if listing.gives_up and not listing.prefix:
-            for slot, address in listing.below:
+        if listing.may_skip_failed_tiers and not listing.prefix:
+            for slot, address in listing.lower_tiers:
                 if listing.fetched[address] is OUT:
                     self._store.discard(slot, address)
         return original(self, listing, *more)
@@ -95,7 +95,7 @@ def _bug(plant: Plant, seed: int, invariant: str, nodes: int, *crashes: str, **m
     return Bug(plant, seed, only(invariant), has_crashes=True, changes=changes)
 
 
-_NO_WAIT = set_to(LedgerWriter, "holds", lambda self, origin, answer, now: False)
+_NO_WAIT = set_to(LedgerWriter, "delay_until_committed", lambda self, origin, answer, now: False)
 
 LEDGER_BUGS = {
     "answers that do not wait for the ledger": _bug(_NO_WAIT, 0, CURRENT, 1),
@@ -109,10 +109,10 @@ LEDGER_BUGS = {
         wrapped(Startup, "_find_baselines", _only_owned), 0, COMPLETE, 3, "wiped", user_every_s=1.0
     ),
     "reads that do not wait for the ledger": _bug(
-        wrapped(LedgerWriter, "holds", _only_writes), 0, CURRENT, 1, **BUSY
+        wrapped(LedgerWriter, "delay_until_committed", _only_writes), 0, CURRENT, 1, **BUSY
     ),
     "a touch does not reach the ledger": _bug(
-        wrapped(LedgerTable, "retime", _in_memory_only), 4, EXPIRED, 1, "nothing", "nothing"
+        wrapped(LedgerTable, "set_expiry", _in_memory_only), 4, EXPIRED, 1, "nothing", "nothing"
     ),
     "a prefix delete does not wait for the ledger": _bug(
         wrapped(LedgerTable, "clear", _in_memory_only), 1, CURRENT, 1, user_every_s=0.02
@@ -135,10 +135,14 @@ LEDGER_BUGS = {
         wrapped(LedgerWriter, "_is_void", _void_at_once), 0, CURRENT, 1, "cold_dies"
     ),
     "new entries wait for another commit": _bug(
-        set_to(writer, "BATCH_S", inf), 0, LOST, 1, call_every_s=2.0, user_every_s=2.0
+        set_to(writer, "COMMIT_INTERVAL_S", inf), 0, LOST, 1, call_every_s=2.0, user_every_s=2.0
     )._replace(mute=(COMPLETE,)),
     "the ledger records no parts": _bug(
-        set_to(PartTable, "records", lambda self, commit: {}), 7, KEPT, 1, has_large_values=True
+        set_to(PartTable, "records_for_commit", lambda self, commit: {}),
+        7,
+        KEPT,
+        1,
+        has_large_values=True,
     ),
     "a crashed node does not offer its ledger": _bug(
         set_to(Lifecycle, "_crashed_incarnation", ""), 0, AWAITED, 3

@@ -173,7 +173,7 @@ def test_a_replicas_hung_ledger_delays_no_read_and_no_new_result(
 def test_a_replica_reports_its_commit_without_being_polled(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender, "SETTLE_S", inf)
+    monkeypatch.setattr(sender, "STATUS_UPDATE_DELAY_S", inf)
     cluster = make()
     cluster.fill()
     key = next(key for key in cluster.values if cluster.holders_of(key) == ("n1", "n2"))
@@ -203,6 +203,6 @@ def test_nobody_waits_for_a_void_ledger(make: Make) -> None:
     core = cluster.nodes[1].core
     assert core is not None
     table = core.engine.store.ledger_index
-    table.awaited = table.commit  # as for a prefix delete that covers only evicted rows
+    table.awaited_commit = table.commit  # as for a prefix delete that covers only evicted rows
     cluster.wait(VOIDED_S)
-    assert table.awaited <= table.durable
+    assert table.awaited_commit <= table.durable_commit

@@ -30,10 +30,10 @@ from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.memoize.calls import claims
 from tiercluster.node.control import disk_placement, replica_health
-from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.node.control.quorum import LONG_QUORUM_LOSS_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.maintenance import restart
-from tiercluster.node.peers.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
 from tiercluster.node.peers.replication import backfill, intake
 from tiercluster.node.store import second_copies
 from tiercluster.node.store.entries import accounts, change_log, entry_store
@@ -75,7 +75,7 @@ DECIDED_S = 9.0  # until the outcome of every operator's request is certain
 STOPPED_S = 9.0  # until a stopping node has handed over its data
 CALM_S = 0.5
 OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
-UNPLACE_AFTER_S = 1.0  # instead of 15, so that the longer faults of a disk reach it
+LONG_OUTAGE_S = 1.0  # instead of 15, so that the longer faults of a disk reach it
 IN_SYNC_S = 4.0  # instead of 60, the longest wait of a replica that has flapped; within WELL_S
 SHORT_OUTAGE_S = 1.5  # instead of 30, until copies for a node that is away may evict
 AGREE_S = 3.0  # until all copies are there after the last change
@@ -96,10 +96,11 @@ def small_ring(seed: int) -> Iterator[None]:
                     setattr(module, constant, value)
     _forget_rings()
     replica_state: Any = tiercluster.node.peers.replication.replica_state
-    changed.append((replica_state, "NEW_S", replica_state.NEW_S))
-    replica_state.NEW_S = max(TIMEOUTS_S) + 0.5
-    changed.append((replica_state, "WATCH_S", replica_state.WATCH_S))
-    replica_state.WATCH_S = 0.0  # it only avoids doubts, and those are what the worlds should meet
+    changed.append((replica_state, "RETRY_PERIOD_S", replica_state.RETRY_PERIOD_S))
+    replica_state.RETRY_PERIOD_S = max(TIMEOUTS_S) + 0.5
+    changed.append((replica_state, "OBSERVE_WRITES_S", replica_state.OBSERVE_WRITES_S))
+    # It only avoids doubts, and those are what the worlds should meet.
+    replica_state.OBSERVE_WRITES_S = 0.0
     session: Any = tiercluster.cluster.session.session
     changed.append((session, "chance", session.chance))
     session.chance = Random(f"jitter {seed}")
@@ -267,10 +268,10 @@ class World:
     @contextmanager
     def _caps(self) -> Iterator[None]:
         with ExitStack() as stack:
-            stack.enter_context(patch.object(disk_placement, "UNPLACE_AFTER_S", UNPLACE_AFTER_S))
+            stack.enter_context(patch.object(disk_placement, "LONG_OUTAGE_S", LONG_OUTAGE_S))
             stack.enter_context(patch.object(replica_health, "MAX_IN_SYNC_AFTER_S", IN_SYNC_S))
             stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
-            stack.enter_context(patch.object(entry_store, "SHRUNK_S", OVERRUN_S))
+            stack.enter_context(patch.object(entry_store, "SHRUNK_DISK_DELAY_S", OVERRUN_S))
             if self.plan.has_users:
                 stack.enter_context(small_caps(self.checkers.reached))
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
@@ -287,9 +288,9 @@ class World:
             stack.enter_context(patch.object(claims, "chance", self.loop.random))
             if self.plan.has_parts:
                 stack.enter_context(scaled_down(self.loop))
-                stack.enter_context(patch.object(entry_store, "NO_ROOM_S", OVERRUN_S))
+                stack.enter_context(patch.object(entry_store, "NO_ROOM_DELAY_S", OVERRUN_S))
             if self.plan.has_surges and not self.plan.is_spacious:
-                stack.enter_context(patch.object(entry_store, "NO_ROOM_S", OVERRUN_S))
+                stack.enter_context(patch.object(entry_store, "NO_ROOM_DELAY_S", OVERRUN_S))
             yield
 
     def _users(self) -> Users | None:
@@ -361,8 +362,10 @@ class World:
             if not node.is_up:
                 node.start()
             operators.restore(node.name)
-        well_s = WELL_S + ALONE_S * bool(self.plan.voters)
-        if len(self.nodes) - 1 > MANY:  # where replica changes wait for each other
+        well_s = WELL_S + LONG_QUORUM_LOSS_S * bool(self.plan.voters)
+        if (
+            len(self.nodes) - 1 > MAX_SMALL_CLUSTER_PEERS
+        ):  # where replica changes wait for each other
             well_s += sum(map(replica_changes_s, self.nodes))
         removed: set[str] = set()
         self._wait(lambda: self._is_back(removed), well_s, "after everything was healed")

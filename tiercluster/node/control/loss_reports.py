@@ -1,4 +1,7 @@
-"""Records in the cluster's event log how many expensive cached values this node has lost."""
+"""Records in the cluster's event log how many expensive cached values this node has lost.
+
+The counts come from the shard, the thread that serves requests.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ class LossReports:
 
         return proposals
 
-    def decided(self, command: Command, now: float) -> None:
+    def record_outcome(self, command: Command, now: float) -> None:
         """Record that a command of this node was committed, so that no loss is reported twice."""
         if isinstance(command, ValuesLost):
             self._reported_counts[command.cause] += command.count

@@ -1,4 +1,7 @@
-"""Proposes tier map changes when this node has copied its entries, or a replica fails or recovers.
+"""Tells the cluster when this node has copied its entries, or when a replica fails or recovers.
+
+A backfill is the copying that a node does before it serves. A replica that stops answering is
+marked as out of sync, so that writes no longer wait for it.
 
 A backfilling node proposes `NodeBackfilled`, and so begins to serve, once it has copies of all keys
 that it will own. An owner proposes `ReplicaOutOfSync` for a replica that does not confirm its
@@ -16,7 +19,7 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.routing import is_newcomer
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.common.proposals import Proposal
-from tiercluster.node.peers.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
 from tiercluster.tiermap import (
     Member,
     NodeBackfilled,
@@ -29,11 +32,11 @@ from tiercluster.tiermap import (
 )
 
 BACKFILL_TIMEOUT_S = 900.0  # without progress; then a member serves, and asks its replicas
-SPARED_S = 3.0  # extra time for a silent replica that may have entries that this node lacks
-REPORTS_DUE_S = 3.0  # after the quorum is back, until others have reported a node that is cut off
+SILENCE_GRACE_S = 3.0  # extra time for a silent replica that may have entries that this node lacks
+REPORT_DELAY_S = 3.0  # after the quorum is back, until others have reported a node that is cut off
 IN_SYNC_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
 MAX_IN_SYNC_AFTER_S = 60.0
-CALM_S = 300.0  # contact after which a peer's relapses are forgotten
+BACKOFF_RESET_S = 300.0  # contact after which a peer's relapses are forgotten
 
 
 class _Phase(NamedTuple):
@@ -75,7 +78,7 @@ class ReplicaHealth:
         # When the backfill last made progress, or else when the phase began.
         self._progress_at = 0.0
 
-    def shard_turned(self, turn: ShardTurn) -> None:
+    def record_shard_report(self, turn: ShardTurn) -> None:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
         self._shard_version = turn.version
         self._visits = turn.visits
@@ -95,14 +98,14 @@ class ReplicaHealth:
         """Restart the backfill's timeout. A large disk under load takes hours to fill."""
         self._progress_at = now
 
-    def without_quorum(self, now: float) -> None:
+    def record_missing_quorum(self, now: float) -> None:
         """Restart the timers of silent peers while there is no quorum.
 
         All members may have stalled together, so silence counts only from when the quorum is back.
         """
         self._silent_since = dict.fromkeys(self._silent_since, now)
         self._without_quorum_at = now
-        self._damper.without_quorum()
+        self._damper.record_missing_quorum()
 
     def proposals(
         self,
@@ -110,7 +113,7 @@ class ReplicaHealth:
         incarnation: str,
         now: float,
         timeout_multiplier: float = 1.0,
-        others_have_all: bool = True,
+        others_are_synced: bool = True,
     ) -> list[Proposal]:
         """Return the commands that are due about this node's backfill and about its replicas.
 
@@ -122,7 +125,7 @@ class ReplicaHealth:
             incarnation: This node's incarnation.
             now: Monotonic seconds.
             timeout_multiplier: The factor by which waits are lengthened on a busy host.
-            others_have_all: Whether all serving members are fully synced. Only then does a node
+            others_are_synced: Whether all serving members are fully synced. Only then does a node
                 serve although its backfill has run out of room or time. Otherwise two such nodes
                 might push the only complete holder out of a slot.
         """
@@ -139,7 +142,7 @@ class ReplicaHealth:
             return []
 
         urgent = []
-        if self._may_end_backfill(tier_map, me, others_have_all, now):
+        if self._may_end_backfill(tier_map, me, others_are_synced, now):
             urgent.append(self._backfilled_proposal(tier_map, me))
         urgent += self._guest_replica_proposals(tier_map, me)
 
@@ -150,7 +153,7 @@ class ReplicaHealth:
             delayable.append(self._backfilled_proposal(tier_map, me))
 
         multiplier = max(timeout_multiplier, self._timeout_multiplier)
-        return urgent + self._damper.due(delayable, tier_map, multiplier, now)
+        return urgent + self._damper.select_due(delayable, tier_map, multiplier, now)
 
     def _may_end_backfill(
         self, tier_map: TierMap, me: Member, others_are_synced: bool, now: float
@@ -261,7 +264,7 @@ class ReplicaHealth:
         """
         # Normally the map shows their reports by step 2. It may not if they had no quorum either,
         # or on etcd, where this node can commit before they do.
-        had_no_quorum_recently = now < self._without_quorum_at + REPORTS_DUE_S
+        had_no_quorum_recently = now < self._without_quorum_at + REPORT_DELAY_S
         may_be_reported = bool(me.unreachable_by) or had_no_quorum_recently or tier_map.is_on_etcd
         if not may_be_reported:
             return False
@@ -285,7 +288,7 @@ class ReplicaHealth:
 
         An out-of-sync replica discards its copies, which may be the only ones.
         """
-        return not self._is_fully_synced and now < self._silent_since[node] + SPARED_S
+        return not self._is_fully_synced and now < self._silent_since[node] + SILENCE_GRACE_S
 
     def _is_reachable_again(self, node: str, now: float) -> bool:
         """Whether an out-of-sync peer has been reachable for long enough to be a replica again."""
@@ -312,7 +315,7 @@ class ReplicaHealth:
         # Forget the history of peers that have been reachable for a long time.
         for node in list(self._in_sync_after_s):
             reachable_s = now - self._unreachable_at.get(node, 0.0)
-            if reachable_s > CALM_S and node not in out_of_sync:
+            if reachable_s > BACKOFF_RESET_S and node not in out_of_sync:
                 del self._in_sync_after_s[node]
 
 
@@ -349,8 +352,8 @@ def _in_sync_proposal(replica: Member, owner: Member) -> Proposal:
 # another version. Waiting breaks this loop. It also lets the vote on a dead member finish, after
 # which no owner has to replace it.
 
-REST_S = 0.5  # how long the map must be unchanged, times the timeout multiplier
-MAX_RESTS = 8  # then a change is proposed even if the map keeps changing
+QUIET_PERIOD_S = 0.5  # how long the map must be unchanged, times the timeout multiplier
+MAX_QUIET_PERIODS = 8  # then a change is proposed even if the map keeps changing
 
 
 class ReplicaDamper:
@@ -364,7 +367,7 @@ class ReplicaDamper:
         self._map_changed_at = 0.0
         self._wanted_since: dict[tuple[str, Hashable], float] = {}
 
-    def without_quorum(self) -> None:
+    def record_missing_quorum(self) -> None:
         """Restart the delays of all wanted changes, while there is no quorum.
 
         Without a quorum the map only looks stable: the reports about dead members are still to be
@@ -372,7 +375,7 @@ class ReplicaDamper:
         """
         self._wanted_since.clear()
 
-    def due(
+    def select_due(
         self, proposals: list[Proposal], tier_map: TierMap, timeout_multiplier: float, now: float
     ) -> list[Proposal]:
         """Return those of the wanted replica changes that may be proposed now."""
@@ -387,11 +390,11 @@ class ReplicaDamper:
         }
 
         peer_count = len(tier_map.present) - 1
-        is_small_cluster = peer_count <= MANY
+        is_small_cluster = peer_count <= MAX_SMALL_CLUSTER_PEERS
         if is_small_cluster:
             return proposals
 
-        quiet_s = REST_S * timeout_multiplier
+        quiet_s = QUIET_PERIOD_S * timeout_multiplier
         return [proposal for proposal in proposals if now >= self._due_at(proposal, quiet_s)]
 
     def _due_at(self, proposal: Proposal, quiet_s: float) -> float:
@@ -400,5 +403,5 @@ class ReplicaDamper:
         map_is_stable_at = max(wanted_since, self._map_changed_at) + quiet_s
 
         # The map may never settle, so the total wait is limited.
-        latest_at = wanted_since + MAX_RESTS * quiet_s
+        latest_at = wanted_since + MAX_QUIET_PERIODS * quiet_s
         return min(map_is_stable_at, latest_at)

@@ -1,5 +1,8 @@
 """The circuit breaker that stops the use of one storage tier after too many failures.
 
+It counts calls and failures in a sliding window of time slices (buckets). The tier is in use while
+the breaker is closed.
+
     CLOSED --k failures at the failure rate, within the window: of its reads, writes or both--> OPEN
     CLOSED --k failures in a row, adding the streaks of reads and writes--> OPEN
     OPEN --cooldown over--> HALF_OPEN
@@ -23,7 +26,7 @@ from enum import StrEnum
 from math import inf
 from typing import NamedTuple
 
-from tiercluster.node.common.failures import COUNTS, FailureKind
+from tiercluster.node.common.failures import COUNTED_KINDS, FailureKind
 from tiercluster.node.settings import TierSettings
 
 BUCKETS = 10  # steps in a window
@@ -151,7 +154,7 @@ class Breaker:
             Whether this failure has opened the breaker.
         """
         is_from_earlier_epoch = epoch is not None and epoch != self.epoch
-        if kind not in COUNTS or is_from_earlier_epoch or not self._closed:
+        if kind not in COUNTED_KINDS or is_from_earlier_epoch or not self._closed:
             return False
 
         self._count_failure(now, is_write)

@@ -69,11 +69,11 @@ from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import (
     SERVICE_DEADLINE_S,
-    SYNC_S,
+    SYNC_ALLOWANCE_S,
     ColdQueue,
     ColdResult,
 )
-from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.ledger.batches import FoundLedger
@@ -87,13 +87,13 @@ from .missed_changes import WITH_MISSED_CHANGES, MissedChanges
 from .saved_index import (
     DecodedIndex,
     Header,
-    Holding,
+    SlotSnapshot,
     Unreplicated,
     decode_index,
     encode_index,
-    holding_in,
     plain_log,
     read_header,
+    read_snapshot,
     read_unreplicated,
     restore,
 )
@@ -111,6 +111,7 @@ OPEN_REQUEST_ID = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 _TRANSIENT_FAILURES = FailureKind.NO_SPACE, FailureKind.TIMEOUT
 _NOT_OPEN = Failure(FailureKind.TIMEOUT, "the store has not opened")
 _EMPTY_DISK = ColdOpened(OPEN_REQUEST_ID, marker=None, index=b"", oldest=0, size_bytes=0)
+_NOTHING_TO_KEEP = ColdReady(keepable=False, incarnation="", generation=0, failure=None)
 
 
 class _Phase(Enum):
@@ -148,7 +149,7 @@ _NO_CLEAN_STOP = _CleanStop(marker=None, index=b"")
 class _Sealed(NamedTuple):
     """The slots and the unreplicated changes that a running process had when its store froze."""
 
-    holding: Holding
+    snapshot: SlotSnapshot
     unreplicated: Unreplicated
 
 
@@ -157,7 +158,7 @@ class Shutdown(Job):
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
     Attributes:
-        holding: The slots that the node stored, and its tier map, when `seal` froze the store.
+        snapshot: The slots that the node stored, and its tier map, when `seal` froze the store.
         closed: How many entries were saved and lost; None until the store is closed.
     """
 
@@ -186,7 +187,7 @@ class Shutdown(Job):
         self._written_count = 0
 
         # These are recorded by `seal`.
-        self.holding = Holding(
+        self.snapshot = SlotSnapshot(
             map=TierMap(),
             incarnation="",
             slots=frozenset(),
@@ -195,7 +196,7 @@ class Shutdown(Job):
         )
         self._removed_before_seal = 0  # the number of entries that had left the store
         self._unreplicated: Unreplicated = []
-        self._unsettled: Mapping[int, ChangedKeys] = {}
+        self._changes_in_flight: Mapping[int, ChangedKeys] = {}
         self._change_logs: list[SlotHistory] = []
 
     @property
@@ -213,20 +214,25 @@ class Shutdown(Job):
         tier_map: TierMap,
         incarnation: str,
         unreplicated: Unreplicated,
-        unsettled: Mapping[int, ChangedKeys],
+        changes_in_flight: Mapping[int, ChangedKeys],
     ) -> None:
-        """Freeze the store and record its slots, so that later maps cannot discard the entries.
+        """Freeze the store before a stop, and take a snapshot of the slots that this node has.
+
+        Otherwise a later tier map would take the slots away, and discard the entries before they
+        are saved.
 
         Args:
             tier_map: The map under which this node holds the slots.
             incarnation: This node's incarnation in that map.
             unreplicated: The changes that other nodes may be missing, to be resent after the start.
-            unsettled: The keys of those changes, by slot.
+            changes_in_flight: The keys of those changes, by slot.
         """
         store = self.store
-        slots = frozenset(slot for slot, epoch in enumerate(store.min_epochs) if epoch != NOBODYS)
+        slots = frozenset(
+            slot for slot, epoch in enumerate(store.min_epochs) if epoch != EPOCH_NOT_KEPT
+        )
         owned_slots = frozenset(slot for slot in slots if store.owned[slot])
-        self.holding = Holding(
+        self.snapshot = SlotSnapshot(
             map=tier_map,
             incarnation=incarnation,
             slots=slots,
@@ -238,15 +244,15 @@ class Shutdown(Job):
         logged_slots = sorted(owned_slots.intersection(change_logs))
         self._change_logs = [change_logs[slot].history(slot) for slot in logged_slots]
         self._unreplicated = unreplicated
-        self._unsettled = unsettled
-        self._removed_before_seal = store.left.total()
+        self._changes_in_flight = changes_in_flight
+        self._removed_before_seal = store.removed_counts.total()
 
         store.seal()
 
     def _incomplete_slots(self) -> frozenset[int]:
         """Return the slots in which this node may be missing entries."""
         completeness = self.store.completeness
-        return frozenset(slot for slot in range(SLOTS) if completeness.may_lack(slot))
+        return frozenset(slot for slot in range(SLOTS) if completeness.may_be_missing_entries(slot))
 
     def unseal(self) -> None:
         """Unfreeze the store, because the cluster resumes while this process is still running.
@@ -254,7 +260,7 @@ class Shutdown(Job):
         `Startup` then resumes from the entries in memory.
         """
         self.store.unseal()
-        self.startup.in_memory = _Sealed(self.holding, self._unreplicated)
+        self.startup.in_memory = _Sealed(self.snapshot, self._unreplicated)
 
     def begin(self, now: float, grace_s: float) -> None:
         """Start saving; call `seal` first. Saving ends after ``grace_s`` without progress."""
@@ -286,10 +292,10 @@ class Shutdown(Job):
         return now >= self._deadline
 
     def tick(self, now: float) -> None:
-        """Do the next step of the shutdown.
+        """Do the next step of the shutdown: drop expired entries, or save the others to disk.
 
-        If the cold store is still opening, wait for it first, so that the entries already on its
-        disk are not lost.
+        If the disk store is still opening, wait for it first, so that the entries already on it are
+        not lost.
         """
         match self._phase:
             case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
@@ -352,7 +358,7 @@ class Shutdown(Job):
             self._trim_or_close(now)
 
     def _trim_or_close(self, now: float) -> None:
-        """Shrink the block log if the disk is over its size limit, and otherwise close the store.
+        """Close the store, unless the disk is over its size limit and must be trimmed first.
 
         The log of cached blocks shares the disk with the persistent values, whose last commits may
         have exceeded the limit. The log must shrink before its index is saved, or the disk would
@@ -366,11 +372,14 @@ class Shutdown(Job):
             return
 
         # Wait until the space of removed entries is released, or live ones could be evicted for it.
-        if not self.store.packed.unreleased:
-            self.block_writer.make_way_for_files(now)
+        if not self.store.packed.leaves_to_release:
+            self.block_writer.shrink_log_for_other_data(now)
 
     def _close(self, now: float) -> None:
-        """Close the disk store, saving its index and a clean-shutdown marker if possible."""
+        """Close the disk store, saving its index and a clean-shutdown marker if possible.
+
+        The disk answers asynchronously, and `_report_closed` then finishes the shutdown.
+        """
         self._phase = _Phase.CLOSING
         self.ledger_writer.stop()
         clean_stop = self._build_marker_and_index(now)
@@ -385,7 +394,7 @@ class Shutdown(Job):
         last_progress_at = self._deadline - self._grace_s
         stalled_s = now - last_progress_at
         index_write_s = len(clean_stop.index) / SLOWEST_BYTES_PER_S
-        timeout_s = max(SYNC_S, SERVICE_DEADLINE_S - stalled_s) + index_write_s
+        timeout_s = max(SYNC_ALLOWANCE_S, SERVICE_DEADLINE_S - stalled_s) + index_write_s
 
         make_request = partial(ColdClose, marker=clean_stop.marker, index=clean_stop.index)
         self.cold_queue.submit(make_request, on_closed, now, timeout_s)
@@ -395,15 +404,15 @@ class Shutdown(Job):
         if clean_stop.marker is None and not self.startup.has_crashed:
             return 0
 
-        if self.startup.entries:
+        if self.startup.saved_entry_count:
             # The previous process's entries were never loaded, and are still on the disk.
-            return self.startup.entries
+            return self.startup.saved_entry_count
         return self.store.log.count + self._committed_rows
 
     def _count_entries_to_save(self) -> int:
         """Return how many entries a stop without any loss would save."""
-        removed_since_seal = self.store.left.total() - self._removed_before_seal
-        return self.store.held + removed_since_seal + self.startup.entries
+        removed_since_seal = self.store.removed_counts.total() - self._removed_before_seal
+        return self.store.held + removed_since_seal + self.startup.saved_entry_count
 
     def _report_closed(
         self,
@@ -414,7 +423,15 @@ class Shutdown(Job):
         saved_count: int,
         total_count: int,
     ) -> None:
-        """Finish the shutdown once the disk has answered the request to close."""
+        """Finish the shutdown by reporting how many entries were saved, and how many were lost.
+
+        Args:
+            outcome: The disk's answer to the request to close.
+            now: Monotonic seconds.
+            clean_stop: The marker of a clean stop and the index that the disk was asked to write.
+            saved_count: How many entries are on the disk, if it has closed successfully.
+            total_count: How many entries a stop without any loss would have saved.
+        """
         has_failed = isinstance(outcome, Failure)
         has_marker = clean_stop.marker is not None and not has_failed
         if has_failed:
@@ -430,14 +447,14 @@ class Shutdown(Job):
         else:
             missed_changes = missed_changes._replace(has_marker=has_marker)
             if not has_marker:
-                saved_count = self._committed_rows
+                saved_count = self._committed_rows  # The persistent entries survive regardless.
 
         lost_count = max(0, total_count - saved_count)
         is_intact = has_marker and lost_count == 0
         self.closed = StoreClosed(
             entries=saved_count,
             lost=lost_count,
-            complete_in=holding_in(clean_stop.index).complete_in if is_intact else 0,
+            complete_in=read_snapshot(clean_stop.index).complete_in if is_intact else 0,
             is_replicated=is_intact and self._is_replicated,
             missed_changes=missed_changes.encode() if missed_changes else b"",
             losses=tuple(self.store.missing.lost.items()),
@@ -447,7 +464,9 @@ class Shutdown(Job):
         self.outbox.control(self.closed)
 
     def _collect_missed_changes(self, now: float) -> MissedChanges | None:
-        """Collect what the next process needs to resume the ledger, even without its disk.
+        """Collect the changes that the database on disk (the ledger) has not received.
+
+        They are saved separately, so that the next process can resume even if the disk is missing.
 
         Returns:
             None if this process has no ledger, or the cluster does not keep missed changes.
@@ -461,13 +480,13 @@ class Shutdown(Job):
             return None
 
         return MissedChanges.of(
-            self.store, header.encoded, self.process_id, self.holding.owned, now
+            self.store, header.encoded, self.process_id, self.snapshot.owned, now
         )
 
     @property
     def _is_replicated(self) -> bool:
         """Whether the replicas had confirmed all writes to this node's slots when it stopped."""
-        if not self.holding.slots:
+        if not self.snapshot.slots:
             return False
 
         unconfirmed_slots: set[int] = set()
@@ -476,7 +495,7 @@ class Shutdown(Job):
             if change.clear is not None:
                 unconfirmed_slots.update(change.clear.slots)
 
-        return unconfirmed_slots.isdisjoint(self.holding.owned)
+        return unconfirmed_slots.isdisjoint(self.snapshot.owned)
 
     @property
     def _committed_rows(self) -> int:
@@ -484,19 +503,20 @@ class Shutdown(Job):
         return max(0, self.store.ledger_index.row_count - len(self.store.ledger_index.pending))
 
     def _build_marker_and_index(self, now: float) -> _CleanStop:
-        """Return the clean-stop marker and the index to write when the store is closed.
+        """Return what to write when closing the disk: a marker of a clean stop, and the index.
 
-        There are none if the disk is unreadable or the ledger is not up to date. The next process
-        then starts as after a crash.
+        The index locates the entries on the disk. Neither is written if the disk is unreadable, or
+        its database of persistent values (the ledger) is out of date. The next process then starts
+        as after a crash.
         """
-        # A store that is still opening would get an empty index, which would invalidate its ledger.
+        # A store that is still opening would get an empty index, which would invalidate its data.
         is_unopened = self.startup.is_opening or self.startup.has_crashed
         if is_unopened or self.ledger_writer.has_stale_rows:
             return _NO_CLEAN_STOP
 
         tier_health = self.store.tier_health
         cold_tier = tier_health.tiers[COLD]
-        unused_disk = self.startup.undecided
+        unused_disk = self.startup.found_on_disk
         if unused_disk is not None and unused_disk.marker is not None and not cold_tier.is_barred:
             # The node stops before it has loaded the disk, so keep the previous process's index.
             return _CleanStop(unused_disk.marker, unused_disk.index)
@@ -504,26 +524,30 @@ class Shutdown(Job):
         if not cold_tier.is_readable:
             return _NO_CLEAN_STOP
 
-        incarnation = self.holding.incarnation or self.process_id
+        incarnation = self.snapshot.incarnation or self.process_id
         marker = (incarnation, tier_health.generation(COLD))
         return _CleanStop(marker, self._build_index(now))
 
     def _build_index(self, now: float) -> bytes:
-        """Encode the index of the entries on disk, without blocks that are still being written."""
+        """Encode the index of the entries on disk, from which the next process can reload them.
+
+        Its header says which slots the node stored, and which of them are missing entries. Blocks
+        that are still being written are left out.
+        """
         store = self.store
         entries_on_disk = store.log.count + self._committed_rows
         if store.held > entries_on_disk:
             # Some entries have not reached the disk, and they could be in any slot.
-            incomplete_slots = self.holding.slots
+            incomplete_slots = self.snapshot.slots
         else:
             incomplete_slots = self._incomplete_slots()
 
-        holding = replace(
-            self.holding,
-            incomplete=self.holding.incomplete | incomplete_slots,
+        snapshot = replace(
+            self.snapshot,
+            incomplete=self.snapshot.incomplete | incomplete_slots,
             entries=entries_on_disk,
         )
-        header = Header.of(store, holding.encode(), self.wall.stamp(now), self._unsettled)
+        header = Header.of(store, snapshot.encode(), self.wall.stamp(now), self._changes_in_flight)
         header = header._replace(
             commits=self.ledger_writer.commits_on_disk,
             logs=[plain_log(log) for log in self._change_logs],
@@ -538,17 +562,17 @@ class _Ownership(NamedTuple):
     incarnation: str
     is_owned: bytes
 
-    def encode_as_holding(self) -> bytes:
-        """Encode the owned slots as a `Holding` in which all of them are incomplete."""
+    def encode_as_snapshot(self) -> bytes:
+        """Encode the owned slots, all marked incomplete: a crash loses non-persistent entries."""
         owned_slots = frozenset(compress(range(SLOTS), self.is_owned))
-        holding = Holding(
+        snapshot = SlotSnapshot(
             map=self.tier_map,
             incarnation=self.incarnation,
             slots=owned_slots,
             owned=owned_slots,
             incomplete=owned_slots,
         )
-        return holding.encode()
+        return snapshot.encode()
 
 
 class LedgerHeaders:
@@ -563,7 +587,7 @@ class LedgerHeaders:
         self._peering = peering
         self._wall = wall
         self._ownership: _Ownership | None = None  # under the last map in which the node had slots
-        self._encoded_holding: bytes | None = None  # cached at the first commit under that map
+        self._encoded_snapshot: bytes | None = None  # cached at the first commit under that map
 
     def use_map(self, tier_map: TierMap, incarnation: str) -> None:
         """Remember this map for the next headers, if this node holds slots in it.
@@ -572,24 +596,27 @@ class LedgerHeaders:
         """
         if incarnation:
             self._ownership = _Ownership(tier_map, incarnation, self._store.owned)
-            self._encoded_holding = None
+            self._encoded_snapshot = None
 
     def make(self, now: float) -> NewHeader | None:
         """Return the crash-recovery metadata to save with the ledger's next commit.
 
-        The result is None if this node has not stored any slot yet. The header lists all owned
-        slots as incomplete, because a crash loses the entries that are not persistent.
+        The header tells the next process which slots this node owned, and which keys it must not
+        trust. The result is None if this node has not stored any slot yet.
         """
         if self._ownership is None:
             return None
 
-        if self._encoded_holding is None:
-            self._encoded_holding = self._ownership.encode_as_holding()
+        if self._encoded_snapshot is None:
+            self._encoded_snapshot = self._ownership.encode_as_snapshot()
 
-        unsettled_keys = self._peering.unsettled(only_rows=True)
+        # After a crash, keys whose last change was still being replicated cannot be trusted.
+        keys_in_flight = self._peering.changes_in_flight(only_persistent=True)
         stamp = self._wall.stamp(now)
-        header = Header.of(self._store, self._encoded_holding, stamp, unsettled_keys)
-        is_provisional = bool(unsettled_keys) and not self._store.is_sealed
+        header = Header.of(self._store, self._encoded_snapshot, stamp, keys_in_flight)
+
+        # Unless the node is stopping, those changes will soon arrive, and call for a new header.
+        is_provisional = bool(keys_in_flight) and not self._store.is_sealed
         return NewHeader(header.encode(), self._ownership.tier_map, is_provisional)
 
 
@@ -651,8 +678,8 @@ class _OpenedDisk:
         return read_header(self.opened.index)
 
     @cached_property
-    def holding(self) -> Holding:
-        return Holding.decode(self.header.holding)
+    def snapshot(self) -> SlotSnapshot:
+        return SlotSnapshot.decode(self.header.snapshot)
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -660,8 +687,8 @@ class Startup(Job):
     """Opens the cold store, and decides whether the entries saved there may be served.
 
     Attributes:
-        undecided: What the store found on disk, until `adopt_or_wipe` has decided.
-        entries: The number of entries in ``undecided``.
+        found_on_disk: What the store found on disk, until `adopt_or_wipe` has decided.
+        saved_entry_count: The number of entries in ``found_on_disk``.
         missed_changes: What the last stop has saved beside Raft's log, until that decision.
         in_memory: The slots and unreplicated changes of this process, if it kept running while the
             cluster was stopped.
@@ -689,12 +716,12 @@ class Startup(Job):
         self._open_failure: Failure | None = None
         # The ledger that was found on the disk, until it is adopted or rejected.
         self._found_ledger: FoundLedger | None = None
-        self.undecided: ColdOpened | None = None
+        self.found_on_disk: ColdOpened | None = None
         self.missed_changes: MissedChanges | None = None
         self._ledger_process_id = self.view.process_id
         # Whether the node has resumed from its missed changes alone, before the disk opened.
         self._is_resumed_unopened = False
-        self.entries = 0
+        self.saved_entry_count = 0
         # The saved index, if it was decoded ahead of the join.
         self._decoded_index: DecodedIndex | None = None
         self.in_memory: _Sealed | None = None
@@ -734,7 +761,7 @@ class Startup(Job):
         self._ledger_process_id += WITH_MISSED_CHANGES
 
         ledger = self.missed_changes.ledger
-        saved_map = holding_in(ledger.header).map
+        saved_map = read_snapshot(ledger.header).map
         self.outbox.control(
             MissedChangesFound(saved_map, tuple(ledger.processes), self.missed_changes.has_marker)
         )
@@ -867,49 +894,69 @@ class Startup(Job):
             self._empty_log(now)
 
     def _use_opened_disk(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
-        """Combine the opened disk with the changes saved by the last stop, if they belong to it."""
+        """Combine the opened disk with the changes that the last stop could not write to it.
+
+        Such missed changes were saved in a separate file. They are discarded unless they belong to
+        ``ledger``, the database of persistent values that was found on the disk.
+        """
         missed_changes = self.missed_changes
         if ledger is None or missed_changes is None:
             self.missed_changes = None
         else:
-            ledger = missed_changes.amended(ledger)
+            ledger = missed_changes.apply_to_summary(ledger)
             if not missed_changes.belong_to(ledger):
                 self.missed_changes = None
             elif _has_outdated_marker(opened, missed_changes):
-                # Opening the disk has removed the marker, so a second attempt finds only the
-                # ledger.
+                # The disk's clean-stop marker is out of date. Opening the disk has removed it, so
+                # open the disk again, and recover from the ledger alone.
                 self.begin()
                 return
 
         self._record_disk_contents(opened, ledger)
 
     def _record_disk_contents(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
-        """Remember what the disk has, for `adopt_or_wipe`, and report it to the control worker."""
+        """Remember what the previous process has left on the disk, and tell the control worker.
+
+        Whether to reuse it is decided later, once this node has joined (`adopt_or_wipe`).
+        ``ledger`` describes the disk's database of persistent values, if it has one.
+        """
         self._reopen_at = inf
         self._found_ledger = ledger
-        report = ColdReady(keepable=False, incarnation="", generation=0, failure=None)
+        self.found_on_disk = opened
 
-        if opened.marker is not None:
-            self.state = DiskState.SAVED
-            incarnation, generation = opened.marker
-            report = replace(report, keepable=True, incarnation=incarnation, generation=generation)
-            if opened.index:
-                self.entries = holding_in(opened.index).entries
+        if opened.marker is not None:  # Only a clean stop leaves a marker.
+            report = self._record_clean_stop(opened.marker, opened.index)
         elif ledger is not None and ledger.header:
             # After a crash, the ledger's header takes the place of the saved index.
-            self.state = DiskState.CRASHED
-            opened = replace(opened, index=ledger.header)
-            header = read_header(ledger.header)
-            self.entries = header.rows
-            saved_map = Holding.decode(header.holding).map
-            report = replace(report, ledger_map=saved_map, processes=tuple(ledger.processes))
+            self.found_on_disk = replace(opened, index=ledger.header)
+            report = self._record_crash(ledger)
         else:
             self.state = DiskState.BARE
+            report = _NOTHING_TO_KEEP
 
-        self.undecided = opened
-        if opened.index:
-            self._prepare_index(opened.index, ledger)
+        if self.found_on_disk.index:
+            self._prepare_index(self.found_on_disk.index, ledger)
         self.outbox.control(report)
+
+    def _record_clean_stop(self, marker: tuple[str, int], index: bytes) -> ColdReady:
+        """Note that the disk was closed cleanly, and return the report for the control worker."""
+        self.state = DiskState.SAVED
+        if index:
+            self.saved_entry_count = read_snapshot(index).entries
+
+        incarnation, generation = marker
+        return ColdReady(
+            keepable=True, incarnation=incarnation, generation=generation, failure=None
+        )
+
+    def _record_crash(self, ledger: FoundLedger) -> ColdReady:
+        """Note that only a ledger has survived, and return the report for the control worker."""
+        self.state = DiskState.CRASHED
+        header = read_header(ledger.header)
+        self.saved_entry_count = header.rows
+
+        saved_map = SlotSnapshot.decode(header.snapshot).map
+        return replace(_NOTHING_TO_KEEP, ledger_map=saved_map, processes=tuple(ledger.processes))
 
     def _prepare_index(self, index: bytes, ledger: FoundLedger | None) -> None:
         """Tell the ledger's writer what was found, and decode the index before the node joins."""
@@ -924,11 +971,11 @@ class Startup(Job):
             self._decoded_index = decode_index(self.store, index, ledger)
 
     def found_empty(self, has_ledger: bool) -> bool:
-        """Handle a probe's finding that the disk has no blocks, so that its saved index is wrong.
+        """Discard the saved index, because a health probe has found the disk to be empty.
 
         Args:
-            has_ledger: Whether the ledger is still there. If so, only the cached blocks are
-                discarded.
+            has_ledger: Whether the database of persistent values (the ledger) is still there. If
+                so, only the other entries are discarded.
 
         Returns:
             Whether saved entries, or a ledger, were discarded together with the index.
@@ -938,11 +985,11 @@ class Startup(Job):
             self._reopen_at = inf
 
         if has_ledger:
-            if self.undecided is not None:
-                self.undecided = replace(self.undecided, oldest=0, size_bytes=0)
+            if self.found_on_disk is not None:
+                self.found_on_disk = replace(self.found_on_disk, oldest=0, size_bytes=0)
             return False
 
-        if self.entries == 0 and self._found_ledger is None:
+        if self.saved_entry_count == 0 and self._found_ledger is None:
             return False
 
         # The index must be neither adopted nor saved again:
@@ -950,9 +997,9 @@ class Startup(Job):
         # 2. The cluster resumes. We offer the versions in the index, so the owners do not send the
         #    values.
         # 3. The backfill ends, and we own keys whose values are nowhere.
-        self.undecided = _EMPTY_DISK
+        self.found_on_disk = _EMPTY_DISK
         self.state = DiskState.BARE
-        self.entries = 0
+        self.saved_entry_count = 0
         self._decoded_index = None
         self._reject_ledger()
         return True
@@ -960,13 +1007,14 @@ class Startup(Job):
     def adopt_or_wipe(self, ownership: SlotOwnership, now: float) -> None:
         """Decide whether to serve the entries on disk, hide them until validated, or wipe them.
 
-        The decision waits until the store is open and this incarnation is in a map that is not
-        stopped. Call this before the shard takes over the slots of that map.
+        Nothing happens until this process has joined a running cluster, because only that cluster's
+        tier map shows whether the entries are still valid. Call this before the shard takes over
+        the slots of that map.
         """
         self._resume_from_memory()
 
-        # Two empty incarnations do not match. A process that has not joined has none, and neither
-        # has a restored member in one of the old maps that a starting node applies.
+        # A process gets its incarnation (membership id) when it joins. Old maps may list this node
+        # without one, which must not count as a match.
         me = self.view.me
         if me is None or not me.incarnation or me.incarnation != ownership.incarnation:
             return
@@ -974,11 +1022,12 @@ class Startup(Job):
             return
 
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
-        if is_disk_closed and me.disk_of and me.has_crashed:
+        is_expected_to_recover = bool(me.disk_of) and me.has_crashed
+        if is_disk_closed and is_expected_to_recover:
             self._resume_unopened(now)
 
-        if self.undecided is not None:
-            self._decide_on_disk(me, _OpenedDisk(self.undecided), now)
+        if self.found_on_disk is not None:
+            self._decide_on_disk(me, _OpenedDisk(self.found_on_disk), now)
 
     def _resume_from_memory(self) -> None:
         """Resume replication if this process has kept its entries in memory through a cluster stop.
@@ -991,15 +1040,21 @@ class Startup(Job):
         if sealed is None or me is None or not me.disk_of:
             return
 
-        if me.disk_of == sealed.holding.incarnation and self._is_seal_valid(sealed.holding):
-            self._resume_replication(sealed.holding, sealed.unreplicated, self.store.min_epochs)
+        # `disk_of` names the earlier run of this node whose data the cluster still trusts.
+        is_trusted = me.disk_of == sealed.snapshot.incarnation
+        if is_trusted and self._is_snapshot_valid(sealed.snapshot):
+            self._resume_replication(sealed.snapshot, sealed.unreplicated, self.store.min_epochs)
 
     def _decide_on_disk(self, me: Member, disk: _OpenedDisk, now: float) -> None:
-        """Reuse or discard the contents of the disk, as the table `FATES` says."""
+        """Reuse or discard what the previous process has left on the disk.
+
+        The table `FATES` decides, by how that process ended (``state``) and by how far the tier map
+        still trusts its entries (their standing).
+        """
         standing = self._judge_standing(me, disk)
-        has_only_copies = self.entries > 0 and self.view.map.copies == 1
+        has_only_copies = self.saved_entry_count > 0 and self.view.map.copies == 1
         if has_only_copies and not me.is_placed:
-            self._count_uncopied_slots(disk.holding, standing)
+            self._count_uncopied_slots(disk.snapshot, standing)
 
         match FATES[self.state, standing]:
             case Fate.ADOPT:
@@ -1014,18 +1069,18 @@ class Startup(Job):
                 assert_never(fate)
 
         self.state = DiskState.DECIDED
-        self.undecided = None
+        self.found_on_disk = None
         self.missed_changes = None
-        self.entries = 0
+        self.saved_entry_count = 0
 
-    def _count_uncopied_slots(self, holding: Holding, standing: Standing) -> None:
+    def _count_uncopied_slots(self, snapshot: SlotSnapshot, standing: Standing) -> None:
         """Report a loss for each slot that moved away before this failed disk could be copied."""
         if standing is Standing.UNWANTED:
             return
 
-        uncopied_slots = holding.owned
+        uncopied_slots = snapshot.owned
         if standing is Standing.CURRENT:
-            uncopied_slots -= self._valid_slots(holding)
+            uncopied_slots -= self._valid_slots(snapshot)
 
         if uncopied_slots:
             self.store.missing.lost[Loss.UNACCOUNTED] += len(uncopied_slots)
@@ -1044,13 +1099,17 @@ class Startup(Job):
         self._use_opened_disk(_EMPTY_DISK, self.missed_changes.ledger)
 
     def _judge_standing(self, me: Member, disk: _OpenedDisk) -> Standing:
-        """Work out from the tier map how far the entries on the disk can still be trusted."""
+        """Work out how far the entries on the disk can still be trusted.
+
+        ``me`` is this node's record in the tier map, which says whether the cluster has accepted
+        writes without this disk.
+        """
         if self._is_disk_current(me, disk):
             return Standing.CURRENT
 
         tier_health = self.store.tier_health
         has_index = bool(disk.opened.index)
-        is_of_other_cluster = has_index and disk.holding.map.founded != self.view.map.founded
+        is_of_other_cluster = has_index and disk.snapshot.map.founded != self.view.map.founded
         if is_of_other_cluster or tier_health.is_drained(COLD):
             return Standing.UNWANTED
 
@@ -1069,16 +1128,16 @@ class Startup(Job):
         if not self._is_expected_disk(me, disk):
             return False
 
-        holding = disk.holding
-        has_slots = bool(self._still_owned_slots(holding) or self._valid_slots(holding))
-        return has_slots and self._is_seal_valid(holding)
+        snapshot = disk.snapshot
+        has_slots = bool(self._still_owned_slots(snapshot) or self._valid_slots(snapshot))
+        return has_slots and self._is_snapshot_valid(snapshot)
 
     def _is_expected_disk(self, me: Member, disk: _OpenedDisk) -> bool:
         """Return whether the opened disk is the one that the tier map records as still current."""
         if self.has_crashed and self._found_ledger is not None:
             # A crash leaves no marker, so the ledger identifies the disk.
             is_from_last_process = process_of(me.disk_of) in self._found_ledger.processes
-            is_invalidated = self.view.map.voids_ledger(me.id, disk.holding.map)
+            is_invalidated = self.view.map.voids_ledger(me.id, disk.snapshot.map)
             return me.has_crashed and is_from_last_process and not is_invalidated
 
         expected_marker = (me.disk_of, me.tier(Tier.COLD).generation)
@@ -1095,48 +1154,51 @@ class Startup(Job):
             self._keep_only_parts(now)
 
     def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
-        """Hide the entries of these slots until other nodes have validated them.
+        """Hide the saved entries of these slots until other nodes confirm that they are current.
 
-        Persistent values are also set aside ("suspended"), unless the cluster has declared their
-        ledger invalid. Another node's log of changed keys will show which of them can be restored.
+        Persistent values are also suspended: kept on disk, so that they can be restored if another
+        node's log shows that their keys have not changed. That is skipped if the cluster has
+        declared the disk's database (the ledger) invalid.
         """
         store = self.store
         header = disk.header
         me = self.view.members[self.view.node]
-        is_ledger_invalid = self.has_crashed and disk.holding.map.version <= me.ledger_void_until
+        is_ledger_invalid = self.has_crashed and disk.snapshot.map.version <= me.ledger_void_until
 
         if not is_ledger_invalid:
             # Values that the previous process had already set aside stay so.
             for slot, (baseline, changed_keys) in header.suspended.items():
                 store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed_keys)})
-            store.suspend(self._find_baselines(disk.holding, slots), header.unsettled_changes)
+            store.suspend(self._find_baselines(disk.snapshot, slots), header.changes_in_flight)
 
-        store.doubt(slots)
+        store.hide_until_checked(slots)
 
-    def _find_baselines(self, holding: Holding, slots: Sequence[int]) -> dict[int, Baseline]:
-        """Return, by slot, the tier map version and commit up to which this disk is current.
+    def _find_baselines(self, snapshot: SlotSnapshot, slots: Sequence[int]) -> dict[int, Baseline]:
+        """Return, by slot, the last tier map version and commit at which the disk was up to date.
 
-        Slots that the previous process did not store are left out.
+        Other nodes later use this baseline to tell which keys have changed since. ``snapshot`` says
+        what the previous process stored, and slots that it did not store are left out.
         """
         node = self.view.node
         stopped_map = self.view.previous
 
-        # The map's record of resets (`emptied_in`) does not always show that this node was DOWN:
+        # The disk is current until the cluster's stop only if this node was still serving then.
+        # The map's record of resets (`emptied_in`) is not enough to show that:
         # 1. We are voted out before our next commit. The owner deletes the key x.
         # 2. All crash, and no other disk survives. We serve at once, so no reset is recorded.
         # 3. The new log of changes begins at the stop, so we would restore x.
         has_served_until_stop = node in stopped_map.stop.served
-        if has_served_until_stop and self._held_slots_until_stop(holding):
+        if has_served_until_stop and self._held_slots_until_stop(snapshot):
             current_until = stopped_map.version
         else:
-            current_until = holding.map.version
-        baseline = Baseline(current_until, self.store.ledger_index.durable)
+            current_until = snapshot.map.version
+        baseline = Baseline(current_until, self.store.ledger_index.durable_commit)
 
         if self.has_crashed:
-            # After a crash ``holding`` lists only the owned slots, so look the others up.
-            saved_holders = holders_and_guests(holding.map)
+            # After a crash ``snapshot`` lists only the owned slots, so look the others up.
+            saved_holders = holders_and_guests(snapshot.map)
             return {slot: baseline for slot in slots if node in saved_holders[slot]}
-        return {slot: baseline for slot in slots if slot in holding.slots}
+        return {slot: baseline for slot in slots if slot in snapshot.slots}
 
     def _can_be_checked(self, disk: _OpenedDisk) -> bool:
         """Return whether other nodes can tell which entries on this disk are still current.
@@ -1151,7 +1213,7 @@ class Startup(Job):
         if not is_backfilling and self._found_ledger is None:
             return False
 
-        saved_map = disk.holding.map
+        saved_map = disk.snapshot.map
         current_map = self.view.map
         return (
             saved_map.founded == current_map.founded
@@ -1160,122 +1222,134 @@ class Startup(Job):
         )
 
     def _resume(self, disk: _OpenedDisk, now: float) -> None:
-        """Load the entries of a disk that is still current, and resume their replication.
+        """Load the entries of a disk that is still up to date, and resume replicating them.
 
-        Entries outside `_valid_slots` stay hidden until they are validated.
+        Slots whose entries could differ from another node's stay hidden until they are validated.
         """
         store = self.store
         header = disk.header
-        holding = disk.holding
-        valid_slots = self._valid_slots(holding)
+        snapshot = disk.snapshot
+        valid_slots = self._valid_slots(snapshot)
         is_ledger_missing = bool(header.ledger_commits) and not self._is_ledger_current(header)
 
         # Load the entries. If any are lost on the way, they could be from any slot.
-        removed_before = store.left.total()
+        removed_before = store.removed_counts.total()
         self.adopt(disk.opened, range(SLOTS), now)
-        if is_ledger_missing or store.left.total() > removed_before:
-            holding = replace(holding, incomplete=holding.slots)
+        has_lost_entries = store.removed_counts.total() > removed_before
+        if is_ledger_missing or has_lost_entries:
+            snapshot = replace(snapshot, incomplete=snapshot.slots)
 
-        self._hide_until_checked(disk, [slot for slot in range(SLOTS) if slot not in valid_slots])
-        owned_slots = self._still_owned_slots(holding)
+        unvalidated_slots = [slot for slot in range(SLOTS) if slot not in valid_slots]
+        self._hide_until_checked(disk, unvalidated_slots)
+        owned_slots = self._still_owned_slots(snapshot)
         self._inherit_change_logs(disk, owned_slots)
 
         # If a replica's values take precedence over ours, ours must be hidden on the disk, too:
         # 1. x = 2 reaches the replica but not our ledger, which has x = 1. We crash, and resume.
         # 2. A client reads x = 2, which we fetch from the replica.
         # 3. All crash before our next commit. The ledger is still valid, and has x = 1.
-        if owned_slots - valid_slots:
-            store.ledger_index.hold_all_keys()
+        slots_taken_from_replicas = owned_slots - valid_slots
+        if slots_taken_from_replicas:
+            store.ledger_index.delay_all_answers()
 
-        store.resume_checks(holding.incomplete)
+        store.resume_checks(snapshot.incomplete)
         unreplicated = read_unreplicated(disk.opened.index, self.wall, now)
-        self._resume_replication(holding, unreplicated, min_epochs=[0] * SLOTS)
+        self._resume_replication(snapshot, unreplicated, min_epochs=[0] * SLOTS)
         if is_ledger_missing:
-            store.completeness.note_unknown(valid_slots)
+            store.completeness.mark_rows_unknown(valid_slots)
 
     def _inherit_change_logs(self, disk: _OpenedDisk, owned_slots: frozenset[int]) -> None:
         """Continue the previous process's logs of changed keys, for the slots that we still own.
 
         The logs are dropped if the cluster has been reconfigured by force since they were saved.
         """
-        saved_map = disk.holding.map
+        saved_map = disk.snapshot.map
         if saved_map.recovery == self.view.map.recovery:
             change_logs = [log for log in disk.header.histories if log.slot in owned_slots]
         else:
             change_logs = []
 
-        self.peering.inherit(saved_map.version, disk.header.unsettled_changes, change_logs)
+        self.peering.inherit(saved_map.version, disk.header.changes_in_flight, change_logs)
 
-    def _is_seal_valid(self, holding: Holding) -> bool:
+    def _is_snapshot_valid(self, snapshot: SlotSnapshot) -> bool:
         """Return whether the cluster has not reset this node to empty since it saved these slots.
 
         The tier map records the last such reset, so one that this process never saw counts too.
         """
-        return self.view.me is not None and self.view.me.emptied_in <= holding.map.version
+        return self.view.me is not None and self.view.me.emptied_in <= snapshot.map.version
 
-    def _has_missed_no_write(self, holding: Holding) -> bool:
+    def _has_missed_no_write(self, snapshot: SlotSnapshot) -> bool:
         """Return whether the saved slots have missed no acknowledged write.
 
         That is so if this node stored them until the whole cluster stopped, and has not crashed.
         """
-        return self._held_slots_until_stop(holding) and not self.has_crashed
+        return self._held_slots_until_stop(snapshot) and not self.has_crashed
 
-    def _held_slots_until_stop(self, holding: Holding) -> bool:
-        """Return whether this node held the saved slots right up to the last cluster stop."""
+    def _held_slots_until_stop(self, snapshot: SlotSnapshot) -> bool:
+        """Return whether this node stored the snapshot's slots until the whole cluster stopped.
+
+        If so, no write to those slots was acknowledged without this node.
+        """
         previous_map = self.view.previous
         is_first_map_after_stop = previous_map.is_stopped and self.view.map.follows(previous_map)
-        if not is_first_map_after_stop or not self._is_seal_valid(holding):
+        if not is_first_map_after_stop or not self._is_snapshot_valid(snapshot):
             return False
 
-        was_saved_just_before_stop = previous_map.stop.since == holding.map.version + 1
+        was_saved_just_before_stop = previous_map.stop.since == snapshot.map.version + 1
         if was_saved_just_before_stop:
             return True
-        return previous_map.leaves_slots_with(self.view.node, holding.map)
+        return previous_map.leaves_slots_with(self.view.node, snapshot.map)
 
-    def _still_owned_slots(self, holding: Holding) -> frozenset[int]:
+    def _still_owned_slots(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the slots that this node owned when it saved its store, and still owns."""
         current_holders = holders(self.view.map)
         node = self.view.node
-        return frozenset(slot for slot in holding.owned if _owner(current_holders[slot]) == node)
+        return frozenset(slot for slot in snapshot.owned if _owner(current_holders[slot]) == node)
 
-    def _valid_slots(self, holding: Holding) -> frozenset[int]:
+    def _valid_slots(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the slots whose saved entries may be served without validation."""
         if self.has_crashed:
-            return self._valid_slots_after_crash(holding)
-        return self._valid_slots_after_clean_stop(holding)
+            return self._valid_slots_after_crash(snapshot)
+        return self._valid_slots_after_clean_stop(snapshot)
 
-    def _valid_slots_after_crash(self, holding: Holding) -> frozenset[int]:
-        """Return the owned slots in which the ledger's values may be served after a crash.
+    def _valid_slots_after_crash(self, snapshot: SlotSnapshot) -> frozenset[int]:
+        """Return the owned slots whose values on disk may be served after this node has crashed.
 
-        The last writes may have reached only the ledger or only a replica. If that replica has kept
-        all its entries, its values take precedence, unless the two are known to agree.
+        The last writes may have reached only this disk, or only a replica. If that replica is
+        intact (it has kept all its entries), its values take precedence, unless the two are known
+        to agree.
         """
-        saved_holders = holders_and_guests(holding.map)
+        saved_holders = holders_and_guests(snapshot.map)
         current_holders = holders_and_guests(self.view.map)
         intact_members = self._intact_members()
-        owned_slots = self._still_owned_slots(holding)
+        owned_slots = self._still_owned_slots(snapshot)
 
-        # A replica that is not among the saved holders was filled after the ledger's last commit.
-        # It has everything that the ledger has, so both may stay.
+        # Only replicas that held the slot both then and now matter. A newer replica was filled
+        # after this disk's last commit, so it does not contradict the disk.
         slots_without_intact_replica = {
             slot
             for slot in owned_slots
             if not intact_members.intersection(saved_holders[slot], current_holders[slot])
         }
-        return owned_slots & (slots_without_intact_replica | self._settled_slots())
+        trusted_slots = slots_without_intact_replica | self._slots_agreeing_with_replicas()
+        return owned_slots & trusted_slots
 
-    def _valid_slots_after_clean_stop(self, holding: Holding) -> frozenset[int]:
-        """Return the slots, owned or replicated, that may be served after a clean stop."""
-        saved_holders = holders_and_guests(holding.map)
+    def _valid_slots_after_clean_stop(self, snapshot: SlotSnapshot) -> frozenset[int]:
+        """Return the slots whose saved entries may be served after a clean stop.
+
+        These are the slots that this node still owns, and those replicated slots in which its copy
+        cannot contradict another node's. A member is intact if it has kept all its entries.
+        """
+        saved_holders = holders_and_guests(snapshot.map)
         intact_members = self._intact_members()
 
         # Two replicas may differ by their owner's last writes, so only the first one is trusted.
-        valid_slots = self._still_owned_slots(holding).union(
+        valid_slots = self._still_owned_slots(snapshot).union(
             slot
-            for slot in holding.slots
+            for slot in snapshot.slots
             if _first_among(saved_holders[slot], intact_members) == self.view.node
         )
-        if not self._has_missed_no_write(holding):
+        if not self._has_missed_no_write(snapshot):
             return valid_slots
 
         # The other replicated slots are valid too, unless their owner has crashed. Such an owner
@@ -1285,18 +1359,19 @@ class Startup(Job):
         }
         unsure_owners = crashed_members.difference(self.view.previous.stop.replicated)
         return valid_slots.union(
-            slot for slot in holding.slots if _owner(saved_holders[slot]) not in unsure_owners
+            slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unsure_owners
         )
 
     def _intact_members(self) -> set[str]:
         """Return the ids of the members that have kept all their entries through the last stop."""
         return {member.id for member in self.view.map.members if member.whole_in}
 
-    def _settled_slots(self) -> set[int]:
-        """Return the slots in which the ledger and the replicas are known to agree.
+    def _slots_agreeing_with_replicas(self) -> set[int]:
+        """Return the slots in which this disk's persistent values are known to match the replicas.
 
-        Only the changes that the last stop has saved can show that. In these slots the ledger must
-        be kept, because a replica that was filled while the disk was failing is missing values.
+        That is known only if the last process saved a record of its unfinished changes when it
+        stopped. The disk's values must be kept in these slots, because a replica that was filled
+        while the disk was failing is missing some of them.
         """
         if self.missed_changes is None:
             return set()
@@ -1306,17 +1381,17 @@ class Startup(Job):
         if process_of(me.disk_of) not in ledger.processes:
             return set()
 
-        unsettled_slots = read_header(ledger.header).unsettled
-        return set(range(SLOTS)).difference(unsettled_slots)
+        slots_with_changes_in_flight = read_header(ledger.header).unsettled
+        return set(range(SLOTS)).difference(slots_with_changes_in_flight)
 
-    def _last_held_version(self, holding: Holding) -> int:
+    def _last_held_version(self, snapshot: SlotSnapshot) -> int:
         """Return the last map version under which this node certainly held the saved slots.
 
         `ReplicaState` compares it with the current version to tell whether the node may have missed
         writes.
         """
         previous_version = self.view.version - 1
-        if self._has_missed_no_write(holding):
+        if self._has_missed_no_write(snapshot):
             return previous_version
 
         me = self.view.me
@@ -1324,52 +1399,61 @@ class Startup(Job):
         return min(previous_version, last_intact_version)
 
     def _resume_replication(
-        self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
+        self, snapshot: SlotSnapshot, unreplicated: Unreplicated, min_epochs: Sequence[int]
     ) -> None:
-        """Resume replication of the saved slots, as if there had been no restart."""
+        """Resume replication of the saved slots, as if there had been no restart.
+
+        Args:
+            snapshot: The slots that this node stored when it stopped.
+            unreplicated: The changes that other nodes may be missing, and that must be resent.
+            min_epochs: By slot, the epoch (a local counter) below which entries stay hidden.
+        """
         store = self.store
         replica_state = self.replica_state
-        new_incarnations = self._new_incarnations(holding)
-        resumed_map = self._map_to_resume_from(holding, new_incarnations)
-        min_epoch_by_slot = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
+        new_incarnations = self._new_incarnations(snapshot)
+        resumed_map = self._map_to_resume_from(snapshot, new_incarnations)
+        min_epoch_by_slot = {slot: min_epochs[slot] for slot in self._valid_slots(snapshot)}
         valid_slots = min_epoch_by_slot.keys()
 
-        incomplete_replica_slots = holding.incomplete - holding.owned
-        store.completeness.note_known(valid_slots - incomplete_replica_slots)
-        replica_state.resume(resumed_map, min_epoch_by_slot, holding.incomplete)
+        incomplete_replica_slots = snapshot.incomplete - snapshot.owned
+        store.completeness.mark_rows_known(valid_slots - incomplete_replica_slots)
+        replica_state.resume(resumed_map, min_epoch_by_slot, snapshot.incomplete)
         self.peering.suspend()
 
         store.set_min_epochs(replica_state.min_epochs, replica_state.epoch)
         if not store.is_disk_readable:
-            store.completeness.lose(store.kept, COLD)
+            store.completeness.lose(store.kept_slots, COLD)
         self.receiver.use_min_epochs()
 
         self._resend_changes(unreplicated, new_incarnations)
         # Do not resend in a slot whose owner may have gone on without us: that would undo writes.
-        self.sender.uncommitted.pop(set(range(SLOTS)) - valid_slots)
+        invalid_slots = set(range(SLOTS)) - valid_slots
+        self.sender.uncommitted.pop(invalid_slots)
 
-    def _new_incarnations(self, holding: Holding) -> dict[str, str]:
+    def _new_incarnations(self, snapshot: SlotSnapshot) -> dict[str, str]:
         """Map the old incarnation of each member that is back with its disk to its new one."""
         new_incarnations = {
             member.disk_of: member.incarnation for member in self.view.map.members if member.disk_of
         }
         # Our own `disk_of` may name a process that has started and crashed since the save.
-        new_incarnations[holding.incarnation] = self.view.incarnation
+        new_incarnations[snapshot.incarnation] = self.view.incarnation
         return new_incarnations
 
-    def _map_to_resume_from(self, holding: Holding, new_incarnations: Mapping[str, str]) -> TierMap:
+    def _map_to_resume_from(
+        self, snapshot: SlotSnapshot, new_incarnations: Mapping[str, str]
+    ) -> TierMap:
         """Return the saved tier map, changed so that it shows no restart of the returning members.
 
         Each restart gives a member a new incarnation (membership id). Replication would take that
         as a sign of missed writes, and hide the saved entries.
         """
         members = []
-        for member in holding.map.members:
+        for member in snapshot.map.members:
             incarnation = new_incarnations.get(member.incarnation, member.incarnation)
             members.append(replace(member, incarnation=incarnation))
 
-        version = self._last_held_version(holding)
-        return replace(holding.map, members=tuple(members), version=version)
+        version = self._last_held_version(snapshot)
+        return replace(snapshot.map, members=tuple(members), version=version)
 
     def _resend_changes(self, changes: Unreplicated, new_incarnations: Mapping[str, str]) -> None:
         """Queue the changes that only some nodes had at the stop, to be replicated again."""
@@ -1394,7 +1478,11 @@ class Startup(Job):
             self._keep_only_parts(now)
 
     def _restore_index(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
-        """Load the saved index for these slots into the store; False if nothing was restored."""
+        """Load the saved index of the entries on disk, for these slots only.
+
+        Return False if there was nothing to restore. The database of persistent values (the ledger)
+        is used too, provided that it matches the index.
+        """
         index = self._decoded_index
         self._decoded_index = None
         if index is None:
@@ -1434,7 +1522,9 @@ class Startup(Job):
         return self.has_crashed or self._found_ledger.commit in header.ledger_commits
 
     def _adopt_ledger(self, row_count: int, shift_s: float) -> None:
-        """Start to use the ledger that was found on disk, with the changes that it has missed.
+        """Start to use the database of persistent values (the ledger) that was found on disk.
+
+        Changes that the last process could not write to it, and saved elsewhere, are applied too.
 
         Args:
             row_count: The number of persistent entries in the ledger.
@@ -1444,7 +1534,7 @@ class Startup(Job):
         assert ledger is not None
         self._found_ledger = None
 
-        saved_map = holding_in(ledger.header).map if ledger.header else None
+        saved_map = read_snapshot(ledger.header).map if ledger.header else None
         self.ledger_writer.adopt(ledger, saved_map, row_count, shift_s)
 
         missed_changes = self.missed_changes
@@ -1466,15 +1556,14 @@ class Startup(Job):
             self.store.abandon_ledger()
 
     def _keep_only_parts(self, now: float) -> None:
-        """Discard the entries on disk, but keep the parts of large values.
+        """Discard the entries on disk, but keep the files that make up large values (parts).
 
-        Parts are immutable, so they cannot be stale. If the ledger lists none, the whole disk is
-        wiped.
+        Parts never change, so they cannot be stale. If the disk has none, it is wiped.
         """
         ledger = self._found_ledger
         part_records = ledger.parts if ledger is not None else None
         parts = SavedParts(part_records)
-        if not parts.held:
+        if not parts.held_parts:
             self.wipe(now)
             return
 

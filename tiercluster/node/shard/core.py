@@ -1,5 +1,8 @@
 """The state machine of the shard, which is the thread that serves a node's requests.
 
+A *turn* is one iteration of the event loop, and a *tick* runs the timers and background jobs. The
+node serves only while it holds a *lease* from its peers.
+
 It takes one event at a time, such as a request or a timer, and returns the messages to send:
 ``step(event, now) -> effects``.
 
@@ -96,7 +99,7 @@ from .subscribers import Subscribers
 STATS_PERIOD_S = 1.0
 TICK_S = 0.01  # between two ticks while the shard has work under way
 # The interval for expiring old state, which also applies while the shard is idle.
-TIDY_S = 0.25
+TIDY_INTERVAL_S = 0.25
 # The interval for other background work while a node with clients needs only brief ticks.
 FULL_TICK_S = 0.1
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
@@ -305,7 +308,7 @@ class ShardCore:
 
         is_tidy_due = now >= self._next_tidy_at
         if is_tidy_due:
-            self._next_tidy_at = now + TIDY_S
+            self._next_tidy_at = now + TIDY_INTERVAL_S
             self._requests.expire(now)
             self._subscribers.expire(now)
             self._pending_admin.expire(now)
@@ -321,7 +324,7 @@ class ShardCore:
         self._report_turn(now)
 
         if now >= self._ownership.agreed_at:
-            self.engine.replica_state.dedup_window.owners_agreed(now)
+            self.engine.replica_state.dedup_window.note_owners_agreed(now)
         self._report_serving(now)
 
         # In a stop of the whole cluster the leases end too, but that is no loss of quorum.
@@ -400,7 +403,7 @@ class ShardCore:
 
         # A GET, or a SET without replicas, usually leads to nothing but its answer. The work at the
         # end of the iteration can then be skipped.
-        is_simple = kind is _GET or (kind is _STORE and not self._sender.is_on)
+        is_simple = kind is _GET or (kind is _STORE and not self._sender.has_replicas)
         outbox = self._outbox
         has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
         may_have_claims_to_send = origin.claims and self._sender.is_busy
@@ -528,7 +531,7 @@ class ShardCore:
             case Confirmed() as confirmation:
                 # A replica confirms every write, and a tick for each would slow all writes during a
                 # repair. So background work continues at once only while a replica is behind.
-                if self._sender.is_pressed:
+                if self._sender.is_any_replica_behind:
                     self._may_continue_work = True
                 self._sender.confirmed(node, confirmation, now)
             case Refusal() if reply.status is Status.WAITING:
@@ -685,7 +688,7 @@ class ShardCore:
     def status(self, now: float) -> Result:
         """Return the answer to a STATUS request."""
         stats = self.engine.stats(now)
-        distant_peers = self._heartbeats.too_far()
+        distant_peers = self._heartbeats.slow_round_trips_ms()
         return self.reports.report(stats, self._build_serving_report(now), distant_peers, now)
 
     def _report_serving(self, now: float) -> None:
@@ -718,12 +721,14 @@ class ShardCore:
         self._reported_essentials = essentials
 
         # Peers learn from our pings whether we hide entries that we may yet restore.
-        has_suspended = bool(engine.store.ledger_index.suspended) or engine.returns.has_passed_over
+        has_suspended = (
+            bool(engine.store.ledger_index.suspended) or engine.returns.has_skipped_entries
+        )
         self._heartbeats.report(report, has_suspended=has_suspended)
 
         # Only the control worker needs these two fields.
         if engine.store.is_sealed:
-            report = replace(report, complete_in=engine.shutdown.holding.complete_in)
+            report = replace(report, complete_in=engine.shutdown.snapshot.complete_in)
         losses_by_cause = engine.store.missing.lost
         if losses_by_cause:
             report = replace(report, lost=tuple(losses_by_cause.items()))
@@ -737,18 +742,18 @@ class ShardCore:
 
         return ShardTurn(
             at=now,
-            withheld=self._heartbeats.reportable(now),
+            withheld=self._heartbeats.reportable_members(now),
             version=self.view.version,
             fully_synced=self._is_fully_synced(now),
             unreachable=self._sender.unreachable(now, unreachable_after_s),
             is_full=engine.receiver.waits_for_room,
             timeout_multiplier=timeout_multiplier,
-            sole_parts=engine.parts.sole_parts + engine.reconciler.lacking,
+            sole_parts=engine.parts.sole_parts + engine.reconciler.rows_to_copy,
             has_ledger=engine.store.ledger_index.is_used,
             ledger_to_void=engine.ledger_writer.version_to_void,
             writes_to_disk=COLD in engine.tier_health.writable,
             is_read_only=engine.tier_health.tiers[COLD].is_read_only,
-            visits=engine.visits.wanted,
+            visits=engine.visits.slots_to_visit,
             last_copies=tuple(engine.losses.last_copies()),
             progress=self._background.progress.steps,
             keeps_last_copies=engine.keeps_last_copies,

@@ -1,5 +1,8 @@
 """Connects the components that store and replicate a node's entries, and runs their jobs.
 
+The components are created here and given their collaborators. The cold tier is the disk, which a
+separate process reads and writes.
+
     verbs --> lookup, walk --> block reads --> cold queue --> the cold process
       |         '--> replica reads --> peer requests --> other members
       |--> tiering --> store: hot, warm, and the index of cold
@@ -93,7 +96,7 @@ from tiercluster.node.store.slot_sizes import bytes_in_slots
 from tiercluster.node.store.slow_disk import SlowDisk
 from tiercluster.node.store.tiers.cold import WholeDisk
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.node.usage.census import Census, Wish
+from tiercluster.node.usage.census import Census, Demand
 from tiercluster.node.usage.quotas import Quotas
 from tiercluster.tiermap import Tier
 
@@ -261,7 +264,7 @@ class ShardEngine:
             outbox=self.outbox,
             background=self.background,
             may_answer=self.receiver.may_answer,
-            gives_up=self.backfill.gives_up,
+            skips_failed_tiers=self.backfill.skips_failed_tiers,
         )
 
     def _build_reconciliation(self) -> None:
@@ -279,7 +282,7 @@ class ShardEngine:
             peers=self.peers,
             outbox=self.outbox,
             background=self.background,
-            put_off=self.receiver.put_off,
+            postponed_slots=self.receiver.postponed_slots,
         )
         self.auditor = Auditor(self.view, self.store, self.replica_state, self.peers)
 
@@ -300,7 +303,7 @@ class ShardEngine:
             is_starting=lambda: self.startup.is_undecided,
             on_evicted=self.reconciler.note_evicted,
             on_settled=self.receiver.report_commit,
-            before_commit=lambda: self.parts.extras.give_way(),
+            before_commit=lambda: self.parts.extras.evict_to_make_room(),
         )
 
         self.startup: Startup = Startup(
@@ -340,7 +343,7 @@ class ShardEngine:
             cold_queue=self.cold_queue,
             recovery=self.recovery,
             is_starting=lambda: self.startup.is_undecided,
-            on_damage=lambda ids: self.parts.room.tell_lacking(ids),
+            on_damage=lambda ids: self.parts.room.request_new_copies(ids),
         )
         self.parts: PartService = PartService(
             view=view,
@@ -474,9 +477,11 @@ class ShardEngine:
                 return self._replica_answers.keys(fields, map_version, origin, now)
             case ReplicaVersions():
                 may_answer = self.receiver.may_answer
-                return self._checks.offer(fields, map_version, origin, may_answer, now)
+                return self._checks.answer_version_request(
+                    fields, map_version, origin, may_answer, now
+                )
             case StartBackfill(has_more=True):
-                return self.returns.heard(fields, map_version)
+                return self.returns.handle_notice(fields, map_version)
             case StartBackfill():
                 return self.receiver.start_backfill(fields)
             case HasFetched():
@@ -564,7 +569,7 @@ class ShardEngine:
             tier_map=self.view.map,
             incarnation=self.replica_state.incarnation,
             unreplicated=self.sender.unreplicated(),
-            unsettled=unsettled_changes,
+            changes_in_flight=unsettled_changes,
         )
         self.backfill.stop()
 
@@ -687,7 +692,7 @@ class ShardEngine:
         """Return the last counted usage, and begin a new count if the query asks for one."""
         wants_top_keys = isinstance(query, TopKeysQuery)
         if query.recount:
-            self._census.recount(Wish.KEYS if wants_top_keys else Wish.FIGURES)
+            self._census.recount(Demand.KEYS if wants_top_keys else Demand.FIGURES)
 
         usage = self.usage(now)
         if wants_top_keys:
@@ -754,7 +759,7 @@ class ShardEngine:
         incomplete_slots = store.completeness.incomplete
         complete_slots = []
         if incomplete_slots or self.backfill.is_busy:
-            complete_slots = [slot for slot in store.kept if slot not in incomplete_slots]
+            complete_slots = [slot for slot in store.kept_slots if slot not in incomplete_slots]
 
         return (
             ("complete_slot_bytes", bytes_in_slots(store, complete_slots)),

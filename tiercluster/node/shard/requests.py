@@ -1,5 +1,8 @@
 """Takes a client's read or write from its arrival at a node to its answer.
 
+A request is admitted, carried out, and answered once the replicas have its changes. Its `Origin`
+says where the answer goes, and carries the request's state while it waits.
+
     arrived --its id is known--> the answer that was saved for it (`retries`)
             --the gate refuses it--> refused, and nothing has been applied
             --> its verb (`entries/verbs.py`) -----------needs a disk or a replica--> LateAnswer
@@ -147,6 +150,7 @@ class Requests:
 
             if not origin.deadline:
                 origin.deadline = now + MAX_CALL_S
+            # The write's id is remembered for as long as a retry may arrive.
             origin.kept_until = origin.deadline
 
             if request.slow or request.retry:
@@ -366,7 +370,9 @@ class Requests:
         disk keeps it true even if all nodes die.
         """
         # If the ledger's writer holds the answer back, it returns it after its next commit.
-        if self._ledger_index.is_used and self._engine.ledger_writer.holds(origin, answer, now):
+        if self._ledger_index.is_used and self._engine.ledger_writer.delay_until_committed(
+            origin, answer, now
+        ):
             self._replies.defer(origin, now)
             return
 
@@ -491,7 +497,7 @@ class Requests:
         if admitted_in_version > self._view.last_replicated:
             return False
 
-        if not self._sender.owned.has_all(origin.keys):
+        if not self._sender.owned.owns_all(origin.keys):
             return True
         # The keys are ours now, but they may have moved away and back.
         return self._gate.has_gained(slots_of(origin.keys), admitted_in_version)
@@ -542,7 +548,7 @@ class Requests:
         """Send the final answer. That of a write is also saved, and sent to a waiting retry."""
         # The inliner replaces the manifests of large values by the values, and then answers.
         if origin.manifests and type(fields) is Values:
-            self._engine.parts.inliner.complete(origin, fields, body, now)
+            self._engine.parts.inliner.inline_and_send(origin, fields, body, now)
             return
 
         if status is _RETRY and self._engine.is_worth_waiting_for(now):

@@ -1,5 +1,8 @@
 """Counts this node's entries and bytes by namespace, in small steps, for the usage report.
 
+Keys are grouped into slots. The entries below the hot tier are found in an index of sorted key
+hashes, which is divided into sections (leaves) and is sampled if it is large.
+
     hot:    every key
     packed: the index entries, in which those of a namespace are neighbours. In a large index
             only a sample is checked for being alive
@@ -39,9 +42,10 @@ from tiercluster.node.store.tables.packed_index import SIZES, Leaf, PackedIndex
 from tiercluster.values.keys import is_internal, namespace_of
 
 SAMPLE_ENTRIES = 50_000  # of the index; a smaller one is counted in full
-MAX_TALLIED = 2048  # namespaces; then the smaller half loses its names
+MAX_TRACKED_NAMESPACES = 2048  # namespaces; then the smaller half loses its names
 MAX_NAMED = 2 * MAX_NAMESPACES  # some turn out to be the tags or locks of others
-NAMED_SHARE = 1000  # among still more, only those with 1 / NAMED_SHARE of the bytes are named
+# Among still more, only those with 1 / MIN_NAMED_DIVISOR of the bytes are named.
+MIN_NAMED_DIVISOR = 1000
 
 # Work is measured in microseconds, as estimated from the number of things looked at.
 STEP_US = 2000  # in one turn
@@ -59,7 +63,7 @@ WAITING_FOR_DISK = inf
 Steps = Generator[float, None, None]  # yields the microseconds of each step, or WAITING_FOR_DISK
 
 
-class Wish(IntEnum):
+class Demand(IntEnum):
     """What a count of stored entries should find: nothing, totals, or also the largest values.
 
     The totals are the entries and bytes of each namespace.
@@ -85,7 +89,7 @@ class Census(Job):
     """Counts the node's entries by namespace: on request, and periodically if they have changed.
 
     Attributes:
-        big: The keys and sizes of the largest values, from the last count with `Wish.KEYS`.
+        big: The keys and sizes of the largest values, from the last count with `Demand.KEYS`.
     """
 
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
@@ -93,7 +97,7 @@ class Census(Job):
         self._reads = reads
         self._owned = b""  # the owned slots, for which `_count` and `_result` are valid
         self._count: _Count | None = None  # under way
-        self._wish = Wish.NOTHING  # for the next count
+        self._demand = Demand.NOTHING  # for the next count
         self._step_at = 0.0  # the earliest time for the next step of `_count`
         self._routine_count_at = 0.0  # the earliest time for the next routine count
         self._names: dict[int, bytes] = {}  # namespaces by hash, kept to save disk reads
@@ -105,9 +109,9 @@ class Census(Job):
     @property
     def is_busy(self) -> bool:
         """Whether a caller is waiting for a count, which is either queued or in progress."""
-        if self._wish:
+        if self._demand:
             return True
-        return self._count is not None and self._count.wish is not Wish.NOTHING
+        return self._count is not None and self._count.demand is not Demand.NOTHING
 
     @property
     def _store_state(self) -> _StoreState:
@@ -125,14 +129,14 @@ class Census(Job):
             tier_liveness=tuple(store.tier_health.live),
         )
 
-    def recount(self, wish: Wish) -> None:
+    def recount(self, demand: Demand) -> None:
         """Have the node's entries counted by namespace again, as soon as possible.
 
         A count in progress may have missed the caller's latest writes, so it is abandoned, unless
         another caller waits for it.
         """
-        self._wish = max(self._wish, wish)
-        if self._count is not None and self._count.wish is Wish.NOTHING:
+        self._demand = max(self._demand, demand)
+        if self._count is not None and self._count.demand is Demand.NOTHING:
             self._count = None
 
     def report(self, now: float) -> NodeUsage:
@@ -156,7 +160,7 @@ class Census(Job):
         self._routine_count_at = now + STABLE_AFTER_S
         if self._count is not None:
             # If a caller was waiting for that count, it gets a new one.
-            self._wish = max(self._wish, self._count.wish)
+            self._demand = max(self._demand, self._count.demand)
 
         self._count = None
         self._result = None
@@ -172,7 +176,7 @@ class Census(Job):
         if count is None or now < self._step_at:
             return
 
-        is_caller_waiting = count.wish is not Wish.NOTHING
+        is_caller_waiting = count.demand is not Demand.NOTHING
         pause_s = HURRIED_PAUSE_S if is_caller_waiting else PAUSE_S
         self._step_at = now + pause_s
 
@@ -184,7 +188,7 @@ class Census(Job):
         """Return whether a caller has asked for a count, or the last one is old and outdated."""
         if self._store.is_loading:
             return False
-        if self._wish is not Wish.NOTHING:
+        if self._demand is not Demand.NOTHING:
             return True
         return now >= self._routine_count_at and self._is_outdated
 
@@ -194,11 +198,11 @@ class Census(Job):
             store=self._store,
             reads=self._reads,
             names=self._names,
-            wish=self._wish,
+            demand=self._demand,
             state=self._store_state,
             now=now,
         )
-        self._wish = Wish.NOTHING
+        self._demand = Demand.NOTHING
         self._step_at = min(self._step_at, now + HURRIED_PAUSE_S)
 
     @property
@@ -212,7 +216,7 @@ class Census(Job):
         self._names = count.names
         self._counted_at = count.began
         self._counted_state = count.state
-        if count.wish is Wish.KEYS:
+        if count.demand is Demand.KEYS:
             self.big = count.big
 
         # The more work a count takes, the less often it is repeated.
@@ -269,7 +273,7 @@ class _Count:
 
     Attributes:
         names: The names of namespaces, by their hash in the index.
-        wish: What the caller wants from this count.
+        demand: What the caller wants from this count.
         state: `Census._store_state` when the count began; None if the count must be repeated.
         work_us: The work done so far, in estimated microseconds.
         big: The keys and sizes of the largest values, once the count has finished.
@@ -280,7 +284,7 @@ class _Count:
         store: EntryStore,
         reads: BlockReads,
         names: dict[int, bytes],
-        wish: Wish,
+        demand: Demand,
         state: _StoreState,
         now: float,
     ) -> None:
@@ -288,7 +292,7 @@ class _Count:
         self._packed = store.packed
         self._reads = reads
         self.names = names
-        self.wish = wish
+        self.demand = demand
         self.state: _StoreState | None = state
         self.began = now
         self._now = now
@@ -309,7 +313,7 @@ class _Count:
 
         # The largest values so far, as a heap, and the size that a new one has to exceed.
         self._candidates: list[_Candidate] = []
-        self._min_candidate_bytes = -1.0 if wish is Wish.KEYS else inf
+        self._min_candidate_bytes = -1.0 if demand is Demand.KEYS else inf
         self.big: tuple[tuple[bytes, int], ...] = ()
 
         self._steps = self._all_steps()
@@ -344,7 +348,7 @@ class _Count:
             yield from self._count_parts(value)
 
         yield from self._read_namespace_names()
-        if self.wish is Wish.KEYS:
+        if self.demand is Demand.KEYS:
             yield from self._read_largest_keys()
 
     # --- sums -------------------------------------------------------------------------------------
@@ -355,10 +359,10 @@ class _Count:
             return _Totals()  # Whatever the caller adds to these is thrown away.
 
         if namespace_hash not in self._totals:
-            if len(self._totals) >= MAX_TALLIED:
+            if len(self._totals) >= MAX_TRACKED_NAMESPACES:
                 # The result is no longer exact: a dropped namespace may appear again, from zero.
                 self._is_sampled = True
-                self._keep_largest(MAX_TALLIED // 2)
+                self._keep_largest(MAX_TRACKED_NAMESPACES // 2)
             self._totals[namespace_hash] = _Totals(name=self.names.get(namespace_hash))
 
         return self._totals[namespace_hash]
@@ -449,7 +453,8 @@ class _Count:
         store = self._store
         stored_parts = [record.part for record in value.parts if record.is_stored]
 
-        if stored_parts and value not in store.parts.ended and not store.is_out(COLD):
+        is_live = bool(stored_parts) and value not in store.parts.dead_values
+        if is_live and not store.is_out_of_service(COLD):
             owned_bytes = sum(
                 part.size_bytes for part in stored_parts if store.owned[slot_of_part(part)]
             )
@@ -476,7 +481,7 @@ class _Count:
                 self._count_range(index, slot, leaf, start, end)
 
             examined_count = 0
-            if self.wish is Wish.KEYS:
+            if self.demand is Demand.KEYS:
                 examined_count = self._find_candidates(index, slot, leaf)
 
             sampling_us = ENTRY_US * (1 + len(ranges))
@@ -499,7 +504,8 @@ class _Count:
         while start < len(key_hashes):
             end = min(start + self._stride, len(key_hashes))
             first_namespace = key_hashes[start] >> TAG_BITS
-            if extra_ranges and first_namespace != key_hashes[end - 1] >> TAG_BITS:
+            last_namespace = key_hashes[end - 1] >> TAG_BITS
+            if extra_ranges and first_namespace != last_namespace:
                 next_namespace_start = (first_namespace + 1) << TAG_BITS
                 end = bisect_left(key_hashes, next_namespace_start, start, end)
                 extra_ranges -= 1
@@ -522,6 +528,7 @@ class _Count:
             return
 
         # Use all the sizes if possible: a sample would miss the few entries that take most room.
+        # The bits of a key hash above TAG_BITS identify its namespace.
         is_one_namespace = key_hashes[start] >> TAG_BITS == key_hashes[end - 1] >> TAG_BITS
         if is_one_namespace:
             size_classes = leaf.sizes[start:end]
@@ -574,7 +581,9 @@ class _Count:
         """
         if leaf.expiries[position] + index.shift_s <= self._now:
             return None
-        if leaf.key_hashes[position] >> TAG_BITS in self._ignored_hashes:
+
+        namespace_hash = leaf.key_hashes[position] >> TAG_BITS
+        if namespace_hash in self._ignored_hashes:
             return None
 
         address = index.address(leaf.locations[position])
@@ -586,7 +595,7 @@ class _Count:
             address = address_of(row_id)
 
         tier_index, _block_number, _block_bytes = self._store.locate(address)
-        if tier_index == GONE or self._store.is_out(tier_index):
+        if tier_index == GONE or self._store.is_out_of_service(tier_index):
             return None
         return address
 
@@ -625,7 +634,7 @@ class _Count:
         """
         all_totals = (self._unnamed_totals, *self._totals.values())
         total_bytes = sum(totals.size_bytes for totals in all_totals)
-        self._keep_largest(MAX_NAMED, min_bytes=total_bytes / NAMED_SHARE)
+        self._keep_largest(MAX_NAMED, min_bytes=total_bytes / MIN_NAMED_DIVISOR)
 
     def _read_largest_keys(self) -> Steps:
         """Read the keys of the largest values, one at a time so as to leave the disk to clients."""
@@ -652,11 +661,11 @@ class _Count:
         records: Fetched = {}
         finished_at: list[float] = []  # The callback appends the time when the reads have ended.
         reading = Reading(
-            wanted=locations,
+            locations=locations,
             fetched=records,
             then=finished_at.append,
             until=self._now + TIMEOUT_S,
-            heads=heads,
+            metadata_only=heads,
         )
         self._reads.start(reading, self._now)
 
@@ -667,7 +676,7 @@ class _Count:
 
 def _may_miss_entries(store: EntryStore, slots: Sequence[int]) -> bool:
     """Return whether a count of these slots would miss entries that are absent or unreadable."""
-    if store.is_loading or any(store.completeness.may_lack(slot) for slot in slots):
+    if store.is_loading or any(store.completeness.may_be_missing_entries(slot) for slot in slots):
         return True
 
     liveness = zip(TIER_INDEXES, store.tier_health.live, strict=True)

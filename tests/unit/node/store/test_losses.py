@@ -29,7 +29,7 @@ __all__ = ["early", "make", "three"]
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(losses, "PAGE", 4)
-    monkeypatch.setattr(losses, "TURN_ROWS", 4)
+    monkeypatch.setattr(losses, "ROWS_PER_TURN", 4)
 
 
 def store(nodes: Nodes) -> EntryStore:
@@ -95,7 +95,7 @@ def test_suspended_rows_are_a_loss_if_the_log_could_not_vouch_for_them(
     fill(alone := make(1, 1), small=3, prefix="{slot}")
     (slot,) = store(alone).ledger_index.index.leaves
     store(alone).suspend({slot: Baseline(1)}, {})
-    store(alone).ledger_index.suspended[slot].is_refused = is_refused
+    store(alone).ledger_index.suspended[slot].is_unverifiable = is_refused
     alone.wait(3)
     assert store(alone).missing.lost[Loss.UNVERIFIED] == lost
 
@@ -118,7 +118,7 @@ def test_an_eviction_is_a_loss_if_copies_have_caused_it(
     if room_for == "too many copies":
         monkeypatch.setattr(missing, "MAX_MISSING", 1)
     alone = make(1, 1, MiB)
-    age_s = missing.BLAME_S if room_for == "old copies" else 0.0
+    age_s = missing.COPY_ATTRIBUTION_S if room_for == "old copies" else 0.0
     store(alone).missing.note_copy(1 if room_for == "mostly writes" else MiB, alone.now - age_s)
     keys = [f"k{number}" for number in range(MiB * 5 // 4 // size)]
     for key in keys:
@@ -165,7 +165,7 @@ def test_each_loss_is_in_one_event_which_the_doctor_shows_for_a_week() -> None:
         turn = ShardTurn(now, frozenset(), lost=((Loss.DAMAGED, total),))
         for proposal in reports.proposals(turn, now):
             state = apply(state, replace(proposal.command, id=str(now)))
-            reports.decided(proposal.command, now)
+            reports.record_outcome(proposal.command, now)
     assert [(e.version, dict(e.evidence)["values"]) for e in state.events] == [(1, 3), (2, 2)]
     for now, is_shown in (1.0, True), (doctor.LOSS_SHOWN_S, False):
         lines = doctor.diagnose_cluster(View(state.map), state.events, now)

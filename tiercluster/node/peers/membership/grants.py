@@ -1,5 +1,9 @@
 """Tracks the leases to serve that this node has granted, to tell when old owners have stopped.
 
+A member may answer requests only while it holds a *lease*, which a few members (the *grantors*)
+keep renewing. A slot's new owner must wait until the old owner has applied the new map, or has lost
+its lease.
+
     confirms --a new ring, other grantors, or a new incarnation of this node--> awaits
        ^--each member has applied that map, or is out and has no lease from us----'
 
@@ -27,7 +31,7 @@ from tiercluster.tiermap.types import process_of
 from .timeout_multiplier import MAX_MULTIPLIER
 
 DRIFT_S = 0.01  # between two clocks, within one lease
-ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
+ETCD_LOSS_DETECTION_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
 
 
 class _Process(NamedTuple):
@@ -67,7 +71,9 @@ class Grants:
 
     def __init__(self, settings: DetectorSettings, view: MapView, now: float) -> None:
         self._view = view
-        self._longest_lease_s = max(MAX_MULTIPLIER * settings.lease_s + DRIFT_S, ETCD_BLIND_S)
+        self._longest_lease_s = max(
+            MAX_MULTIPLIER * settings.lease_s + DRIFT_S, ETCD_LOSS_DETECTION_S
+        )
         self._records: dict[_Process, _LeaseRecord] = {}
         # Members that were removed or replaced while UP, each with the latest end of its lease.
         self._removed_while_up: list[tuple[Member, float]] = []
@@ -83,10 +89,11 @@ class Grants:
         self._required_version = 0  # the map version that the awaited processes must apply
 
     def use_map(self, now: float) -> None:
-        """Update the lease records for a new tier map.
+        """Update the records of the leases that this node has granted, for a new tier map.
 
-        If slots may have new owners, this node stops confirming the map. It confirms again once
-        every process that may hold a lease has applied the map, or has lost its lease.
+        To *confirm* a map is to tell its new slot owners that they may start serving. If slots may
+        have moved, this node withholds that until every process that may hold a lease has applied
+        the map, or has lost its lease.
         """
         view = self._view
         if view.has_new_grantors:
@@ -128,7 +135,7 @@ class Grants:
         self.confirms = False
 
     def _update_awaited(self, now: float) -> None:
-        self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
+        self._awaited = {process for process in self._awaited if self._must_wait_for(process, now)}
 
     def _note_removed_members(self, now: float) -> None:
         """Remember the members that the new tier map has removed or replaced while they were UP.
@@ -200,7 +207,10 @@ class Grants:
         return [member for member in candidates if self._may_hold_unknown_lease(member)]
 
     def _may_hold_unknown_lease(self, member: Member) -> bool:
-        """Return whether this entry of a tier map describes a process that may still be serving."""
+        """Return whether a member may be serving on a lease that this process has not granted.
+
+        ``member`` comes from the current tier map or from an earlier one.
+        """
         view = self._view
         if member.id == view.node:
             # Only our previous process counts, and only if other nodes could grant it a lease.
@@ -242,15 +252,20 @@ class Grants:
         # not follow for a host name, which may now point to another machine.
         return member.address == record.address and not is_name(record.address)
 
-    def _is_awaited(self, process: _Process, now: float) -> bool:
-        """Return whether new owners must wait for a process that may still serve its old slots."""
+    def _must_wait_for(self, process: _Process, now: float) -> bool:
+        """Return whether a process may still be serving slots that the new map has taken from it.
+
+        The slots' new owners must wait until the process has applied that map, or until it is out
+        of the cluster and its lease to serve has ended.
+        """
         record = self._records.get(process)
         if record is None:
             return False
 
-        # A map newer than ours does not count: it may have given the member its slots back.
-        has_applied_map = self._required_version <= record.version <= self._view.version
-        if has_applied_map:
+        has_applied_map = record.version >= self._required_version
+        # A map that is newer than ours may have given the process its slots back.
+        is_ahead_of_us = record.version > self._view.version
+        if has_applied_map and not is_ahead_of_us:
             return False
 
         # A member that is UP must report the map even if its lease is over:
@@ -259,9 +274,10 @@ class Grants:
         # 3. A skips to map 9 by a snapshot. It sees no change of owner, and serves its old value.
         if self._is_up(process):
             return True
+
         return not self._has_lease_ended(process, record, now)
 
-    def heard(self, node: str, incarnation: str, version: int, now: float) -> None:
+    def note_applied_map(self, node: str, incarnation: str, version: int, now: float) -> None:
         """Record that a process has applied map ``version``, which may end the wait for it."""
         process = _Process(node, process_of(incarnation))
         record = self._records.get(process)
@@ -273,10 +289,10 @@ class Grants:
             # Under this map, the process no longer relies on grants from before we began.
             record.unknown_lease_until = -math.inf
 
-        if process in self._awaited and not self._is_awaited(process, now):
+        if process in self._awaited and not self._must_wait_for(process, now):
             self._awaited.remove(process)
 
-    def granted(self, member: Member, until: float) -> None:
+    def record_grant(self, member: Member, until: float) -> None:
         """Record that this node has granted the member a lease that ends at ``until``.
 
         If the member is removed, this node does not approve the takeover of its slots before then.
@@ -291,7 +307,7 @@ class Grants:
         """
         self._update_awaited(now)
 
-    def begins_to_confirm(self) -> bool:
+    def confirm_if_safe(self) -> bool:
         """Approve the tier map's new owners, if no process can still be serving its old slots.
 
         Returns:
@@ -308,11 +324,11 @@ class Grants:
         return is_newly_confirmed
 
     @property
-    def awaited(self) -> list[str]:
+    def awaited_members(self) -> list[str]:
         """The live members that have not yet reported applying the new tier map, and need pings."""
         return sorted(process.node for process in self._awaited if self._is_up(process))
 
-    def is_doubted(self, node: str, now: float) -> bool:
+    def may_have_unknown_lease(self, node: str, now: float) -> bool:
         """Return whether the member may hold a lease that this process has not granted.
 
         It may come from an earlier process of this node, or from earlier grantors. The failure

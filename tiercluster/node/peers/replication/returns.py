@@ -28,7 +28,7 @@ from tiercluster.node.store.tables.packed_index import PackedIndex
 
 from .replica_state import ReplicaState
 
-AGAIN_S = 0.5  # between two attempts
+NOTICE_INTERVAL_S = 0.5  # between two attempts
 
 
 def _count_entries(index: PackedIndex, slots: set[int]) -> int:
@@ -40,7 +40,8 @@ class Returns(Job):
     """Tells other nodes when entries that could not be copied to them are readable again.
 
     The copying (backfill) skips entries in a failed tier, and notes their slots in
-    `Completeness.passed_over`. The notices go out once all tiers with entries are back in service.
+    `Completeness.with_unshared_entries`. The notices go out once all tiers with entries are back in
+    service.
     """
 
     def __init__(
@@ -61,55 +62,61 @@ class Returns(Job):
         self._skipped_in_rebalance: set[int] = set()
 
     @property
-    def has_passed_over(self) -> bool:
+    def has_skipped_entries(self) -> bool:
         """Whether slots could move to a node that lacks some of their entries."""
-        return bool(self._completeness.passed_over or self._skipped_in_rebalance)
+        return bool(self._completeness.with_unshared_entries or self._skipped_in_rebalance)
 
     def use_map(self) -> set[int]:
         """Return the slots that may have moved away without their rows, for `visits`."""
-        moved = self._skipped_in_rebalance.difference(self._store.kept)
+        moved = self._skipped_in_rebalance.difference(self._store.kept_slots)
         if not self._view.map.old_ring:
             self._skipped_in_rebalance.clear()
-        return moved | self._write_off_unreadable()
+        return moved | self._count_unreadable_as_lost()
 
-    def _write_off_unreadable(self) -> set[int]:
+    def _count_unreadable_as_lost(self) -> set[int]:
         """Count as lost the entries that are stuck in a failed tier when their slot moves away.
+
+        These entries were skipped when the slot was copied to other nodes.
 
         Returns:
             The slots whose persistent entries are not lost, because this node is still serving and
             can hand them over once its disk is back.
         """
         store = self._store
-        skipped_slots = self._completeness.passed_over
+        skipped_slots = self._completeness.with_unshared_entries
         if not skipped_slots or not store.has_entries_out:
             return set()
 
-        moved_slots = set(skipped_slots).difference(store.kept)
-        self._completeness.end_passed_over(moved_slots)
+        moved_slots = set(skipped_slots).difference(store.kept_slots)
+        self._completeness.clear_unshared_entries(moved_slots)
         self._state.count_lost(moved_slots)
 
         is_serving = self._view.me in self._view.map.serving
         recoverable_slots = moved_slots if is_serving else set()
-        store.left["unreadable"] += _count_entries(store.packed.index, moved_slots)
-        store.left["unreadable"] += _count_entries(
+        store.removed_counts["unreadable"] += _count_entries(store.packed.index, moved_slots)
+        store.removed_counts["unreadable"] += _count_entries(
             store.ledger_index.index, moved_slots - recoverable_slots
         )
         return recoverable_slots
 
     def tick(self, now: float) -> None:
-        """Notice when skipped entries have become readable, and tell the other holders."""
-        skipped_slots = self._completeness.passed_over
+        """Tell the other nodes when entries that could not be copied to them are readable again.
+
+        A backfill skips the entries in a failed tier. Their slots are announced once the tier is
+        back, and again until each notice has been acknowledged.
+        """
+        skipped_slots = self._completeness.with_unshared_entries
         if skipped_slots:
             is_rebalancing = bool(self._view.map.old_ring)
             if is_rebalancing and self._store.has_entries_out:
                 self._skipped_in_rebalance |= skipped_slots
 
             if self._can_announce:
-                self._slots_to_announce |= skipped_slots.intersection(self._store.kept)
-                self._completeness.end_passed_over(tuple(skipped_slots))
+                self._slots_to_announce |= skipped_slots.intersection(self._store.kept_slots)
+                self._completeness.clear_unshared_entries(tuple(skipped_slots))
 
         if self._slots_to_announce and now >= self._next_notice_at and self._state.incarnation:
-            self._next_notice_at = now + AGAIN_S
+            self._next_notice_at = now + NOTICE_INTERVAL_S
             self._announce_slots(now)
 
     def _announce_slots(self, now: float) -> None:
@@ -123,7 +130,7 @@ class Returns(Job):
         for node, slots in slots_by_node.items():
             self._send_notice(node, tuple(slots), now)
 
-    def has_told(self, slots: set[int]) -> bool:
+    def are_notices_acknowledged(self, slots: set[int]) -> bool:
         """Return whether all notices of recovered entries in these slots have been acknowledged."""
         if not slots.isdisjoint(self._slots_to_announce):
             return False
@@ -148,7 +155,7 @@ class Returns(Job):
         """Return whom to notify about a slot: its replicas if this node owns it, else its owner."""
         # A node that has just lost the slot still passes the notice on:
         # 1. A restores x, and tells us, the owner. B has been backfilled without x.
-        # 2. A takes the slot back before we have notice B, which would stay without x.
+        # 2. A takes the slot back before we have notified B, which would stay without x.
         holders = self._state.table[slot]
         if len(holders) <= 1:
             return ()
@@ -180,7 +187,7 @@ class Returns(Job):
         if reply is None or not isinstance(reply.fields, Ack):
             self._slots_to_announce.update(slots)
 
-    def heard(self, notice: StartBackfill, version: int) -> Answer:
+    def handle_notice(self, notice: StartBackfill, version: int) -> Answer:
         """Handle another holder's notice that it has entries which this node was never sent.
 
         Args:
@@ -194,7 +201,7 @@ class Returns(Job):
         this_node = self._view.node
 
         holds_all = all(0 <= slot < SLOTS and this_node in table[slot] for slot in notice.slots)
-        agrees_on_holders = holds_all and self._state.has_table_of(version)
+        agrees_on_holders = holds_all and self._state.has_same_holders_as(version)
         if not agrees_on_holders or notice.to != self._state.incarnation:
             return NOT_NOW
 

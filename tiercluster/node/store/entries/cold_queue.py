@@ -1,5 +1,8 @@
 """Queues reads and writes for the process that does the disk I/O, and notices when the disk hangs.
 
+That process serves the *cold* tier. A request is given up when the disk has shown no activity for
+longer than the request's *patience*.
+
     block requested --the window has room--> in flight --answered--> finished
           '--the disk is silent for too long, or the tier is out--> given up
 
@@ -41,16 +44,17 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tier_index import COLD
-from tiercluster.node.failover.disk_activity import HUNG_S, DiskActivity
+from tiercluster.node.failover.disk_activity import MAX_SILENCE_S, DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
 
-WINDOW = 8  # read messages in flight
-WINDOW_BYTES = 8 * 2**20  # of all messages in flight
-BATCH = 64  # entries per read message
+MAX_READS_IN_FLIGHT = 8  # read messages in flight
+MAX_BYTES_IN_FLIGHT = 8 * 2**20  # of all messages in flight
+MAX_BATCH_ENTRIES = 64  # entries per read message
 BATCH_BYTES = 2**20  # per read message; a single block may be larger
 MAX_WAITING = 2**17  # blocks or entries that wait to be read
-SYNC_S = 2.0  # for a command that waits for a sync, on top of the deadline of an operation
+# For a command that waits for a sync, on top of the deadline of an operation.
+SYNC_ALLOWANCE_S = 2.0
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
 TRANSFER_S = 3600.0  # for a command that may take long whatever the disk does, and delays no answer
 BEHIND_S = 0.03  # a disk is behind while any other command is older than this
@@ -106,7 +110,7 @@ class _QueuedRead:
     asked_at: float
     patience_s: float
     size_bytes: int
-    heads: bool
+    metadata_only: bool
 
     def is_out_of_patience(self, silent_s: float, now: float) -> bool:
         """Return whether to give this read up, after the disk has been silent for so long."""
@@ -157,20 +161,21 @@ class ColdQueue(Job):
         now: float,
         until: float,
         size_bytes: int = 0,
-        heads: bool = False,
+        metadata_only: bool = False,
         is_urgent: bool = False,
     ) -> bool:
         """Queue a read of one entry from each of some blocks.
 
         Args:
-            numbers: The serials of the blocks.
+            numbers: The blocks' serial numbers in the disk's log.
             ordinals: The position of the entry in each block.
             deliver: Called with the entries or a Failure, and the time.
             now: The monotonic time.
-            until: The read fails if the disk is silent for as long as from now until then, and for
-                SILENT_S at least. At most SILENT_S of that silence may lie before now.
+            until: The caller's deadline. The read fails once the disk has been silent for
+                ``until - now`` seconds, and for at least SILENT_S. Silence before ``now`` counts
+                for at most SILENT_S.
             size_bytes: The total size of the blocks.
-            heads: Only the entries' metadata is needed.
+            metadata_only: Only the entries' metadata is needed.
             is_urgent: Put it at the head of the queue.
 
         Returns:
@@ -183,7 +188,9 @@ class ColdQueue(Job):
         self.waiting += len(numbers)
         patience_s = max(until - now, SILENT_S)
         # Hot path: this runs for every read from the disk, and positional arguments are faster.
-        queued_read = _QueuedRead(numbers, ordinals, deliver, now, patience_s, size_bytes, heads)
+        queued_read = _QueuedRead(
+            numbers, ordinals, deliver, now, patience_s, size_bytes, metadata_only
+        )
         if is_urgent:
             self._queued_reads.appendleft(queued_read)
         else:
@@ -288,9 +295,9 @@ class ColdQueue(Job):
         """Send queued reads to the disk process in batches, up to the limit on reads in flight."""
         while self._queued_reads and not self.are_reads_paused:
             reads_in_flight = self._reads_in_flight
-            if reads_in_flight >= WINDOW:
+            if reads_in_flight >= MAX_READS_IN_FLIGHT:
                 return
-            if reads_in_flight and self._bytes_in_flight >= WINDOW_BYTES:
+            if reads_in_flight and self._bytes_in_flight >= MAX_BYTES_IN_FLIGHT:
                 return
             self._send_next_batch(now)
 
@@ -305,7 +312,10 @@ class ColdQueue(Job):
 
         while queue and size_bytes < BATCH_BYTES:
             next_read = queue[0]
-            if next_read.heads != first_read.heads or len(numbers) + len(next_read.numbers) > BATCH:
+            if (
+                next_read.metadata_only != first_read.metadata_only
+                or len(numbers) + len(next_read.numbers) > MAX_BATCH_ENTRIES
+            ):
                 break
             batch.append(queue.popleft())
             numbers += next_read.numbers
@@ -317,7 +327,9 @@ class ColdQueue(Job):
             partial(_deliver_batch, batch), now, inf, _CommandKind.READ, size_bytes
         )
         self._in_flight[request_id].reads = batch
-        self.outbox.cold(ColdRead(request_id, tuple(numbers), tuple(ordinals), first_read.heads))
+        self.outbox.cold(
+            ColdRead(request_id, tuple(numbers), tuple(ordinals), first_read.metadata_only)
+        )
 
     # --- how the disk is doing --------------------------------------------------------------------
 
@@ -351,7 +363,7 @@ class ColdQueue(Job):
     def _should_reads_wait(self, now: float) -> bool:
         """Return whether reads should keep waiting. A disk with last copies gets more time."""
         silent_s = self.silent_s(now)
-        return silent_s < SILENT_S or (silent_s < HUNG_S and self.disk.has_last_copies)
+        return silent_s < SILENT_S or (silent_s < MAX_SILENCE_S and self.disk.has_last_copies)
 
     def is_behind(self, now: float) -> bool:
         """Return whether commands wait for the disk, and their callers should, too."""
@@ -383,6 +395,7 @@ class ColdQueue(Job):
                 for request_id in list(self._in_flight):
                     self._fail_command(request_id, failure, now)
             case ColdFailed(request_id, failure) if request_id == UNASKED:
+                # The failure belongs to no command, so take the whole tier out of service.
                 self.tier_health.trip(COLD, failure, now)
             case ColdFailed(request_id, failure):
                 self._fail_command(request_id, failure, now)
@@ -464,7 +477,7 @@ class ColdQueue(Job):
     def _check_for_hung_disk(self, now: float) -> None:
         """If the disk counts as hung, take the tier out of service and fail all commands."""
         silent_s = now - self.disk.heard_at if self._in_flight else 0.0
-        failure = self.disk.verdict(silent_s, self._oldest_untimed_age_s(now))
+        failure = self.disk.detect_hang(silent_s, self._oldest_untimed_age_s(now))
         if not failure:
             return
 
@@ -481,18 +494,21 @@ class ColdQueue(Job):
         for request_id, sent in list(self._in_flight.items()):
             age_s = now - sent.sent_at
             patience_s = sent.patience_s
+            # Nothing waits indefinitely for a disk that is out of service.
             if is_out_of_service and patience_s == inf:
-                patience_s = SYNC_S
+                patience_s = SYNC_ALLOWANCE_S
             if age_s < patience_s:
                 continue
 
-            is_lost = age_s >= self.disk.longest_s
+            # An overdue command may go on waiting while the disk is active, but not for ever.
+            has_exceeded_max_wait = age_s >= self.disk.longest_s
             has_disk_been_silent = now >= self.disk.heard_at + patience_s
-            if not (is_lost or has_disk_been_silent):
+            if not (has_exceeded_max_wait or has_disk_been_silent):
                 continue
 
-            finish, sent.finish = sent.finish, None
-            if is_out_of_service or is_lost:
+            finish = sent.finish
+            sent.finish = None  # so that a late answer is ignored
+            if is_out_of_service or has_exceeded_max_wait:
                 self._in_flight.pop(request_id, None)
             if finish is not None:
                 finish(GIVEN_UP, now)

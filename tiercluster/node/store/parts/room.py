@@ -1,4 +1,8 @@
-"""Frees disk space for a part (one file of a large value) by evicting whole values.
+"""Frees disk space for a new part (one file of a large value), by evicting other values.
+
+Deleted values go first, and then live ones in the order of their eviction rank. Large values share
+the disk with the *ledger* (the database of small persistent entries) and the *log* (of ordinary
+entries).
 
 It takes the space from these sources, in this order:
 
@@ -6,7 +10,7 @@ It takes the space from these sources, in this order:
 2. the log's dead bytes, and what it has beyond its share (`DiskBudget.log_share`)
 3. extra copies, unless lesser values can go (`extra_copies.py`)
 4. live values and rows of the ledger, by their ranks. The other members are told of the values, and
-   drop them too, unless they have better to give up (`DiskBudget.follows`).
+   drop them too, unless they have better to give up (`DiskBudget.should_also_evict`).
 
 A value that is being written is spared, unless there is no other way and its writer has reserved
 more than the one that asks (`node/access/shares.py`).
@@ -35,7 +39,7 @@ from tiercluster.node.access.shares import holding_more, may_take
 from tiercluster.node.common.effects import Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
-from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import is_new
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, highest_evicted
@@ -44,15 +48,15 @@ from tiercluster.operations.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank
 from tiercluster.tiermap import Loss
 
 from .collector import Collector
-from .part_table import LargeValue, room_for
+from .part_table import LargeValue, disk_bytes_of
 from .replicator import Replicator
 
-COLLECTOR_S = 0.5  # the longest that a writer waits for the collector
-LOADING_S = 5.0  # and before that, for the ledger to be read back
+MAX_COLLECTION_WAIT_S = 0.5  # the longest that a writer waits for the collector
+MAX_LOADING_WAIT_S = 5.0  # and before that, for the ledger to be read back
 POLL_S = 1.0  # a writer that waits for room asks again within this time
 MAX_WAITING = 1024  # parts
-# Ranking a namespace's values is slow, so a quota evicts at least 1 / BATCH_SHARE of them at once.
-BATCH_SHARE = 64
+# Ranking a namespace's values is slow, so a quota evicts at least this fraction (1 / n) at once.
+EVICTION_BATCH_DIVISOR = 64
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -60,24 +64,24 @@ class Room:
     """Decides whether a part fits on the disk, and evicts for it.
 
     Args:
-        are_moving: Tells whether parts may still have to be sent to other members.
+        may_have_parts_to_send: Tells whether parts may still have to be sent to other members.
     """
 
     view: MapView
     store: EntryStore
     collector: Collector
     outbox: Outbox
-    are_moving: Callable[[], bool]
+    may_have_parts_to_send: Callable[[], bool]
     extras: ExtraCopies
 
     def __post_init__(self) -> None:
         self._table = self.store.parts
         self._budget = self.store.budget
         # The times of the first and the last request for room; None stands for the log.
-        self._waiting = OrderedDict[Part | None, tuple[float, float]]()
-        self._wanted_until = 0.0  # until when space stays set aside for a waiting writer
-        self._loading_at = 0.0  # when a wait for the ledger to load was last needed
-        self._seen_bytes = 0  # the size of the tier at the last tick
+        self._requests_for_room = OrderedDict[Part | None, tuple[float, float]]()
+        self._reserved_until = 0.0  # until when space stays set aside for a waiting writer
+        self._last_loading_wait_at = 0.0  # when a wait for the ledger to load was last needed
+        self._used_bytes_at_last_tick = 0  # the size of the tier at the last tick
         self._is_loan_ending = False
 
     @property
@@ -88,74 +92,87 @@ class Room:
         begins at once.
         """
         budget = self._budget
-        if self._table.values and budget.used_bytes > max(self._seen_bytes, budget.limit):
+        if self._table.values and budget.used_bytes > max(
+            self._used_bytes_at_last_tick, budget.limit
+        ):
             return True
-        return bool(budget.wanted_bytes) or None in self._waiting
+        return bool(budget.wanted_bytes) or None in self._requests_for_room
 
-    def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
-        """Make room for a part, evicting at most what ``evicts`` (an `Evicts`) allows.
+    def make_room(
+        self, value: LargeValue, part: Part, eviction_limit: int, now: float
+    ) -> PartState:
+        """Make room on the disk for a new part of ``value``.
+
+        ``eviction_limit`` is an `Evicts`, which says how valuable the evicted values may be.
 
         Returns:
             READY if the part fits now, BUSY if its writer should ask again, or else why it is
             refused.
         """
         budget = self._budget
-        needed_bytes = room_for(part)
+        needed_bytes = disk_bytes_of(part)
         budget.borrow(more_bytes=needed_bytes)
 
         # The space that existing files and the ledger may take, once this part is added.
         room_bytes = budget.ranked_room(value.size_bytes + needed_bytes) - needed_bytes
-        min_ledger_bytes = min(budget.ledger_bytes, budget.least_bytes)
+        min_ledger_bytes = min(budget.ledger_bytes, budget.min_reserve_bytes)
         if value.size_bytes > room_bytes - min_ledger_bytes:
-            return PartState.NO_ROOM
+            return PartState.NO_ROOM  # the value would not fit even if it were the only one
 
-        # A discarded ledger stays on the disk until the cluster has recorded that it is void.
-        old_ledger = self.store.ledger_index.former
-        if old_ledger and budget.used_bytes + old_ledger.left_bytes + needed_bytes > budget.limit:
+        # A discarded ledger stays on the disk until the cluster has recorded that it is invalid.
+        old_ledger = self.store.ledger_index.discarded_rows
+        if (
+            old_ledger
+            and budget.used_bytes + old_ledger.leftover_bytes + needed_bytes > budget.limit
+        ):
             return PartState.BUSY
 
         account = self.store.accounts.get(value.namespace)
         if account:
-            refusal = self._make_room_in_quota(account, value, part, evicts, now)
+            refusal = self._make_room_in_quota(account, value, part, eviction_limit, now)
             if refusal is not None:
                 return refusal
 
         max_file_bytes = room_bytes - budget.ledger_bytes
-        refusal = self._shrink_files(value, part, max_file_bytes, evicts, now)
+        refusal = self._shrink_files(value, part, max_file_bytes, eviction_limit, now)
         if refusal is not None:
             return refusal
 
         if budget.file_bytes > max_file_bytes or budget.used_bytes + needed_bytes > budget.limit:
-            # The ledger or the log must shrink first.
+            # The ledger or the log must shrink first, so ask them for the space.
             budget.want(needed_bytes, value.size_bytes + needed_bytes)
-            self._wanted_until = now + POLL_S
+            self._reserved_until = now + POLL_S
             return PartState.BUSY
 
-        self._waiting.pop(part, None)
+        # The part fits, so withdraw any earlier request for space.
+        self._requests_for_room.pop(part, None)
         budget.want(0, 0)
         return PartState.READY
 
     def _shrink_files(
-        self, value: LargeValue, part: Part, max_bytes: int, evicts: int, now: float
+        self, value: LargeValue, part: Part, max_total_bytes: int, eviction_limit: int, now: float
     ) -> PartState | None:
-        """Try to shrink the existing files to ``max_bytes``, to make room for a new part.
+        """Try to shrink the existing parts to ``max_total_bytes``, to make room for a new part.
 
-        Dead values go first, then copies held for absent nodes, and only then live values.
+        Deleted values go first, then copies held for absent nodes, and only then live values.
+        ``eviction_limit`` is an `Evicts`, which says how valuable those live values may be.
 
         Returns:
             Why the part has to wait or is refused, or None if neither is the case.
         """
-        needed_bytes = room_for(part)
-        fits_without_dead_values = self._remove_ended(max_bytes)
+        new_part_bytes = disk_bytes_of(part)
+        fits_without_dead_values = self._remove_dead_values(max_total_bytes)
         if not fits_without_dead_values:
-            if not self._may_evict_live_values(part, now):
-                return PartState.BUSY
-            self.extras.give_way(needed_bytes)
-            if self.extras.is_freeing:
+            is_collection_over = self._poll_garbage_collection(part, now)
+            if not is_collection_over:
                 return PartState.BUSY
 
-        if self._budget.file_bytes > max_bytes:
-            return self._evict_for(value, needed_bytes, max_bytes, evicts, now)
+            self.extras.evict_to_make_room(new_part_bytes)
+            if self.extras.has_pending_evictions:  # the next commit will free some space
+                return PartState.BUSY
+
+        if self._budget.file_bytes > max_total_bytes:
+            return self._evict_for(value, new_part_bytes, max_total_bytes, eviction_limit, now)
         return None
 
     def tick(self, now: float) -> None:
@@ -165,25 +182,27 @@ class Room:
         entries with a higher priority arrive, or the disk's limit falls.
         """
         budget = self._budget
-        self._seen_bytes = budget.used_bytes
-        if now >= self._wanted_until:  # no writer is waiting for space any more
+        self._used_bytes_at_last_tick = budget.used_bytes
+        if now >= self._reserved_until:  # no writer is waiting for space any more
             budget.want(0, 0)
 
         max_file_bytes = budget.kept_room() - budget.ledger_bytes
         is_urgent = budget.is_short or self.store.is_sealed
-        fits_without_dead_values = self._remove_ended(max_file_bytes)
+        fits_without_dead_values = self._remove_dead_values(max_file_bytes)
         if fits_without_dead_values or not self._table.values:
-            self._waiting.pop(None, None)
+            self._requests_for_room.pop(None, None)
             return
-        if not (is_urgent or self._may_evict_live_values(None, now)):
-            return
+        if not is_urgent:
+            is_collection_over = self._poll_garbage_collection(None, now)
+            if not is_collection_over:
+                return
 
         # Copies held for absent nodes go before this node's own values.
-        self.extras.give_way()
-        if self.extras.is_freeing or budget.file_bytes <= max_file_bytes:
+        self.extras.evict_to_make_room()
+        if self.extras.has_pending_evictions or budget.file_bytes <= max_file_bytes:
             return
 
-        victims = self._table.victims(budget.file_bytes - max_file_bytes, now)
+        victims = self._table.choose_victims(budget.file_bytes - max_file_bytes, now)
         self._evict_and_announce(self._take_ranked_below(self._lowest_row_rank, victims), now)
 
     @property
@@ -207,7 +226,7 @@ class Room:
         parts still need the extra space then, it lasts until they have moved too.
         """
         budget = self._budget
-        needs_extra_space = budget.ranked_bytes + budget.log_share() > budget.own_bytes
+        needs_extra_space = budget.ranked_bytes + budget.log_share() > budget.configured_bytes
         has_parts = len(self._table) > 0
         self._is_loan_ending = max_bytes == 0 and has_parts and needs_extra_space
         if not self._is_loan_ending:
@@ -219,47 +238,50 @@ class Room:
             self._is_loan_ending = False
             self._budget.lend(0)
 
-    def _remove_ended(self, max_bytes: int) -> bool:
+    def _remove_dead_values(self, max_bytes: int) -> bool:
         """Remove dead large values, even if being read, until the rest fit in ``max_bytes``.
 
         The result says whether they fit now.
         """
-        for value in sorted(self._table.ended, key=lambda value: value.read_at):
+        for value in sorted(self._table.dead_values, key=lambda value: value.read_at):
             if self._budget.file_bytes > max_bytes:
                 self._table.remove_value(value)
         return self._budget.file_bytes <= max_bytes
 
-    def _may_evict_live_values(self, part: Part | None, now: float) -> bool:
-        """Return whether live values may now be evicted, as garbage collection was tried first.
+    def _poll_garbage_collection(self, part: Part | None, now: float) -> bool:
+        """Start or continue a wait for the garbage collector, and return whether it is over.
 
-        The first call starts a collection. The result is True once that finds no more garbage, or
-        takes too long. ``part`` is the one that needs space; None if the disk is simply too full.
+        Live values may be evicted only after that wait, which ends when the collector finds no more
+        garbage or takes too long. ``part`` is the one that needs space; None if the disk is simply
+        too full.
         """
-        first_asked_at, last_asked_at = self._waiting.pop(part, (now, now))
+        first_asked_at, last_asked_at = self._requests_for_room.pop(part, (now, now))
         if now >= last_asked_at + POLL_S:  # the earlier request was abandoned, so start again
             first_asked_at = now
-        self._waiting[part] = first_asked_at, now
-        if len(self._waiting) > MAX_WAITING:
-            self._waiting.popitem(last=False)
+        self._requests_for_room[part] = first_asked_at, now
+        if len(self._requests_for_room) > MAX_WAITING:
+            self._requests_for_room.popitem(last=False)
 
         # The collector cannot tell that a value is dead until its manifest is loaded from the disk.
-        if self.store.is_loading and now < first_asked_at + LOADING_S:
-            self._loading_at = now
+        if self.store.is_loading and now < first_asked_at + MAX_LOADING_WAIT_S:
+            self._last_loading_wait_at = now
             return False
 
         waiting_since = first_asked_at
         if part is None:
             # If a silent member holds up the collection, a disk that is already too full waits for
             # it only once. Otherwise it would outgrow its limit again after each eviction.
-            waiting_since = min(waiting_since, now - self.collector.looking_s(now))
+            waiting_since = min(waiting_since, now - self.collector.urgent_round_duration_s(now))
 
-        # Time spent waiting for the ledger to load does not count, up to LOADING_S.
-        waiting_since = min(max(waiting_since, self._loading_at), waiting_since + LOADING_S)
-        is_garbage_gone = self.collector.has_looked(waiting_since, now)
-        return is_garbage_gone or now >= waiting_since + COLLECTOR_S
+        # Time spent waiting for the ledger to load does not count, up to MAX_LOADING_WAIT_S.
+        waiting_since = min(
+            max(waiting_since, self._last_loading_wait_at), waiting_since + MAX_LOADING_WAIT_S
+        )
+        is_garbage_gone = self.collector.collect_until_clean(waiting_since, now)
+        return is_garbage_gone or now >= waiting_since + MAX_COLLECTION_WAIT_S
 
     def _evict_for(
-        self, value: LargeValue, needed_bytes: int, max_bytes: int, evicts: int, now: float
+        self, value: LargeValue, needed_bytes: int, max_bytes: int, eviction_limit: int, now: float
     ) -> PartState | None:
         """Evict live large values to make room for a new part of ``value``.
 
@@ -270,14 +292,14 @@ class Room:
             value: The large value that is being written.
             needed_bytes: The bytes that the new file takes.
             max_bytes: The size to which the existing files must shrink.
-            evicts: Which values may be evicted, as an `Evicts`.
+            eviction_limit: Which values may be evicted, as an `Evicts`.
             now: The monotonic time.
 
         Returns:
             The reason why the file is refused, or None if it is not.
         """
         excess_bytes = self._budget.file_bytes - max_bytes
-        if not self._budget.admits(needed_bytes, value.band, evicts):
+        if not self._budget.admits(needed_bytes, value.band, eviction_limit):
             return PartState.NO_ROOM
 
         victims, row_rank = self._choose_victims(value, needed_bytes, max_bytes, now)
@@ -286,12 +308,12 @@ class Room:
             return PartState.NO_ROOM
         victims = self._take_ranked_below(row_rank, victims)
 
-        may_evict_only_cheaper = evicts in (Evicts.CHEAP, Evicts.LESSER)
-        if may_evict_only_cheaper and not _are_cheap_enough(victims, value, evicts):
+        may_evict_only_cheaper = eviction_limit in (Evicts.CHEAP, Evicts.LESSER)
+        if may_evict_only_cheaper and not _are_cheap_enough(victims, value, eviction_limit):
             return PartState.NO_ROOM
 
         ranking = self._budget.ranking
-        if evicts == Evicts.IF_WORTH_IT:
+        if eviction_limit == Evicts.IF_WORTH_IT:
             highest_priority = self._highest_evicted_priority(victims, row_rank, excess_bytes, now)
             if not self._is_worth_it(value, needed_bytes, highest_priority):
                 ranking.age(value.priority)  # as if it had been stored, and evicted
@@ -303,16 +325,16 @@ class Room:
         return None
 
     def _highest_evicted_priority(
-        self, victims: list[LargeValue], row: Rank, excess: int, now: float
+        self, victims: list[LargeValue], row_rank: Rank, excess_bytes: int, now: float
     ) -> float:
-        """Return the highest eviction priority among the values evicted to free ``excess`` bytes.
+        """Return the highest eviction priority of anything that would go to free these bytes.
 
         If the large values in ``victims`` free too little, the next small persistent entry, whose
-        rank is ``row``, counts too.
+        rank is ``row_rank``, counts too.
         """
         priorities = [victim.priority for victim in victims if not victim.is_being_written(now)]
-        if _size_of(victims) < excess:
-            priorities.append(row.priority)
+        if _size_of(victims) < excess_bytes:
+            priorities.append(row_rank.priority)
         return max(priorities, default=self._budget.ranking.clock)
 
     def _is_worth_it(self, value: LargeValue, needed_bytes: int, highest_priority: float) -> bool:
@@ -338,14 +360,14 @@ class Room:
         value_bytes = value.size_bytes + needed_bytes
         other_uploads = [
             upload
-            for upload in self._table.unfinished
+            for upload in self._table.unfinished_uploads
             if upload is not value and upload.is_being_written(now)
         ]
         reserved_by_writer = Counter[int]()
         for upload in other_uploads:
             reserved_by_writer[upload.writer] += upload.size_bytes
 
-        victims = self._table.victims(
+        victims = self._table.choose_victims(
             excess_bytes, now, spares_uploads=True, newcomer=value, more_bytes=needed_bytes
         )
         row_rank = self._lowest_row_rank
@@ -372,6 +394,7 @@ class Room:
         """Evict these values, and tell the other members, which may drop their parts too."""
         ranking = self._budget.ranking
         highest_priority = max([victim.priority for victim in victims], default=0.0)
+        # Each eviction raises the baseline priority, so that values which are never read age.
         ranking.age(min(highest_priority, ranking.newest))
 
         for victim in victims:
@@ -382,18 +405,18 @@ class Room:
         # Values held only in place of an absent node must stay on the other members.
         own_ids = [victim.id for victim in victims if not self._is_extra(victim)]
         extra_ids = [victim.id for victim in victims if self._is_extra(victim)]
-        self.tell_lacking(extra_ids)
+        self.request_new_copies(extra_ids)
         self._evict(victims)
 
         if self.view.map.copies == 1:  # without replicas, the values' other parts are useless now
             self._drop_everywhere(own_ids)
-        elif is_new(self.view, self.view.node):  # nobody should follow a node that is joining
+        elif is_new(self.view, self.view.node):  # others must not repeat a joining node's evictions
             self._announce_drop(own_ids, NOT_TO_FOLLOW, is_final=False)
         else:
             self._announce_drop(own_ids, self._budget.standing, is_final=False)
 
     def _is_extra(self, value: LargeValue) -> bool:
-        return all(self.extras.includes(held.part) for held in value.parts)
+        return all(self.extras.includes(held_part.part) for held_part in value.parts)
 
     def _evict(self, victims: list[LargeValue]) -> None:
         self._table.counts["large_values_evicted"] += len(victims)
@@ -409,7 +432,7 @@ class Room:
             self._table.end(value_id)
         self._announce_drop(ids, self._budget.standing, is_final=True)
 
-    def tell_lacking(self, ids: list[bytes]) -> None:
+    def request_new_copies(self, ids: list[bytes]) -> None:
         """Tell the other members that this node lacks these values' files, so they resend them."""
         self._announce_drop(ids, NOT_TO_FOLLOW, is_final=False)
 
@@ -431,7 +454,7 @@ class Room:
 
     # --- quotas -----------------------------------------------------------------------------------
 
-    def exceeds_limit(self, value: LargeValue, value_bytes: int) -> bool:
+    def refuse_if_over_quota(self, value: LargeValue, value_bytes: int) -> bool:
         """Return whether the value alone exceeds its namespace's quota, and count that refusal."""
         account = self.store.accounts.get(value.namespace)
         if account and value_bytes > account.limit_bytes:
@@ -440,16 +463,17 @@ class Room:
         return False
 
     def _make_room_in_quota(
-        self, account: Account, value: LargeValue, part: Part, evicts: int, now: float
+        self, account: Account, value: LargeValue, part: Part, eviction_limit: int, now: float
     ) -> PartState | None:
         """Evict a namespace's large values until a new part fits its quota on this node.
 
-        The result is None on success, BUSY if the writer should ask again, or OVER_QUOTA.
+        ``eviction_limit`` is an `Evicts`, which says how much the part may evict. The result is
+        None on success, BUSY if the writer should ask again, or OVER_QUOTA.
         """
-        needed_bytes = room_for(part)
+        needed_bytes = disk_bytes_of(part)
         max_bytes = account.max_part_bytes(value.size_bytes + needed_bytes) - needed_bytes
         may_exceed_quota = self._table.bytes_by_namespace[account.name] > max_bytes
-        live_values = self._collect_live_values(account) if may_exceed_quota else []
+        live_values = self._purge_and_list_live_values(account) if may_exceed_quota else []
 
         # Parts written since the quota was last resized always count. Otherwise a writer could fill
         # this node with parts of slots that it does not hold.
@@ -458,9 +482,10 @@ class Room:
         if excess_bytes <= 0:
             return None
 
-        if not self._may_evict_live_values(part, now):
+        is_collection_over = self._poll_garbage_collection(part, now)
+        if not is_collection_over:
             return PartState.BUSY
-        if evicts <= Evicts.LESSER:  # a redundant copy must not evict for the quota
+        if eviction_limit <= Evicts.LESSER:  # a redundant copy must not evict for the quota
             return PartState.OVER_QUOTA
 
         evictable_bytes = {
@@ -476,36 +501,42 @@ class Room:
         return None
 
     def _bytes_charged_to_quota(
-        self, values: list[LargeValue], moving_until: float
+        self, values: list[LargeValue], exempt_until: float
     ) -> dict[LargeValue, int]:
         """Return the bytes of each large value that count against its namespace's quota, if any.
 
         During a rebalance, parts in slots that this node no longer holds do not count if they were
-        written by the time ``moving_until``. Their share of the quota has moved with the slots, and
+        written by the time ``exempt_until``. Their share of the quota has moved with the slots, and
         a rebalance must not cause evictions.
         """
-        if not (values and self.are_moving()):
+        if not (values and self.may_have_parts_to_send()):
             return {value: value.size_bytes for value in values}
 
-        min_epochs = self.store.min_epochs  # NOBODYS for the slots that this node does not hold
+        min_epochs = self.store.min_epochs
         charged_bytes = {}
         for value in values:
-            old_parts = [held.part for held in value.parts if held.written_at <= moving_until]
-            leaving_parts = [
-                part for part in old_parts if min_epochs[slot_of_part(part)] == NOBODYS
+            old_parts = [
+                held_part.part for held_part in value.parts if held_part.written_at <= exempt_until
             ]
-            size_bytes = value.size_bytes - sum(room_for(part) for part in leaving_parts)
+            # EPOCH_NOT_KEPT marks the slots that this node does not hold.
+            leaving_parts = [
+                part for part in old_parts if min_epochs[slot_of_part(part)] == EPOCH_NOT_KEPT
+            ]
+            size_bytes = value.size_bytes - sum(disk_bytes_of(part) for part in leaving_parts)
             if size_bytes:
                 charged_bytes[value] = size_bytes
         return charged_bytes
 
-    def trim(self, account: Account, now: float) -> float:
-        """Evict a namespace's large values down to its quota. Return the bytes still charged."""
+    def trim_to_quota(self, account: Account, now: float) -> float:
+        """Evict a namespace's large values down to its quota. Return the bytes still charged.
+
+        While it waits for the garbage collector, the result already leaves out the excess.
+        """
         # Values that are being written are evicted last.
         values = sorted(
-            self._collect_live_values(account), key=lambda value: value.is_being_written(now)
+            self._purge_and_list_live_values(account), key=lambda value: value.is_being_written(now)
         )
-        charged_bytes = self._bytes_charged_to_quota(values, moving_until=inf)
+        charged_bytes = self._bytes_charged_to_quota(values, exempt_until=inf)
         total_bytes = sum(charged_bytes.values())
 
         # The limit on this node depends on the size of the largest value that fits at all.
@@ -517,21 +548,21 @@ class Room:
         # Dead values must go before live ones, so give the garbage collector some time first.
         over_since = min(account.over_since, now)
         if excess_bytes > 0:
-            is_garbage_gone = self.collector.has_looked(over_since, now)
-            if not is_garbage_gone and now <= over_since + COLLECTOR_S:
+            is_garbage_gone = self.collector.collect_until_clean(over_since, now)
+            if not is_garbage_gone and now <= over_since + MAX_COLLECTION_WAIT_S:
                 account.note_over(over_since)
                 return total_bytes - excess_bytes
 
-        account.note_over(inf)
+        account.note_over(inf)  # the namespace is about to be within its quota
         freed_bytes = self._evict_from_namespace(
             account, charged_bytes, excess_bytes, new_priority=inf
         )
         return total_bytes - freed_bytes
 
-    def _collect_live_values(self, account: Account) -> list[LargeValue]:
+    def _purge_and_list_live_values(self, account: Account) -> list[LargeValue]:
         """Return a namespace's live large values in eviction order, and remove its dead ones."""
         table = self._table
-        for value in [ended for ended in table.ended if ended.namespace == account.name]:
+        for value in [ended for ended in table.dead_values if ended.namespace == account.name]:
             table.remove_value(value)
         live = [value for value in table.values.values() if value.namespace == account.name]
         return sorted(live, key=attrgetter("priority"))
@@ -539,7 +570,7 @@ class Room:
     def _evict_from_namespace(
         self,
         account: Account,
-        sizes: dict[LargeValue, int],
+        charged_bytes: dict[LargeValue, int],
         excess_bytes: float,
         new_priority: float,
     ) -> int:
@@ -547,33 +578,37 @@ class Room:
 
         Args:
             account: The namespace's quota account.
-            sizes: The values in eviction order, each with the bytes that it is charged.
+            charged_bytes: The values in eviction order, each with the bytes that it is charged.
             excess_bytes: The least to free.
             new_priority: The eviction priority of the value that needs the room.
         """
         if excess_bytes <= 0:
             return 0
 
-        min_victims = len(sizes) // BATCH_SHARE  # ranking is slow, so evict in batches
+        # Ranking the values is slow, so evict in batches.
+        min_victims = len(charged_bytes) // EVICTION_BATCH_DIVISOR
         victims: list[LargeValue] = []
         freed_bytes = 0
-        for value, size_bytes in sizes.items():
+        for value, size_bytes in charged_bytes.items():
             if freed_bytes >= excess_bytes and len(victims) >= min_victims:
                 break
             victims.append(value)
             freed_bytes += size_bytes
 
         if victims:
-            self._table.age_only(sizes, min(new_priority, victims[-1].priority))
+            # Age the namespace's other values, so that they do not outrank new ones for ever.
+            evicted_priority = min(new_priority, victims[-1].priority)
+            self._table.lower_priorities(charged_bytes, evicted_priority)
+
             account.note_evicted(len(victims))
             self._evict(victims)
             self._drop_everywhere([victim.id for victim in victims])
         return freed_bytes
 
 
-def _are_cheap_enough(victims: list[LargeValue], value: LargeValue, evicts: int) -> bool:
+def _are_cheap_enough(victims: list[LargeValue], value: LargeValue, eviction_limit: int) -> bool:
     """Return whether all victims are worth little enough for ``value`` to evict them."""
-    return all(victim.band <= highest_evicted(value.band, evicts) for victim in victims)
+    return all(victim.band <= highest_evicted(value.band, eviction_limit) for victim in victims)
 
 
 def _size_of(values: list[LargeValue]) -> int:

@@ -25,7 +25,7 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripped
-from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR, LONGEST_S
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_OPERATION_S, MAX_SILENCE_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.events import Requested
 from tiercluster.node.store.ledger import ledger_table, writer
@@ -224,7 +224,7 @@ def test_a_disk_on_which_only_syncs_hang_is_taken_out() -> None:
     node.hangs = (ColdCommit,)
     node.set("new", b"1")
     node.is_disk_working = True
-    node.wait(LAST_COPY_FACTOR * LONGEST_S - 1)
+    node.wait(LAST_COPY_FACTOR * MAX_OPERATION_S - 1)
     assert not [one for one in node.reports if isinstance(one, TierTripped)]
     node.wait(2.0)
     assert [one.tier for one in node.reports if isinstance(one, TierTripped)] == [Tier.COLD]
@@ -282,7 +282,7 @@ def test_an_answer_that_cannot_wait_is_never_a_success(
     if limit != "deadline":
         monkeypatch.setattr(writer, limit, 0)
     sent = [*map(node.send, (Delete((key(0),)), Get((key(0),), False)))]
-    node.wait(HUNG_S + 5.2)
+    node.wait(MAX_SILENCE_S + 5.2)
     assert [*map(node.status, sent)] == [Status.UNKNOWN_OUTCOME, Status.RETRY]
 
 
@@ -339,7 +339,7 @@ def test_many_expired_rows_leave_in_several_commits(
 
 
 def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledger_table, "MAX_READ", 2)
+    monkeypatch.setattr(ledger_table, "MAX_READ_ROWS", 2)
     node = filled(4)
     node.start()
     assert all(map(node.get, range(4)))
@@ -354,12 +354,12 @@ def test_only_so_many_keys_that_are_too_large_wait_to_be_reported(
     node = Node(cold=MiB)
     rows = node.core.engine.store.ledger_index
     for number in range(3):
-        assert not rows.keep(Record(key(number), 1, PERSISTENT, bytes(MiB)), 0, inf, False)
+        assert not rows.persist(Record(key(number), 1, PERSISTENT, bytes(MiB)), 0, inf, False)
     assert ([*rows.too_large], node.count("not_persisted")) == ([key(0), key(1)], 3)
 
 
 def test_a_ledger_that_has_used_all_numbers_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "LAST_ROW", 72)
+    monkeypatch.setattr(writer, "MAX_ROW_NUMBER", 72)
     node = filled(4)
     node.start()
     node.set("last", b"1")
