@@ -108,7 +108,10 @@ class Drains(Job):
         return self._is_moving and self._throttle.allows(now)
 
     def update(self, now: float) -> None:
-        """Begin the drains that the tier map asks for, and drop those that it has ended."""
+        """Begin the drains that the tier map asks for, and drop those that it has ended.
+
+        To drain a tier is to move its entries elsewhere, so that it can be taken out of service.
+        """
         me = self.view.me
         has_draining_tier = me is not None and any(
             record.admin is AdminState.DRAINING for record in me.tiers
@@ -164,7 +167,7 @@ class Drains(Job):
         Values that other members have evicted to make room for this node's copies count, too. Any
         increase during a drain is reported to the operator as left behind.
         """
-        removal_counts = self.store.left
+        removal_counts = self.store.removed_counts
         lost_entries = removal_counts["unreadable"] + removal_counts["tier_lost"]
         lost_rows = self.store.ledger_index.counts["lost_in_handover"]
 
@@ -197,7 +200,7 @@ class Drains(Job):
 
         self._is_emptying_closed_tier = False
         for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
-            is_open = tier.closed_generation is None
+            is_open = tier.drained_generation is None
             if is_open:
                 self._close_if_already_drained(tier_index, now)
                 continue
@@ -302,7 +305,7 @@ class Drains(Job):
         return self.view.map.copies > 1 or self.view.node in self.view.map.unplaced
 
     def _is_next_in_line(self, drain: _Drain) -> bool:
-        """Return whether no other serving member is leaving, or began to drain a tier earlier."""
+        """Return whether it is this drain's turn: no other member is leaving or draining first."""
         # Drains must finish one at a time:
         # 1. A and B have the only two copies of x, on their disks. Both disks are drained.
         # 2. Each node hears from the other that it has all its entries.
@@ -339,7 +342,7 @@ class Drains(Job):
         are_fully_synced = synced_versions == {view.version}
 
         return (
-            self.sender.is_on
+            self.sender.has_replicas
             and are_in_sync_with_us
             and are_fully_synced
             and self._is_next_in_line(drain)
@@ -376,13 +379,13 @@ class Drains(Job):
         me = self.view.me
         is_handed_over = me is not None and me.handed_over and not is_given_up
         if is_handed_over and now < drain.began_at + AFTER_HAND_OVER_S:
-            return
+            return  # Closing a tier changes the map, which would slow down the slots' new owners.
 
         is_replicated = (
             drain.tier_index == COLD
-            and self.sender.is_on
+            and self.sender.has_replicas
             and are_entries_safe
-            and not self.store.completeness.passed_over
+            and not self.store.completeness.with_unshared_entries
         )
         drain.result = self._count_result(drain, has_other_copies=is_handed_over or is_replicated)
         self._close_tier(drain.tier_index, partial(self._report, drain), now)
@@ -390,7 +393,7 @@ class Drains(Job):
     def _are_entries_safe(self, drain: _Drain) -> bool:
         """Return whether the drain need not wait for other members to get copies of its entries."""
         # Even a member whose slots are complete may be missing a persistent value that it evicted.
-        if drain.tier_index == COLD and self.reconciler.lacking:
+        if drain.tier_index == COLD and self.reconciler.rows_to_copy:
             return False
         return not self._needs_copies(drain) or self._are_others_synced(drain)
 
@@ -543,7 +546,7 @@ class HotEvacuation:
                 continue  # It has left the hot tier since the snapshot was taken.
 
             max_bytes -= entry.cost
-            was_removed = self._store.clean(entry.key, slot, now)
+            was_removed = self._store.remove_if_invalid(entry.key, slot, now)
             if not was_removed:
                 self.moved += self._tiering.demote(entry, slot, now)
 

@@ -58,14 +58,16 @@ class MissedChanges(NamedTuple):
 
     @classmethod
     def of(
-        cls, store: EntryStore, header: bytes, process: str, owned: Container[int], now: float
+        cls, store: EntryStore, header: bytes, process: str, owned_slots: Container[int], now: float
     ) -> MissedChanges:
         """Collect the ledger's index and its uncommitted changes from a closed store.
 
-        This takes the index out of the store, which cannot be used afterwards.
+        This takes the index out of the store, which cannot be used afterwards. ``header`` is the
+        metadata for crash recovery, ``process`` is this process's id, and ``owned_slots`` are the
+        slots in which to count lost values.
         """
         ledger_index = store.ledger_index
-        unsaved_count = _count_unsaved(store, owned, now)
+        unsaved_count = _count_unsaved(store, owned_slots, now)
 
         # Finish the prefix deletes in progress, so that the saved index includes their effect.
         for tombstone in store.clears:
@@ -83,7 +85,7 @@ class MissedChanges(NamedTuple):
             expiries=expiries,
             gaps=list(ledger_index.gaps),
             deferred=deferred,
-            unrecorded=[part.pack() for part in store.parts.unsettled()],
+            unrecorded=[part.pack() for part in store.parts.parts_with_unsettled_records()],
             unsaved=unsaved_count,
         )
 
@@ -104,7 +106,7 @@ class MissedChanges(NamedTuple):
         """Return whether this ledger is at a commit to which these changes apply."""
         return self.ledger.commit <= ledger.commit < self.next_commit
 
-    def amended(self, on_disk: FoundLedger) -> FoundLedger:
+    def apply_to_summary(self, on_disk: FoundLedger) -> FoundLedger:
         """Return the summary of the ledger on disk, as it is together with these missed changes."""
         processes = [process.removesuffix(WITH_MISSED_CHANGES) for process in on_disk.processes]
         if not self.belong_to(on_disk):
@@ -118,11 +120,11 @@ class MissedChanges(NamedTuple):
 
     def apply(self, store: EntryStore) -> None:
         """Load the index of a ledger that was just adopted, and queue the missed changes."""
-        store.parts.record_again(read_part(packed) for packed in self.unrecorded)
+        store.parts.queue_for_ledger(read_part(packed) for packed in self.unrecorded)
 
         ledger_index = store.ledger_index
         ledger_index.resume(self.ledger.commit, self.next_commit, self.slots)
-        ledger_index.redo(self.gaps, self.expiries, self.deferred)
+        ledger_index.requeue_missed_changes(self.gaps, self.expiries, self.deferred)
         if self.unsaved:
             ledger_index.missing.lost[Loss.GIVEN_UP] += self.unsaved
 
@@ -160,7 +162,7 @@ def _summarize_ledger(store: EntryStore, header: bytes, process: str) -> FoundLe
     """Describe the ledger as if its disk had received one more commit, with this header."""
     ranking = store.budget.ranking
     return FoundLedger(
-        commit=store.ledger_index.durable,
+        commit=store.ledger_index.durable_commit,
         last_row=store.ledger_index.last_row,
         size_bytes=store.budget.ledger_bytes,
         header=header,

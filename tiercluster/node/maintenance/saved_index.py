@@ -33,7 +33,16 @@ from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.tiermap import TierMap, decode_map, encode_map
 
 _LENGTH = struct.Struct("<Q")  # of a section
-_BLOCK_COLUMNS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
+_BLOCK_COLUMNS = (
+    "live",
+    "read",
+    "disk_bytes",
+    "unpacked_kib",
+    "counts",
+    "large",
+    "large_shares",
+    "versions",
+)
 _COLUMNS = *_BLOCK_COLUMNS, "run_numbers", "run_serials", "run_sizes"  # attributes of the log
 
 Unreplicated = list[Change]  # see `ReplicationSender.unreplicated`
@@ -48,7 +57,7 @@ class _LeafShape(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Holding:
+class SlotSnapshot:
     """A snapshot of the slots that a node stored, from which it resumes after a restart.
 
     Attributes:
@@ -78,7 +87,7 @@ class Holding:
         return cbor2.dumps((encode_map(self.map), self.incarnation, masks, self.entries))
 
     @classmethod
-    def decode(cls, encoded: bytes) -> Holding:
+    def decode(cls, encoded: bytes) -> SlotSnapshot:
         """Decode the result of `encode`."""
         encoded_map, incarnation, masks, entries = cbor2.loads(encoded)
         slots_mask, owned_mask, incomplete_mask = masks
@@ -107,7 +116,7 @@ class Header(NamedTuple):
     for recovery after a crash.
 
     Attributes:
-        holding: An encoded `Holding`. It is slow to encode, and most commits repeat the last.
+        snapshot: An encoded `SlotSnapshot`. It is slow to encode, and most commits repeat the last.
         stamp: When it was made, by which the next process translates expiry times.
         version: The highest version that an entry has had.
         rows: The number of entries in the ledger.
@@ -120,7 +129,7 @@ class Header(NamedTuple):
         logs: After a clean stop, the logs of changes of the owned slots; see `plain_log`.
     """
 
-    holding: bytes
+    snapshot: bytes
     stamp: Stamp
     version: int
     rows: int
@@ -133,7 +142,7 @@ class Header(NamedTuple):
 
     @classmethod
     def of(
-        cls, store: EntryStore, holding: bytes, stamp: Stamp, unsettled: Mapping[int, ChangedKeys]
+        cls, store: EntryStore, snapshot: bytes, stamp: Stamp, unsettled: Mapping[int, ChangedKeys]
     ) -> Header:
         """Build a header from the current state of the store, using only types that CBOR has."""
         ledger_index = store.ledger_index
@@ -147,7 +156,7 @@ class Header(NamedTuple):
         }
 
         return cls(
-            holding=holding,
+            snapshot=snapshot,
             stamp=stamp,
             version=store.version,
             rows=ledger_index.row_count,
@@ -163,7 +172,7 @@ class Header(NamedTuple):
         return range(*self.commits)
 
     @property
-    def unsettled_changes(self) -> dict[int, ChangedKeys]:
+    def changes_in_flight(self) -> dict[int, ChangedKeys]:
         """The decoded form of ``unsettled``."""
         return {slot: ChangedKeys.of(plain) for slot, plain in self.unsettled.items()}
 
@@ -241,11 +250,12 @@ class DecodedIndex(NamedTuple):
 def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) -> bytes:
     """Serialize the index of the entries on disk at a clean stop, for the next process to load."""
     live_leaves = store.packed.index.leaves
-    dead_leaves = list(store.packed.unreleased)
+    dead_leaves = list(store.packed.leaves_to_release)
     for tombstone in store.clears:
         dead_leaves.extend(tombstone.cut)
 
-    # The table describes the arrays, which follow it as raw bytes.
+    # A leaf is one section of the key index. The table describes the leaves and the other
+    # arrays, which follow it as raw bytes.
     arrays = [getattr(store.log, name) for name in _COLUMNS]
     table = _LogTable(
         parts=store.parts.saved(),
@@ -300,8 +310,8 @@ class _Reader:
 
     def read_header(self) -> Header:
         """Read and decode the header, which is the first section."""
-        holding, stamp, *other_fields = cbor2.loads(self.read_section())
-        return Header(holding, Stamp(*stamp), *other_fields)
+        snapshot, stamp, *other_fields = cbor2.loads(self.read_section())
+        return Header(snapshot, Stamp(*stamp), *other_fields)
 
     def read_log(self, store: EntryStore) -> _SavedLog:
         """Read the index of the block log: first its table, and then the arrays that it lists."""
@@ -339,9 +349,9 @@ def read_header(index: bytes) -> Header:
     return _Reader(index).read_header()
 
 
-def holding_in(index: bytes) -> Holding:
+def read_snapshot(index: bytes) -> SlotSnapshot:
     """Read from a saved index which slots the node stored, and under which tier map."""
-    return Holding.decode(read_header(index).holding)
+    return SlotSnapshot.decode(read_header(index).snapshot)
 
 
 def read_unreplicated(index: bytes, wall: WallClock, now: float) -> Unreplicated:
@@ -352,17 +362,25 @@ def read_unreplicated(index: bytes, wall: WallClock, now: float) -> Unreplicated
         return []  # After a crash there is only a header.
 
     changes = []
-    for source, plain_ops, plain_clear in cbor2.loads(reader.read_section()):
-        saved_ops = [Op._make(fields) for fields in plain_ops]
-        ops = tuple(op._replace(expires=op.expires + clock_shift_s) for op in saved_ops)
-
-        prefix_delete = None
-        if plain_clear:
-            selector, slots, version = plain_clear
-            prefix_delete = Clear(selector, tuple(slots), version)
-
-        changes.append(Change(source, ops, prefix_delete))
+    for source, saved_ops, saved_clear in cbor2.loads(reader.read_section()):
+        ops = tuple(_decode_op(fields, clock_shift_s) for fields in saved_ops)
+        changes.append(Change(source, ops, _decode_clear(saved_clear)))
     return changes
+
+
+def _decode_op(fields: Sequence[Any], clock_shift_s: float) -> Op:
+    """Decode the saved change of one key, and move its expiry time to this process's clock."""
+    op = Op._make(fields)
+    return op._replace(expires=op.expires + clock_shift_s)
+
+
+def _decode_clear(fields: Sequence[Any] | None) -> Clear | None:
+    """Decode a saved prefix delete, if there is one."""
+    if not fields:
+        return None
+
+    selector, slots, version = fields
+    return Clear(selector, tuple(slots), version)
 
 
 def decode_index(store: EntryStore, index: bytes, ledger: FoundLedger | None) -> DecodedIndex:
@@ -388,9 +406,11 @@ def decode_index(store: EntryStore, index: bytes, ledger: FoundLedger | None) ->
 def restore(
     store: EntryStore, index: DecodedIndex, slots: Container[int], shift_s: float, has_ledger: bool
 ) -> bool:
-    """Install a decoded index in the store, keeping only the entries of these slots.
+    """Load a decoded index into the store, so that the entries on disk can be read again.
 
-    ``shift_s`` translates the saved expiry times to this process's clock.
+    Only the entries of ``slots`` are kept. ``shift_s`` translates the saved expiry times to this
+    process's clock. ``has_ledger`` says whether the disk also has a usable database of persistent
+    values.
 
     Returns:
         False if there is nothing to restore, or the store has already made blocks of its own.
@@ -399,7 +419,7 @@ def restore(
 
     log = index.log
     has_saved_blocks = log is not None and any(slot in slots for slot in log.leaves)
-    has_anything_saved = has_ledger or has_saved_blocks or bool(index.parts.held)
+    has_anything_saved = has_ledger or has_saved_blocks or bool(index.parts.held_parts)
     has_new_blocks = store.packed.numbers.last > 0
     if not has_anything_saved or has_new_blocks:
         return False

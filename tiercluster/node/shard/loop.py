@@ -37,7 +37,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.access.backpressure import UnreadAnswers
 from tiercluster.node.access.check import (
     ANYBODY,
-    BOUND,
+    KINDS_WITH_SENDER,
     AccessCheck,
     Credential,
     bind,
@@ -310,7 +310,7 @@ class ShardLoop:
                 return
 
             # Some requests must carry their sender along, for checks that are made later.
-            if request.kind in BOUND:
+            if request.kind in KINDS_WITH_SENDER:
                 request = bind(sender, request)
             else:
                 request = without_denied_claims(sender, request)
@@ -354,7 +354,7 @@ class ShardLoop:
         """
         backlog = self._backlog
         may_have_slow_clients = self._unread_answers.size_bytes or backlog.held_reads
-        if may_have_slow_clients and backlog.hold_if_clogged(identity, request):
+        if may_have_slow_clients and backlog.defer_if_client_is_behind(identity, request):
             return True
         return is_out_of_time and backlog.queue_if_bulk(identity, request)
 

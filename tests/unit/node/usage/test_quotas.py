@@ -180,7 +180,7 @@ def test_a_ledger_whose_commits_are_late_still_counts() -> None:
 
 
 def test_a_writer_that_outruns_eviction_must_retry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "WRITER_US", 1)
+    monkeypatch.setattr(quotas, "MAX_WORK_PER_WRITE_US", 1)
     monkeypatch.setattr(quotas.Quotas, "tick", lambda self, now: None)
     node = Node(cold=32 * MiB)
     limit(node, 1)
@@ -287,7 +287,7 @@ def test_entries_get_a_larger_share_only_when_another_disk_has_left_the_placemen
 def test_many_large_values_are_evicted_in_batches(make: Make) -> None:
     nodes = make(nodes=1, replicas=1)
     limit_large(nodes, 16)
-    with patch("tiercluster.node.store.parts.room.BATCH_SHARE", 4):
+    with patch("tiercluster.node.store.parts.room.EVICTION_BATCH_DIVISOR", 4):
         for number in range(20):
             assert nodes.set(f"k{number}", value(number, LARGE))
             if evicted := nodes.count("large_values_evicted"):

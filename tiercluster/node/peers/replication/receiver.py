@@ -9,7 +9,7 @@ replaces a restarting member (`TemporaryReplicas`). Packed entries from before a
 *unchecked* until that backfill, which may `check` them:
 
     unchecked --the owner says that it is current--> visible
-        '--its slot is complete, or is not to be held, or nothing comes for UNCHECKED_S--> removed
+        '--its slot is complete, or is not to be held, or UNCHECKED_TIMEOUT_S passes--> removed
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from tiercluster.node.store.changes import (
     read_idempotency_key,
     sets_in,
 )
-from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import integer_of
@@ -78,8 +78,8 @@ from .visits import Visits
 REQUEST_AGAIN_S = 1.0  # for slots that are still incomplete
 REQUEST_SOON_S = 0.1  # while no messages arrive
 RESTART_S = 90.0  # how long a member is expected back after a clean stop
-BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfilling
-UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
+EXPECTED_BACKFILL_S = 900.0  # the same, for a member that has rejoined and is backfilling
+UNCHECKED_TIMEOUT_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
 _CHANGING_KINDS = OP_PUT, OP_DROP, OP_TOUCH, OP_RESENT
 _BEHIND = "this node has not applied that map yet"
@@ -105,8 +105,8 @@ class _Source:
 class ReplicationReceiver(Job):
     """The replica's side of replication: applies owners' changes, and requests missing entries.
 
-    - ``is_put_off``: some incomplete slots are not being copied, because the member that usually
-      stores them is only restarting.
+    - ``is_backfill_postponed``: some incomplete slots are not being copied, because the member that
+      usually stores them is only restarting.
     """
 
     view: MapView
@@ -138,7 +138,7 @@ class ReplicationReceiver(Job):
         # When backfills may next be requested.
         self._request_at = 0.0
         self._is_requesting_backfill = False
-        self.is_put_off = False
+        self.is_backfill_postponed = False
         self._messages_at_last_request = 0  # `_applied_messages` at the last request for a backfill
         self._applied_messages = 0
         self._applied_ops = 0
@@ -189,48 +189,57 @@ class ReplicationReceiver(Job):
         return lambda slot: sources.get(self.replica_state.owner_of(slot), "")
 
     def use_owners(self, now: float) -> None:
-        """Arrange a backfill of the slots in which this replica may differ from a new owner.
+        """Have slots copied again if this replica may differ from their new owner.
 
         The previous owner's last changes may have reached this node, but not the new owner. They
-        are marked as divergent, so that the backfill overwrites or removes them.
+        are marked as divergent, so that the copying (a backfill) overwrites or removes them.
         """
         state = self.replica_state
-        have_holders_changed = state.since_version == self.view.version
+        have_holders_changed = state.holders_changed_in == self.view.version
         if have_holders_changed:
-            self._commit_awaited_at_holder_change = self.store.ledger_index.awaited
+            self._commit_awaited_at_holder_change = self.store.ledger_index.awaited_commit
 
         divergent_slots = self.uncommitted.mark_divergent(self._owner_incarnation_lookup())
         if divergent_slots:
-            state.doubt(divergent_slots, now)
+            state.mark_slots_divergent(divergent_slots, now)
             self.store.set_min_epochs(state.min_epochs, state.epoch)
 
     def release_unchecked(self, now: float) -> None:
-        """Free the space of the unchecked entries that no owner is going to validate.
+        """Free the space of hidden entries that no owner is going to validate.
 
-        Unchecked entries may be stale, so they are hidden until an owner says they are current.
+        Entries from before an absence may be stale. They are *unchecked*, and hidden until their
+        owner says that they are current. They are dropped if their slot has moved away or has been
+        copied here in full, or if the wait times out.
         """
         store = self.store
         if not store.unchecked or store.is_sealed:
             self._unchecked_deadline = math.inf
             return
 
-        self._unchecked_deadline = min(self._unchecked_deadline, now + UNCHECKED_S)
+        self._unchecked_deadline = min(self._unchecked_deadline, now + UNCHECKED_TIMEOUT_S)
         is_overdue = now > self._unchecked_deadline
 
-        slots_not_held = {slot for slot in store.unchecked if store.min_epochs[slot] == NOBODYS}
-        slots_to_keep = self._keep_for_later(slots_not_held, is_overdue=is_overdue)
-        store.forget_packed(slots_not_held - slots_to_keep)
+        slots_not_held = {
+            slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT
+        }
+        reserved_slots = self._reserve_slots_for_later(slots_not_held, is_overdue=is_overdue)
+        store.forget_packed(slots_not_held - reserved_slots)
 
-        if not is_overdue:
+        if is_overdue:
+            slots_to_keep = reserved_slots
+        else:
             # The backfill of an incomplete slot may still validate its entries.
-            slots_to_keep = slots_to_keep | store.completeness.incomplete
+            slots_to_keep = reserved_slots | store.completeness.incomplete
         store.end_checks(store.unchecked - slots_to_keep)
 
         if is_overdue:
             self._unchecked_deadline = math.inf
 
-    def _keep_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
-        """Choose the slots whose hidden entries are worth keeping, as they may be needed again.
+    def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
+        """Return the slots whose hidden entries are worth keeping, as they may be needed again.
+
+        If this node is likely to get its slots back, their persistent values are also registered
+        for sharing with the nodes that store the slots now.
 
         Args:
             slots: The slots that have hidden entries here, but that this node does not hold.
@@ -244,11 +253,11 @@ class ReplicationReceiver(Job):
         # A change log can validate persistent entries after any absence, so they have no deadline.
         # That includes the entries that were still waiting when the cluster stopped.
         if expects_slots_back or self.view.previous.is_stopped:
-            self.visits.bring(self.store.ledger_index.suspended)
+            self.visits.add_slots_to_share(self.store.ledger_index.suspended)
 
         if expects_slots_back and not is_overdue:
             return slots
-        return slots & self.visits.brought
+        return slots & self.visits.slots_to_share
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -311,7 +320,7 @@ class ReplicationReceiver(Job):
                 source.waiting = origin
 
         is_query = message.seq == QUERY_SEQ
-        durable = self.store.ledger_index.durable
+        durable = self.store.ledger_index.durable_commit
         # Hot path: keywords would slow down every replicated write.
         confirmed = Confirmed(
             own_incarnation,
@@ -344,7 +353,7 @@ class ReplicationReceiver(Job):
                 why="",
                 pressure=self.tiering.pressure,
                 lag=source.lag.report(ledger),
-                durable=ledger.durable,
+                durable=ledger.durable_commit,
             )
             self.outbox.answer(source.waiting, (OK, confirmed, b""))
 
@@ -353,30 +362,30 @@ class ReplicationReceiver(Job):
 
         Return for how many milliseconds the owner should pause before it copies more.
         """
-        self._unchecked_deadline = now + UNCHECKED_S
+        self._unchecked_deadline = now + UNCHECKED_TIMEOUT_S
         ops = zip(message.kinds, message.sizes, strict=True)
         sizes = [size for kind, size in ops if kind == OP_COPY]
         return self._throttle.spend_for_peer(work_of(sum(sizes), len(sizes)), now)
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
-        """Return whether this node may answer an owner's question about these slots.
+        """Return whether this replica may answer an owner's request for entries of these slots.
 
-        It must replicate all of them, and its map must name the same holders as the owner's map,
-        which has ``version``.
+        It must replicate all the slots, and agree on their owners and replicas with the owner's
+        map, which has ``version``. After a change of owner, its disk must also have caught up.
         """
         # A new owner does not know which of our commits the previous owner was waiting for:
         # 1. We apply x = 2, and our disk still has x = 1. The owner dies.
         # 2. The next owner was out of sync. It fetches x = 2 from us, and a client reads that.
         # 3. We crash, and restore x = 1.
         ledger = self.store.ledger_index
-        required_commit = min(self._commit_awaited_at_holder_change, ledger.awaited)
-        if ledger.durable < required_commit:
+        required_commit = min(self._commit_awaited_at_holder_change, ledger.awaited_commit)
+        if ledger.durable_commit < required_commit:
             return False
 
         state = self.replica_state
         # The first holder of a slot is its owner, and the others are its replicas.
         replicates_all = all(self._node in state.table[slot][1:] for slot in slots)
-        return replicates_all and state.has_table_of(version)
+        return replicates_all and state.has_same_holders_as(version)
 
     def _refusal(self, message: Replicate, map_version: int, own_incarnation: str) -> str:
         """Return the reason to refuse a replication message, or "" if it may be applied.
@@ -402,8 +411,8 @@ class ReplicationReceiver(Job):
         # 1. A sends a write, which is delayed. A map moves the key to B, who writes it, too.
         # 2. Another map moves the key back to A, and the delayed message arrives.
         # 3. The message would replace B's acknowledged value with an older one.
-        # Since `since_version`, no slot has changed its holders, so the slots need no check.
-        if map_version < self.replica_state.since_version:
+        # Since `holders_changed_in`, no slot has changed its holders, so the slots need no check.
+        if map_version < self.replica_state.holders_changed_in:
             return _OLD_MAP
 
         return ""
@@ -425,7 +434,7 @@ class ReplicationReceiver(Job):
 
         if message.durable:
             self.contact.note_commit(message.node, message.durable)
-        self.replica_state.dedup_window.message_from(message.node, now)
+        self.replica_state.dedup_window.note_message_from(message.node, now)
 
         # Only a client's write has an idempotency key; those of a backfill are all zeros.
         has_client_write = message.idempotency_keys != bytes(len(message.idempotency_keys))
@@ -438,12 +447,12 @@ class ReplicationReceiver(Job):
         sent_at = min(message.sent_ms / 1000, now) if message.sent_ms else now
 
         if message.logs:
-            self.peering.follow(message.node, message.logs)
+            self.peering.adopt_owner_logs(message.node, message.logs)
         batch = self._apply_ops(message, body, sent_at, now)
         if message.kept:
             self._apply_keeps(message, sent_at)
         if message.kept or message.backfilled:
-            self._unchecked_deadline = now + UNCHECKED_S
+            self._unchecked_deadline = now + UNCHECKED_TIMEOUT_S
         clear = None
         if message.cleared and message.prefix:
             clear = self._apply_clear(message, now)
@@ -484,7 +493,7 @@ class ReplicationReceiver(Job):
 
     def _finish_backfill(self, message: Replicate) -> None:
         """Record that the owner has sent all entries of some slots, and delete the leftovers."""
-        self.replica_state.backfilled(message.node, message.backfilled, message.ticket)
+        self.replica_state.note_backfilled(message.node, message.backfilled, message.ticket)
         self.store.end_checks(message.backfilled)
 
         complete_slots = set(message.backfilled) - self.store.completeness.incomplete
@@ -494,34 +503,37 @@ class ReplicationReceiver(Job):
         """Make visible the entries on this disk that their owner has declared current."""
         for keep in keeps_in(message, sent_at):
             if 0 <= keep.slot < SLOTS and self.replica_state.owner_of(keep.slot) == message.node:
-                self.checks.keep(keep)
+                self.checks.unhide_confirmed_entries(keep)
 
     def _note_lag(self, lag: OwnLag, message: Replicate) -> None:
-        """Record which commit of this node's ledger will put a message's changes on disk.
+        """Record which disk commit will make a message's changes durable on this replica.
 
-        Until that commit, the owner delays its answers about keys that have an older value there.
+        Until that commit, a crash could bring older values back. So the owner delays its answers
+        about the keys that have an older value in this node's database (the ledger).
         """
         ledger = self.store.ledger_index
 
         # For each change, the number of the commit that it waits for, or 0 if it need not wait.
         commits = [
-            ledger.due_for((key,)) if is_change(kind, flags) else 0
+            ledger.commit_needed_for((key,)) if is_change(kind, flags) else 0
             for key, kind, flags in zip(message.keys, message.kinds, message.flags, strict=True)
         ]
 
         if message.cleared:
-            # A prefix delete also covers evicted rows, which have left the index but not the disk.
-            required_commit = ledger.last_due
+            # A prefix delete also covers evicted values that are still on the disk.
+            required_commit = ledger.last_needed_commit
         else:
             required_commit = max(commits, default=0)
 
-        lag.note(message.seq, required_commit, has_row=bytes(map(bool, commits)))
+        has_older_value = bytes(map(bool, commits))  # one byte for each change
+        lag.note(message.seq, required_commit, has_row=has_older_value)
         ledger.note_awaited(required_commit)
 
     def _add_to_uncommitted(self, message: Replicate, batch: Batch, clear: Clear | None) -> None:
-        """Remember the message's changes, which another replica may be missing if the owner dies.
+        """Remember a message's changes, so that they can be resent if the owner dies.
 
-        Also forget the earlier changes that, according to the message, have reached all replicas.
+        Another replica, or the owner's disk, may still be missing them. Also forget the earlier
+        changes that, according to the message, are now safe everywhere.
         """
         # Hot path: this turns the batch's columns into one `Op` for each key.
         ops = [*map(Op._make, zip(message.kinds, *batch, repeat(NO_IDEMPOTENCY_KEY)))]
@@ -545,7 +557,10 @@ class ReplicationReceiver(Job):
             self.store.forget(op.key, op.slot)
 
     def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
-        """Store a message's changes of single keys, and return them as a batch."""
+        """Store a message's changes of single keys, and return them as a batch.
+
+        ``body`` has the values. TTLs count from ``sent_at``, the time at which the owner sent them.
+        """
         slots = slots_of(message.keys)
         values = values_of(body, message.sizes)
         if message.ttls.count(None) < len(slots):
@@ -558,7 +573,7 @@ class ReplicationReceiver(Job):
         kinds = message.kinds
         if self.store.change_log.slots:
             self._log_changed_keys(kinds, batch)
-        if OP_COPY in kinds and self.intake.takes_all(message.flags):
+        if OP_COPY in kinds and self.intake.accepts_all(message.flags):
             # No copy will be declined, so the copies can be stored like ordinary writes.
             kinds = kinds.replace(bytes((OP_COPY,)), bytes((OP_PUT,)))
 
@@ -592,7 +607,7 @@ class ReplicationReceiver(Job):
             if kind == OP_PUT:
                 tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
             elif kind == OP_COPY:
-                self.intake.take(Record(key, version, flags, value), slot, expires, now)
+                self.intake.store_or_decline(Record(key, version, flags, value), slot, expires, now)
             elif kind == OP_RESENT:
                 self.intake.place(Record(key, version, flags, value), slot, expires, now)
             elif kind == OP_DROP:
@@ -658,7 +673,7 @@ class ReplicationReceiver(Job):
 
         if self.replica_state.is_fully_synced or me is None:
             self._is_requesting_backfill = False
-            self.is_put_off = False
+            self.is_backfill_postponed = False
             return
         if now < self._request_at:
             return
@@ -670,19 +685,24 @@ class ReplicationReceiver(Job):
         self._messages_at_last_request = self._applied_messages
 
         self._is_requesting_backfill = False
-        self.is_put_off = False
+        self.is_backfill_postponed = False
         is_out_of_room = self.tiering.pressure & Pressure.NO_ROOM
         if not is_out_of_room:
             self._request_backfills(me, now)
 
     def _request_backfills(self, me: Member, now: float) -> None:
-        """Ask each owner to copy its slots that are incomplete here, except the postponed ones."""
-        postponed_slots = self.put_off(now)
+        """Ask each owner to copy the slots in which this node is missing entries (a backfill).
 
-        for owner_id, incomplete_slots in self.replica_state.wanted(now).items():
+        Slots are postponed if this node stores them only while another member restarts.
+        """
+        postponed_slots = self.postponed_slots(now)
+
+        for owner_id, incomplete_slots in self.replica_state.slots_to_backfill_by_owner(
+            now
+        ).items():
             slots = tuple(slot for slot in incomplete_slots if slot not in postponed_slots)
             if len(slots) < len(incomplete_slots):
-                self.is_put_off = True
+                self.is_backfill_postponed = True
 
             owner = self.view.map.member(owner_id)
             if owner is None or not slots:
@@ -698,7 +718,7 @@ class ReplicationReceiver(Job):
             )
             self.outbox.append(ToPeer(owner_id, Kind.BACKFILL, request, b"", 0))
 
-    def put_off(self, now: float) -> set[int]:
+    def postponed_slots(self, now: float) -> set[int]:
         """Return the slots not worth copying here, as their usual node is only restarting."""
         return self.temporary_replicas.slots(self.view.map, self.contact.handing_over, now)
 
@@ -710,9 +730,10 @@ class ReplicationReceiver(Job):
         return bool(state.incomplete) and (is_full or not state.backfillable)
 
     def start_backfill(self, message: StartBackfill) -> Answer:
-        """As the owner, start the backfill that a replica asks for.
+        """As the owner, start to copy slots to a replica that has asked for them (a backfill).
 
-        Slots that this node does not own, or that the sender does not hold, are ignored.
+        The request is refused if either node has restarted since it was sent. Slots that this node
+        does not own, or that the sender does not store, are ignored.
         """
         me = self.view.me
         sender = self.view.map.member(message.node)
@@ -737,11 +758,11 @@ class ReplicationReceiver(Job):
         return (
             ("copies_taken", self._applied_ops),
             ("copies_not_taken", self._refused),
-            ("slots_kept", self.replica_state.kept),
+            ("slots_kept", self.replica_state.held_slot_count),
             ("slots_lost", self.replica_state.slots_lost),
-            ("slots_to_backfill", self.replica_state.missing),
+            ("slots_to_backfill", self.replica_state.incomplete_slot_count),
             ("backfill_waits_for_room", int(self.waits_for_room)),
-            ("backfill_waits_for_restart", int(self.is_put_off)),
+            ("backfill_waits_for_restart", int(self.is_backfill_postponed)),
         )
 
 
@@ -803,7 +824,7 @@ class TemporaryReplicas:
         return ring_of(tier_map).best(candidates, tier_map.copies, tier_map.unplaced)
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
-        """Return the slots not to copy now, as a restarting member will take them back.
+        """Return the slots not worth copying here, as a restarting member will take them back.
 
         Args:
             tier_map: The current map.
@@ -842,7 +863,7 @@ def _is_expected(member: Member, away_s: float) -> bool:
         return away_s < RESTART_S
 
     can_receive_copies = not member.out_of_sync and member.tier(Tier.COLD).is_usable
-    return can_receive_copies and away_s < BACKFILLED_S
+    return can_receive_copies and away_s < EXPECTED_BACKFILL_S
 
 
 def _has_stopped(member: Member) -> bool:

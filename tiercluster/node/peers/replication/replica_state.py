@@ -1,5 +1,8 @@
 """Tracks which slots this node stores, as owner or replica, and which entries may be stale.
 
+A *slot* is a partition of the keys, and its *holders* are its owner and its replicas. The tier map
+assigns them. A node that misses writes of a slot hides its old entries, and copies the slot again.
+
 An owner answers a write only when all replicas have it. So a node that has kept a slot without a
 gap has no entry older than the newest acknowledged write, and may serve its entries as soon as it
 becomes the owner. Entries from before a gap may be stale. The process counts its gaps in *epochs*:
@@ -39,11 +42,11 @@ from tiercluster.cluster.protocol.routing import (
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.common.tier_index import DIVERGENT
 from tiercluster.node.store.entries.completeness import Completeness
-from tiercluster.node.store.entries.entry_store import NOBODYS
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT
 from tiercluster.tiermap import Member, TierMap
 
-NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
-WATCH_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
+RETRY_PERIOD_S = PRIOR_S + 2.0  # older calls are no longer retried
+OBSERVE_WRITES_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
 
 
 class CopyState(StrEnum):
@@ -123,15 +126,16 @@ class ReplicaState:
     slot's minimum epoch therefore hides all its older entries at once.
 
     - ``table``: by slot, its holders: the owner, and then the replicas.
-    - ``residents``: like ``table``, but without the returning members that are temporary extra
-      replicas (see `visits`).
+    - ``regular_holders``: like ``table``, but without the returning members that are temporary
+      extra replicas (see `visits`).
     - ``states``: by slot, its `CopyState`.
     - ``epoch``: the current epoch, which only rises.
-    - ``min_epochs``: by slot, the epoch below which entries are invisible; NOBODYS if it is not
+    - ``min_epochs``: by slot, the epoch below which entries are invisible; EPOCH_NOT_KEPT if it is
+    not
       kept.
     - ``since``: by slot, the epoch of its last event other than RELEASED. A write that was seen in
       an earlier epoch may no longer be in the copy.
-    - ``begun``: the slots whose copies have started from scratch with the last map.
+    - ``reset_slots``: the slots whose copies have started from scratch with the last map.
     - ``slots_lost``: how often the last node that may have had all entries of a slot has gone.
     """
 
@@ -145,9 +149,9 @@ class ReplicaState:
         self.incarnation = ""
         self._holders_signature: object = None
         self.table: Choices = ((),) * SLOTS
-        self.residents: Choices = self.table
-        self.since_version = 0  # of the map that last changed the table
-        self.min_epochs = [NOBODYS] * SLOTS
+        self.regular_holders: Choices = self.table
+        self.holders_changed_in = 0  # of the map that last changed the table
+        self.min_epochs = [EPOCH_NOT_KEPT] * SLOTS
         self.states = [CopyState.NEVER_KEPT] * SLOTS
         self.epoch = 1
         self._completeness = completeness or Completeness()
@@ -156,7 +160,7 @@ class ReplicaState:
         self._last_timed_epoch = 0
         self.dedup_window = DeduplicationWindow(node)
         self.slots_lost = 0
-        self.begun: set[int] = set()
+        self.reset_slots: set[int] = set()
 
     @property
     def is_fully_synced(self) -> bool:
@@ -164,24 +168,24 @@ class ReplicaState:
         return not self._completeness.incomplete
 
     @property
-    def missing(self) -> int:
+    def incomplete_slot_count(self) -> int:
         """The number of slots that are incomplete."""
         return len(self._completeness.incomplete)
 
     @property
-    def kept(self) -> int:
+    def held_slot_count(self) -> int:
         """The number of slots that this node owns or replicates, complete or not."""
-        return SLOTS - self.min_epochs.count(NOBODYS)
+        return SLOTS - self.min_epochs.count(EPOCH_NOT_KEPT)
 
     def owner_of(self, slot: int) -> str:
         """Return the id of the slot's owner, or "" if it has none."""
         slot_holders = self.table[slot]
         return slot_holders[0] if slot_holders else ""
 
-    def wanted(self, now: float = math.inf) -> dict[str, list[int]]:
+    def slots_to_backfill_by_owner(self, now: float = math.inf) -> dict[str, list[int]]:
         """Return the incomplete slots whose backfill should be requested now, by their owner."""
         slots_by_owner: dict[str, list[int]] = {}
-        for slot in self._completeness.due(now):
+        for slot in self._completeness.slots_to_backfill(now):
             slots_by_owner.setdefault(self.owner_of(slot), []).append(slot)
         slots_by_owner.pop(self._node, None)
         return slots_by_owner
@@ -196,16 +200,18 @@ class ReplicaState:
         """
         old = self._map
         self._map = new
-        self.begun = set()
+        self.reset_slots = set()
 
         me = new.member(self._node)
         if me is None or me.process != self._process_id or not (me.serves or me.is_backfilling):
             return self._drop_all()
 
-        # A gap means that this node has skipped maps in which it may have lost slots.
-        has_gap = not new.follows(old) and not new.leaves_slots_with(self._node, old)
+        # During skipped maps, this node may have lost slots for a while, and missed their writes.
+        has_skipped_maps = not new.follows(old)
+        has_gap = has_skipped_maps and not new.leaves_slots_with(self._node, old)
 
-        # The incarnation does not show every time that this node held nothing:
+        # A node starts empty whenever it rejoins (with a new incarnation). But it can also have
+        # lost all its slots for a while without rejoining:
         # 1. Our last tier fails, and the others acknowledge writes without us.
         # 2. Another tier returns with its entries, and we hold the same slots again.
         # 3. A snapshot brings us that map only.
@@ -223,23 +229,25 @@ class ReplicaState:
     def _change_holders(
         self, old: TierMap, me: Member, *, has_gap: bool, starts_empty: bool
     ) -> None:
-        """Switch to the holders in the current map, and count the slots whose data is lost.
+        """Switch to the slot owners and replicas of the current map, and count the lost slots.
+
+        A slot is lost if this node is missing entries that no remaining node can supply.
 
         Args:
             old: The previous map.
             me: This node's record in the current map.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
             starts_empty: Whether this node has just joined, or has otherwise lost all its slots.
         """
         new = self._map
         self._holders_signature = new.holders_signature
-        self.since_version = new.version
+        self.holders_changed_in = new.version
 
-        departed = {member.incarnation for member in old.up} - {
-            member.incarnation for member in new.up
-        }
-        if departed:
-            self._completeness.doubt_expected()
+        previously_running = {member.incarnation for member in old.up}
+        now_running = {member.incarnation for member in new.up}
+        has_any_member_left = not previously_running <= now_running
+        if has_any_member_left:
+            self._completeness.treat_expected_as_lost()
 
         old_table = self.table
         self._use_holders(new, me.visits)
@@ -251,78 +259,81 @@ class ReplicaState:
         else:
             lost_slots = self._find_lost_slots(old_table, old, has_gap=has_gap)
 
-        self._compare(old_table, has_gap, old)
+        self._update_local_copies(old_table, has_gap, old)
         self.count_lost(lost_slots)
-        self._write_off_partly_stored(old_table)
+        self._record_losses_on_departed_nodes(old_table)
 
-    def _write_off_partly_stored(self, old_table: Choices) -> None:
-        """Record data loss where a departed node had values that did not fit on this node's disk.
+    def _record_losses_on_departed_nodes(self, old_table: Choices) -> None:
+        """Note the slots that may have lost values because another node has stopped storing them.
 
-        ``old_table`` lists the nodes that stored each slot under the previous tier map.
+        If this node's disk was too small for a slot, some values existed only on the other nodes.
+        Those values are out of reach once such a node is offline. ``old_table`` lists the nodes
+        that stored each slot under the previous tier map.
         """
-        absent_members = {
+        offline_nodes_with_data = {
             member.id
             for member in self._map.members
             if not member.serves and member.may_keep_last_copies
         }
 
-        def has_lost_a_holder(slot: int) -> bool:
-            departed_holders = set(old_table[slot]).difference(self.table[slot])
-            return not absent_members.isdisjoint(departed_holders)
+        affected_slots = []
+        for slot in self._completeness.partly_stored:
+            former_holders = set(old_table[slot]) - set(self.table[slot])
+            if former_holders & offline_nodes_with_data:
+                affected_slots.append(slot)
 
-        self._completeness.note_unaccounted(
-            slot for slot in self._completeness.partly_stored if has_lost_a_holder(slot)
-        )
+        self._completeness.note_unaccounted(affected_slots)
 
     def _use_holders(self, tier_map: TierMap, visits: Iterable[int]) -> None:
         """Take each slot's holders from a map. ``visits`` are the slots that this node visits."""
         self.table = holders_and_guests(tier_map)
-        self.residents = holders(tier_map)
-        self._completeness.use_visits(
-            slot for slot in visits if self._node not in self.residents[slot]
+        self.regular_holders = holders(tier_map)
+        self._completeness.set_guest_slots(
+            slot for slot in visits if self._node not in self.regular_holders[slot]
         )
 
     def resume(
-        self, held_under: TierMap, saved: Mapping[int, int], incomplete: Iterable[int]
+        self, saved_map: TierMap, saved_min_epochs: Mapping[int, int], incomplete: Iterable[int]
     ) -> None:
-        """Take over an earlier incarnation's slots after a clean stop, keeping its entries visible.
+        """Take over the slots that this node stored before a restart, and keep their entries.
 
-        Call `use_map` next.
+        Each entry is stamped with a counter (its epoch), and is hidden if that is below its slot's
+        minimum epoch. Call `use_map` next.
 
         Args:
-            held_under: That incarnation's last map, changed to name this incarnation.
-            saved: The slots whose entries are still valid, with their minimum epochs. The entries
-                of all other slots are hidden.
-            incomplete: The slots in which that incarnation lacked entries.
+            saved_map: The last map before the restart, changed to name this process.
+            saved_min_epochs: The minimum epoch of each slot whose entries are still valid. The
+                entries of all other slots are hidden.
+            incomplete: The slots in which entries were missing before the restart.
         """
-        me = held_under.member(self._node)
+        me = saved_map.member(self._node)
         assert me is not None
-        self._map = held_under
+        self._map = saved_map
         self.incarnation = me.incarnation
         self._holders_signature = None
-        self._use_holders(held_under, me.visits)
+        self._use_holders(saved_map, me.visits)
 
         # A slot that was not saved gets the new epoch as its minimum, which hides its old entries.
         self.epoch += 1
         for slot, slot_holders in enumerate(self.table):
             if self._node in slot_holders:
-                self.min_epochs[slot] = saved.get(slot, self.epoch)
+                self.min_epochs[slot] = saved_min_epochs.get(slot, self.epoch)
                 self._forget_writes(slot, CopyEvent.RESUMED)
 
         held_slots = {
-            slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != NOBODYS
+            slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != EPOCH_NOT_KEPT
         }
-        complete_slots = saved.keys() - incomplete
+        complete_slots = saved_min_epochs.keys() - incomplete
         self._completeness.lose(held_slots - complete_slots)
 
     def count_lost(self, slots: Iterable[int]) -> None:
         """Add these slots to ``slots_lost``, because no node can supply their missing entries."""
-        self.slots_lost += self._completeness.write_off(slots)
+        self.slots_lost += self._completeness.record_unrecoverable(slots)
 
-    def lacked_by_all(self, slots: Iterable[int]) -> None:
-        """Handle slots whose replicas have all reported that they have permanently lost entries.
+    def note_lost_on_all_replicas(self, slots: Iterable[int]) -> None:
+        """As an owner, handle slots in which every replica has permanently lost entries.
 
-        Count such a slot as lost if this node has permanently lost entries of it, too.
+        Such a slot counts as lost if this node has permanently lost entries of it, too.
         """
         # The map alone cannot tell whether a remaining holder has all entries:
         # 1. A restarts. B is its temporary replica, and copies nothing. A returns, and backfills.
@@ -331,31 +342,31 @@ class ReplicaState:
         if self._map.copies == 1:
             # Without replicas, losses are expected and not counted. So skip the slots whose extra
             # holder is only a guest: a returning member that is handing its values over.
-            slots = [slot for slot in slots if self.table[slot] == self.residents[slot]]
+            slots = [slot for slot in slots if self.table[slot] == self.regular_holders[slot]]
 
-        self.count_lost(slot for slot in slots if self._completeness.lacks_for_good(slot))
+        self.count_lost(slot for slot in slots if self._completeness.has_permanent_loss(slot))
 
     def _find_lost_slots(self, old_table: Choices, old: TierMap, *, has_gap: bool) -> list[int]:
-        """Return the slots that are incomplete here, and whose other copies are all gone.
+        """Return the slots in which this node is missing entries that no other node can supply.
 
         Args:
-            old_table: Each slot's holders in the previous map.
+            old_table: The nodes that stored each slot in the previous map.
             old: The previous map.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
         """
-        sources = self._surviving_sources(old)
-        # In a cluster without replicas, losing the only copy is expected, and is not counted.
-        min_old_holders = 2 if old.copies == 1 else 1
+        surviving_nodes = self._surviving_sources(old) - {self._node}
 
         lost_slots = []
         for slot, old_holders in enumerate(old_table):
-            if len(old_holders) < min_old_holders:
+            # In a cluster without replicas, losing the only copy is expected, and is not counted.
+            was_unreplicated = old.copies == 1 and len(old_holders) == 1
+            if not old_holders or was_unreplicated:
                 continue
             if not self._needs_entries(slot, old_holders, has_gap=has_gap):
                 continue
 
-            other_sources = sources.intersection(old_holders, self.table[slot]) - {self._node}
-            if not other_sources:
+            remaining_holders = set(old_holders) & set(self.table[slot])
+            if remaining_holders.isdisjoint(surviving_nodes):
                 lost_slots.append(slot)
 
         return lost_slots
@@ -366,7 +377,8 @@ class ReplicaState:
             member.is_backfilling and member.id == self._node for member in old.members
         )
 
-        # Members that were backfilling together with this node may be missing the same entries.
+        # Members that were being filled at the same time as this node may miss the same entries.
+        # An incarnation identifies one run of a member, so restarted members drop out as well.
         incarnations = {
             member.incarnation
             for member in old.members
@@ -375,19 +387,20 @@ class ReplicaState:
         return {member.id for member in self._map.members if member.incarnation in incarnations}
 
     def _needs_entries(self, slot: int, old_holders: Sequence[str], *, has_gap: bool) -> bool:
-        """Return whether this node depends on other holders for a slot's entries after a new map.
+        """Return whether this node must get entries of a slot from other nodes after a new map.
 
-        A slot that is new to this node counts only if the node owns it. ``has_gap`` says that this
-        node has skipped maps in which it may not have been a replica.
+        ``old_holders`` are the slot's previous owner and replicas. ``has_gap`` says that this node
+        has skipped some maps, during which a replica may have missed writes.
         """
         if self._node not in old_holders:
+            # A new replica is filled by its owner, so only a new owner can come up short.
             return self.owner_of(slot) == self._node
         if self._node not in self.table[slot]:
             return False
 
         was_owner = old_holders[0] == self._node
         may_have_missed_writes = has_gap and not was_owner
-        return may_have_missed_writes or self._completeness.may_lack(slot)
+        return may_have_missed_writes or self._completeness.may_be_missing_entries(slot)
 
     def _drop_all(self) -> bool:
         """Stop storing all slots, and return whether this process stored any until now."""
@@ -399,16 +412,16 @@ class ReplicaState:
         self._use_holders(TierMap(), visits=())
 
         self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
-        self.min_epochs = [NOBODYS] * SLOTS
+        self.min_epochs = [EPOCH_NOT_KEPT] * SLOTS
         self._completeness.release(range(SLOTS))
         return True
 
-    def _compare(self, old_table: Choices, has_gap: bool, old: TierMap) -> None:
+    def _update_local_copies(self, old_table: Choices, has_gap: bool, old: TierMap) -> None:
         """Compare each slot's old and new holders, and update this node's copy of the slot.
 
         Args:
             old_table: Each slot's previous holders.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
             old: The previous map.
         """
         if self.table is old_table and not has_gap:
@@ -435,7 +448,7 @@ class ReplicaState:
                 # The entries stay, but the writes seen so far no longer help to recognize retries.
                 self._forget_writes(slot, event)
             else:
-                self._begin(slot, event)  # The copy starts from scratch.
+                self._reset_copy(slot, event)  # The copy starts from scratch.
 
     def _event_for(
         self,
@@ -448,12 +461,14 @@ class ReplicaState:
     ) -> CopyEvent | None:
         """Return how the new map affects this node's copy of a slot, or None if it does not.
 
+        The copy may be new here, may have missed writes, or may differ from its new owner's.
+
         Args:
             slot: A slot that this node holds in the new map.
             old_holders: The slot's holders in the previous map, the owner first.
             old: The previous map.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
-            has_skipped: Whether this node has skipped any map.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
+            has_skipped: Whether this node has skipped any map, even one that left its slots alone.
         """
         owner = self.owner_of(slot)
         is_gained = self._node not in old_holders or self._is_outdated_by_skip(
@@ -479,11 +494,13 @@ class ReplicaState:
     ) -> bool:
         """Return whether this node's copy of a slot may have missed writes during skipped maps.
 
+        A node that falls behind receives only the newest tier map, and not those in between.
+
         Args:
             old_owner: The slot's owner in the previous map that this node applied.
             owner: The slot's owner now.
-            has_gap: Whether this node has skipped maps in which it may not have been a replica.
-            has_skipped: Whether this node has skipped any map.
+            has_gap: Whether this node may have missed writes, because it has skipped some maps.
+            has_skipped: Whether this node has skipped any map, even one that left its slots alone.
         """
         # A replica must start over after a gap, even if the holders look the same:
         # 1. We replicate a slot of A, and fall behind with the map.
@@ -502,9 +519,11 @@ class ReplicaState:
     def _gained_event(
         self, slot: int, old_holders: tuple[str, ...], *, has_skipped: bool
     ) -> CopyEvent:
-        """Return the event for a copy that starts from scratch, by whether others have entries.
+        """Classify a slot that this node starts to store, by whether other nodes have its entries.
 
-        ``has_skipped`` says that this node has skipped maps since the one with ``old_holders``.
+        The result is GAINED if entries must be copied here, and one of the other GAINED events if
+        the slot starts empty. ``old_holders`` stored the slot in the last map that this node
+        applied, and ``has_skipped`` says that there were other maps in between.
         """
         owner, *replicas = self.table[slot]
         if owner != self._node:
@@ -528,7 +547,7 @@ class ReplicaState:
         """Stop storing a slot: hide its local entries, and stop requesting missing ones."""
         if self.states[slot] in _KEPT_STATES:
             self.states[slot] = next_state(self.states[slot], CopyEvent.RELEASED)
-            self.min_epochs[slot] = NOBODYS
+            self.min_epochs[slot] = EPOCH_NOT_KEPT
             self._completeness.release((slot,))
 
     def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
@@ -552,11 +571,12 @@ class ReplicaState:
         self._enter_epoch(slot, event)
         self.dedup_window.begin(slot)
 
-    def _begin(self, slot: int, event: CopyEvent) -> None:
-        """Start this node's copy of a slot from scratch, after a GAINED event or WRITES_MISSED.
+    def _reset_copy(self, slot: int, event: CopyEvent) -> None:
+        """Start this node's copy of a slot from scratch, as it is new here or has missed writes.
 
-        Hide the entries that may be stale, and mark the slot for a backfill if other
-        holders may have entries.
+        Old entries may be stale, so they are hidden by raising the slot's minimum epoch: entries
+        that were stored in an earlier epoch are invisible. If other nodes may have entries, the
+        slot is marked as incomplete, so that they are copied here.
         """
         if self.states[slot] is CopyState.NEVER_KEPT:
             self.min_epochs[slot] = 0  # This process has stored nothing that needs to be hidden.
@@ -568,21 +588,22 @@ class ReplicaState:
             self.min_epochs[slot] = self.epoch
 
         self._forget_writes(slot, event)
-        self.begun.add(slot)
+        self.reset_slots.add(slot)
 
-        self._completeness.note_unknown((slot,))
+        self._completeness.mark_rows_unknown((slot,))
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
-            self._completeness.complete_alone((slot,))
+            self._completeness.complete_without_source((slot,))
         else:
             self._completeness.lose((slot,))
 
     # --- what the node knows of earlier writes --------------------------------------------------
 
     def note_time(self, now: float) -> None:
-        """Record the time of a change of the epoch, or of the slots' owners and replicas.
+        """Record when this node's slots last changed, to judge retried writes later.
 
-        Call this after every such change. The time later tells whether a retried write can have
-        been applied without this node seeing it.
+        Call this whenever the owners or replicas change, or the epoch rises (the counter that dates
+        stored entries). A write that was first sent before then may have been applied without this
+        node seeing it.
         """
         self.dedup_window.use_table(self.table, now)
         if self.epoch <= self._last_timed_epoch:
@@ -594,22 +615,22 @@ class ReplicaState:
         # Forget the epochs that began so long ago that clients no longer retry writes from then.
         while True:
             oldest_began_at = next(iter(self._epoch_began_at.values()))
-            if now - oldest_began_at < NEW_S:
+            if now - oldest_began_at < RETRY_PERIOD_S:
                 break
             self._epoch_began_at.popitem(last=False)
 
-    def has_table_of(self, version: int) -> bool:
+    def has_same_holders_as(self, version: int) -> bool:
         """Return whether that tier map version surely has the same owners and replicas as ours."""
-        return self.since_version <= version <= self._map.version
+        return self.holders_changed_in <= version <= self._map.version
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
         """Return whether a client may still retry a write to these slots that this node never saw.
 
-        That is possible for NEW_S after a `CopyEvent`, such as a change of owner.
+        That is possible for RETRY_PERIOD_S after a `CopyEvent`, such as a change of owner.
         """
         for slot in slots:
             last_event_at = self._epoch_began_at.get(self.since[slot], -math.inf)
-            if now - last_event_at < NEW_S:
+            if now - last_event_at < RETRY_PERIOD_S:
                 return True
         return False
 
@@ -623,7 +644,7 @@ class ReplicaState:
 
     # --- the writes of the owners ---------------------------------------------------------------
 
-    def backfilled(
+    def note_backfilled(
         self, owner: str, slots: tuple[int, ...], loss_number: int | None = None
     ) -> None:
         """Mark slots as complete, because their owner has sent all its entries.
@@ -634,7 +655,7 @@ class ReplicaState:
         owned = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
         self._completeness.complete(owned, loss_number)
 
-    def doubt(self, slots: Iterable[int], now: float) -> None:
+    def mark_slots_divergent(self, slots: Iterable[int], now: float) -> None:
         """Request a backfill for slots in which this node has writes that the new owner may lack.
 
         The entries stay visible until the backfill replaces or removes them.
@@ -645,7 +666,7 @@ class ReplicaState:
             self._forget_writes(slot, CopyEvent.DIVERGED)
             self._completeness.lose((slot,), DIVERGENT)
 
-    def adopted(self, slot: int, now: float) -> None:
+    def note_adopted_write(self, slot: int, now: float) -> None:
         """Record that this node has taken over a write from a replica without its idempotency key.
 
         The node therefore cannot recognize a retry of that write. One reply may bring a thousand
@@ -663,17 +684,8 @@ def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: 
     The replicas may differ in the last writes of ``old_owner``, so all the others start from
     scratch. The choice is the replica that is most likely to be alive and complete.
     """
-    # Returning members that are only temporary extra replicas.
-    guests = set(replicas).difference(holders(old)[slot]) if old.guests else set()
-
-    # Members that were behind the old owner, or behind an earlier choice of owner.
-    preference = ring_of(old).preference(slot)
-    possible_owners = set(preference[: preference.index(old_owner) + 1])
-    behind = {
-        member.id
-        for member in old.members
-        if not possible_owners.isdisjoint(member.out_of_sync + member.catching_up)
-    }
+    temporary_replicas = set(replicas) - set(holders(old)[slot]) if old.guests else set()
+    lagging_members = _find_lagging_members(slot, old_owner, old)
 
     # Members that may have failed together with the old owner.
     same_domain: set[str] = set()
@@ -685,9 +697,35 @@ def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: 
             member.id for member in old.members if member.machine == owner_member.machine
         }
 
-    # The worst group comes first. The disk of an unplaced member does not count as a copy.
-    groups_to_avoid = (guests, behind, old.unplaced, same_domain, same_machine)
-    return min(replicas, key=lambda node: [node in group for group in groups_to_avoid])
+    def drawbacks(node: str) -> tuple[bool, ...]:
+        """Return the reasons not to choose a node, the most serious one first."""
+        return (
+            node in temporary_replicas,
+            node in lagging_members,
+            node in old.unplaced,  # Its disk does not count as a copy.
+            node in same_domain,
+            node in same_machine,
+        )
+
+    return min(replicas, key=drawbacks)
+
+
+def _find_lagging_members(slot: int, owner: str, tier_map: TierMap) -> set[str]:
+    """Return the members that may have missed writes to a slot, according to a tier map.
+
+    The writes can be those of ``owner``, or of any node that ranks higher for the slot, and so may
+    have owned it earlier.
+    """
+    ranked_nodes = ring_of(tier_map).preference(slot)
+    owner_rank = ranked_nodes.index(owner)
+    possible_writers = set(ranked_nodes[: owner_rank + 1])
+
+    lagging_members = set()
+    for member in tier_map.members:
+        nodes_ahead_of_member = member.out_of_sync + member.catching_up
+        if possible_writers.intersection(nodes_ahead_of_member):
+            lagging_members.add(member.id)
+    return lagging_members
 
 
 def _may_differ_from_owner(node: str, old_holders: tuple[str, ...], owner: str) -> bool:
@@ -717,33 +755,34 @@ class DeduplicationWindow:
         self.since = [math.inf] * SLOTS
         self._table: Choices = ((),) * SLOTS
         self._owner_changed_at = [-math.inf] * SLOTS  # by slot
-        self._closed_slots: dict[str, list[int]] | None = None  # see `closed`; None if stale
+        # See `unheard_slots_by_owner`; None if stale.
+        self._unheard_slots: dict[str, list[int]] | None = None
         # Since when only the present owner can serve.
         self._sole_owner_since = [math.inf] * SLOTS
         # Since when only the previous owner could serve, and this node had its stream.
         self._saw_last_owner_since = [math.inf] * SLOTS
-        self._are_owners_agreed = False  # no slot has changed owner since `owners_agreed`
+        self._are_owners_agreed = False  # no slot has changed owner since `note_owners_agreed`
         self.written_at = -math.inf  # when a client's write last came in a stream
 
     def ready_at(self, agreed_at: float) -> float:
-        """Return when a syncing member may take over its slots without making retries fail.
+        """Return when a joining member may take over its slots without making retries fail.
 
         The earliest time is ``agreed_at``, since which no previous owner can be serving. If clients
-        are writing, the member first observes the replicated writes for up to WATCH_S more, so that
-        it can recognize their retries.
+        are writing, the member first observes the replicated writes for up to OBSERVE_WRITES_S
+        more, so that it can recognize their retries.
         """
         # With few entries, a backfill is quicker than a slow call:
         # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
         # 2. We backfill, get the value without its idempotency key, and take the slot over.
         # 3. The owner answers MOVED. We cannot tell whether the retry was applied, so it fails.
-        observe_until = min(agreed_at, self.written_at) + WATCH_S
+        observe_until = min(agreed_at, self.written_at) + OBSERVE_WRITES_S
         return max(agreed_at, observe_until)
 
     def note_write(self, now: float) -> None:
         """Record that a client's write has come in a stream."""
         self.written_at = now
 
-    def owners_agreed(self, now: float) -> None:
+    def note_owners_agreed(self, now: float) -> None:
         """Record that every previous owner has applied the current map or lost its lease.
 
         From now on, only the owners in the current table can serve.
@@ -752,7 +791,7 @@ class DeduplicationWindow:
             self._are_owners_agreed = True
             self._sole_owner_since = [min(since, now) for since in self._sole_owner_since]
 
-    def is_sure(self, slots: Iterable[int], began: float) -> bool:
+    def would_have_seen(self, slots: Iterable[int], began: float) -> bool:
         """Return whether this node would have seen a write first sent at ``began``, if applied.
 
         That requires that only the last owner of these slots can have applied the write, and that
@@ -772,12 +811,12 @@ class DeduplicationWindow:
         slot's owner starts a new period in which all writes are seen.
         """
         self.since[slot] = math.inf
-        self._closed_slots = None
+        self._unheard_slots = None
 
     def use_table(self, table: Choices, now: float) -> None:
-        """Adjust the slots' deduplication windows to a new table of holders.
+        """Update, for new slot holders, since when this node has seen every write to each slot.
 
-        A slot's window is the period during which this node has seen every write to the slot.
+        ``table`` lists the nodes that store each slot, the owner first.
         """
         if table is not self._table:
             for slot, (old_holders, new_holders) in enumerate(zip(self._table, table, strict=True)):
@@ -786,10 +825,10 @@ class DeduplicationWindow:
                     self._note_new_owner(slot, now)
 
             self._table = table
-            self._closed_slots = None
+            self._unheard_slots = None
 
-        # The windows of this node's own slots open without a message from another node.
-        self.message_from(self._node, now)
+        # In the slots that this node owns, it sees every write from now on.
+        self.note_message_from(self._node, now)
 
     def _note_new_owner(self, slot: int, now: float) -> None:
         """Shorten a slot's window, so that it covers only the latest change of owner."""
@@ -797,29 +836,29 @@ class DeduplicationWindow:
         self._owner_changed_at[slot] = now
         self._saw_last_owner_since[slot] = max(self.since[slot], self._sole_owner_since[slot])
 
-        # The previous owner may still be serving, until `owners_agreed` is called.
+        # The previous owner may still be serving, until `note_owners_agreed` is called.
         self._sole_owner_since[slot] = math.inf
         self._are_owners_agreed = False
 
-    def closed(self) -> dict[str, list[int]]:
+    def unheard_slots_by_owner(self) -> dict[str, list[int]]:
         """Return the slots stored here whose writes may not all reach this node yet, by owner.
 
-        A message from the owner ends that uncertainty (see `message_from`).
+        A message from the owner ends that uncertainty (see `note_message_from`).
         """
-        if self._closed_slots is None:
-            self._closed_slots = {}
+        if self._unheard_slots is None:
+            self._unheard_slots = {}
             for slot, slot_holders in enumerate(self._table):
                 if self.since[slot] == math.inf and self._node in slot_holders:
                     owner = slot_holders[0]
-                    self._closed_slots.setdefault(owner, []).append(slot)
+                    self._unheard_slots.setdefault(owner, []).append(slot)
 
-        return self._closed_slots
+        return self._unheard_slots
 
-    def message_from(self, owner: str, now: float) -> None:
+    def note_message_from(self, owner: str, now: float) -> None:
         """Record that this node sees every write to this owner's slots from ``now`` on.
 
         Slots for which that was already known keep their earlier time. Call this only for a message
         which proves that the owner agrees with this node on who the replicas are.
         """
-        for slot in self.closed().pop(owner, ()):
+        for slot in self.unheard_slots_by_owner().pop(owner, ()):
             self.since[slot] = now

@@ -1,5 +1,7 @@
 """Executes the data requests of clients (GET, STORE, DELETE and so on) on this node's entries.
 
+The entry of a large value is only a *manifest*, which lists the value's parts.
+
 The handlers are called verbs. A verb returns its answer, or None if it must wait for a disk or a
 replica; then it puts the answer into the outbox later. Its caller (`shard/requests.py`) has checked
 lease, ownership, deadline and retries, and holds the answer back until the replicas have the
@@ -11,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, compress
+from itertools import compress
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
@@ -86,7 +88,7 @@ from .walk import END, PAGE, Listing, Walk
 NOT_STORED = 0  # in place of a version
 LAST = -1  # in place of the next cursor
 KEYS_PER_ROOM_CHECK = 128  # keys of one STORE between two checks of the tiers' limits
-STORED_US = 15  # the estimated work for each key
+STORE_WORK_PER_KEY_US = 15  # the estimated work for each key
 MAX_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
 INT64 = range(-(2**63), 2**63)
 COUNTER_FLAGS = 0  # used by integers only (values/serialization.py)
@@ -242,6 +244,7 @@ class Verbs:
         missed_keys = [(args.keys[index], slots[index]) for index in missed_indexes]
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
+            """Add the looked-up entries to those from the hot tier, and build the answer."""
             is_nothing_readable = outcomes.count(LATER) == len(slots) > 0
             if is_nothing_readable and not args.at_once:
                 return NOT_NOW
@@ -263,7 +266,7 @@ class Verbs:
             max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
             reply = gathering.answer(now, max_bytes)  # which may leave out more
 
-            if self.store.parts.changes and self.store.is_disk_writable:
+            if self.store.parts.change_count and self.store.is_disk_writable:
                 self._count_evicted_files(gathering, args)
             self.read_counts.note(args.keys, gathering.sizes)
             return reply
@@ -271,7 +274,7 @@ class Verbs:
         until = (now + until_of(origin, now)) / 2  # halfway to the deadline
         rounds = 0 if args.at_once else MAX_ROUNDS
         query = Query(
-            missed_keys, answer, origin, until, rounds=rounds, max_bytes=self._answer_bytes
+            missed_keys, answer, origin, until, attempts_left=rounds, max_bytes=self._answer_bytes
         )
         return self.lookup.run(query, now)
 
@@ -341,6 +344,7 @@ class Verbs:
         """Answer with the version, time to live and encoding of each key, without its value."""
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
+            """Describe the entries, or ask the client to retry if any could not be read yet."""
             if LATER in outcomes:
                 return NOT_NOW
 
@@ -360,7 +364,9 @@ class Verbs:
             return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS), heads, sizes), b""
 
         keys = list(zip(args.keys, slots, strict=True))
-        return self.lookup.run(Query(keys, answer, origin, until_of(origin, now), heads=True), now)
+        return self.lookup.run(
+            Query(keys, answer, origin, until_of(origin, now), metadata_only=True), now
+        )
 
     def inspect(
         self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
@@ -380,6 +386,7 @@ class Verbs:
         )
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
+            """Report each key as found (with its value if small), absent, or left out."""
             max_promoted = self.tiering.promoted + MAX_PROMOTED
             for index, outcome in enumerate(outcomes):
                 key, slot = keys[index]
@@ -388,7 +395,7 @@ class Verbs:
                 elif isinstance(outcome, Found):
                     is_small = len(outcome.value) <= MAX_INSPECTED_BYTES
                     gathering.fill(index, outcome if is_small else outcome._replace(value=b""))
-                    if outcome.address:
+                    if outcome.address:  # the entry is below the hot tier
                         self._protect_inspected_entry(key, slot, outcome, max_promoted, now)
                 else:
                     is_surely_absent = outcome is None and not self._may_return(key, slot, now)
@@ -397,16 +404,16 @@ class Verbs:
 
         until = (now + until_of(origin, now)) / 2  # halfway to the deadline
         # Even if a slot is complete here, a replica may have more entries on its failed disk.
-        doubts_absence = store.tier_health.is_disk_out_elsewhere
+        asks_replicas_if_absent = store.tier_health.is_disk_out_elsewhere
         query = Query(
             keys,
             answer,
             origin,
             until,
-            heads=args.heads,
+            metadata_only=args.heads,
             max_bytes=PORTION_BYTES,
-            shows_out=True,
-            doubts_absence=doubts_absence,
+            reports_out_of_service=True,
+            asks_replicas_if_absent=asks_replicas_if_absent,
         )
         return self.lookup.run(query, now)
 
@@ -420,7 +427,7 @@ class Verbs:
         self, key: bytes, slot: int, found: Found, max_promoted: int, now: float
     ) -> None:
         """Delay the eviction of an inspected entry: mark it as read, and promote it if allowed."""
-        self.store.mark(found.address)
+        self.store.mark_as_read(found.address)
         tiering = self.tiering
         if tiering.promoted < max_promoted and tiering.retention.belongs_in_hot(key, found):
             tiering.promote(key, slot, found, now)
@@ -440,6 +447,7 @@ class Verbs:
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
             return _MISPLACED
 
+        # A claim is a placeholder, which shows that a client is computing the key's value.
         is_claim_request = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
         # Only a single entry is promoted, because the values of a batch might not fit in memory.
         may_promote = is_claim_request and len(slots) == 1
@@ -458,9 +466,14 @@ class Verbs:
         # A fill (a recomputed value) is declined at once if its old entry is on an unresponsive
         # disk. Retries would end in a timeout, after which the client's cached functions would not
         # even use the results in memory.
-        is_blind = args.is_fill and self.tiering.is_disk_silent
+        needs_only_existence = args.is_fill and self.tiering.is_disk_silent
         return self._change(
-            keys, store_if_allowed, origin, now, heads=not may_promote, is_blind=is_blind
+            keys,
+            store_if_allowed,
+            origin,
+            now,
+            metadata_only=not may_promote,
+            needs_only_existence=needs_only_existence,
         )
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
@@ -473,7 +486,7 @@ class Verbs:
         replication = self.sender
         if self.store.ledger_index.deferred and self.store.refuses_changes(slots):
             return True
-        if not (tiering.was_full or replication.is_pressed):
+        if not (tiering.was_full or replication.is_any_replica_behind):
             return False
 
         pressure = tiering.pressure | replication.pressure(slots)
@@ -568,17 +581,23 @@ class Verbs:
         replication = self.sender
         tier_indexes = []
         is_full = False
-        idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
+        idempotency_key = idempotency_key_of(origin, now) if replication.has_replicas else None
 
         # A large batch is stored in steps, so that the tiers stay close to their size limits.
         if len(batch.keys) > KEYS_PER_ROOM_CHECK:
-            self.tiering.spend(STORED_US * len(batch.keys))
+            self.tiering.spend(STORE_WORK_PER_KEY_US * len(batch.keys))
         if batch.keys:
             for subset in batch.split(KEYS_PER_ROOM_CHECK):
                 tier_indexes += self._put(subset, idempotency_key, now)
                 is_full = self.tiering.make_room(now)
 
-        if is_full or replication.is_pressed or GONE in tier_indexes or COLD in tier_indexes:
+        # The answer may have to wait if a disk is involved, or if an entry was not stored.
+        if (
+            is_full
+            or replication.is_any_replica_behind
+            or GONE in tier_indexes
+            or COLD in tier_indexes
+        ):
             return self._answer_after_disks(batch, tier_indexes, build_answer, origin, now)
         return build_answer(batch.versions)
 
@@ -599,7 +618,7 @@ class Verbs:
         else:
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
             record = Record(key, version, flags, value)
-            tier_index = self.tiering.place_own(record, slot, expires, now)
+            tier_index = self.tiering.place_client_write(record, slot, expires, now)
             if tier_index == GONE:  # the old value must go from the replicas, too
                 self._not_stored += 1
                 self._remove(key, slot)
@@ -612,7 +631,7 @@ class Verbs:
 
     def _put_one(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
         """Store and replicate one entry without an idempotency key, and return its tier."""
-        idempotency_key = NO_IDEMPOTENCY_KEY if self.sender.is_on else None
+        idempotency_key = NO_IDEMPOTENCY_KEY if self.sender.has_replicas else None
         return self._put(Batch.of(record, slot, expires), idempotency_key, now)[0]
 
     def _answer_after_disks(
@@ -645,7 +664,7 @@ class Verbs:
         def is_blocked() -> bool:
             if tiering.is_full and not tiering.is_disk_silent:
                 return True
-            is_still_in_memory = cold_indexes and store.packed.leaving.first <= newest_block
+            is_still_in_memory = cold_indexes and store.packed.disk_bound.first <= newest_block
             if is_still_in_memory:
                 return True
             return bool(replication.pressure(slots) & Pressure.BEHIND)
@@ -677,16 +696,17 @@ class Verbs:
         origin: Origin,
         now: float,
         *,
-        heads: bool = True,
-        is_blind: bool = False,
+        metadata_only: bool = True,
+        needs_only_existence: bool = False,
     ) -> Answer | None:
         """Look up the keys' current entries, and then apply a change that depends on them.
 
-        The request is refused if an entry cannot be read. With ``is_blind`` the change needs no
-        content, so it is refused only if it is unknown whether an entry exists.
+        The request is refused if an entry cannot be read. With ``needs_only_existence`` the change
+        needs no content, so it is refused only if it is unknown whether an entry exists.
         """
 
         def apply_change(outcomes: list[Outcome], now: float) -> Answer | None:
+            """Apply the change, or ask the client to retry if it needs an unreadable entry."""
             entries = [
                 _UNREADABLE if isinstance(outcome, Unknown) else outcome for outcome in outcomes
             ]
@@ -694,9 +714,9 @@ class Verbs:
                 key for key, entry in zip(keys, entries, strict=True) if entry is _UNREADABLE
             ]
             if unreadable:
-                if not is_blind:
+                if not needs_only_existence:
                     return NOT_NOW
-                # A blind change still needs to know that each entry exists in some tier.
+                # The content is not needed, but each entry must be known to exist in some tier.
                 tier_indexes = [self.store.tier_of(key, slot, now) for key, slot in unreadable]
                 if GONE in tier_indexes:
                     return NOT_NOW
@@ -706,7 +726,7 @@ class Verbs:
         if store.ledger_index.deferred and store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
 
-        query = Query(keys, apply_change, origin, until_of(origin, now), heads)
+        query = Query(keys, apply_change, origin, until_of(origin, now), metadata_only)
         return self.lookup.run(query, now)
 
     def _remove(
@@ -729,7 +749,7 @@ class Verbs:
         self.store.forget(key, slot)
         if self._change_log.slots:
             self._change_log.note_keys((key,), (slot,))
-        if self.sender.is_on:
+        if self.sender.has_replicas:
             self.sender.drop(slot, key, was_there, idempotency_key)
 
     # --- DELETE, TOUCH, RETIRE --------------------------------------------------------------------
@@ -740,10 +760,11 @@ class Verbs:
         """Delete the keys, and answer which existed. With a version, delete only that version."""
         keys = list(zip(args.keys, slots, strict=True))
         idempotency_key = (
-            idempotency_key_of(origin, now) if self.sender.is_on else NO_IDEMPOTENCY_KEY
+            idempotency_key_of(origin, now) if self.sender.has_replicas else NO_IDEMPOTENCY_KEY
         )
 
         def delete_entries(entries: list[Found | None], now: float) -> Answer:
+            """Remove the entries whose version matches, and answer which keys existed."""
             existed_by_key: dict[bytes, bool] = {}
             for (key, slot), entry in zip(keys, entries, strict=True):
                 is_match = entry is None or args.version in (None, entry.version)
@@ -756,7 +777,9 @@ class Verbs:
             were_deleted = [existed_by_key.pop(key, False) for key in args.keys]
             return OK, Flags(tuple(were_deleted)), b""
 
-        return self._change(keys, delete_entries, origin, now, is_blind=args.version is None)
+        return self._change(
+            keys, delete_entries, origin, now, needs_only_existence=args.version is None
+        )
 
     def touch(self, args: Touch, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         """Give the keys a new expiry, and answer which of them exist."""
@@ -777,7 +800,7 @@ class Verbs:
         """Change the expiry of an entry, here and on the replicas."""
         self.store.retime(key, slot, expires)
         self._change_log.note_keys((key,), (slot,))
-        if self.sender.is_on:
+        if self.sender.has_replicas:
             self.sender.touch(slot, key, version, expires)
 
     def retire(
@@ -804,7 +827,7 @@ class Verbs:
 
         if self.is_disk_behind(slots):
             return DISK_BEHIND
-        return self._change(keys, retire_entries, origin, now, heads=False)
+        return self._change(keys, retire_entries, origin, now, metadata_only=False)
 
     # --- INCR -------------------------------------------------------------------------------------
 
@@ -814,7 +837,7 @@ class Verbs:
         def increment(entries: list[Found | None], now: float) -> Answer | None:
             return self._apply_increment(args, slot, entries[0], origin, now)
 
-        return self._change([(args.key, slot)], increment, origin, now, heads=False)
+        return self._change([(args.key, slot)], increment, origin, now, metadata_only=False)
 
     def _apply_increment(
         self, args: Incr, slot: int, old_entry: Found | None, origin: Origin, now: float
@@ -889,7 +912,7 @@ class Verbs:
             prefix=args.prefix,
             slots=self._owned_slots_for(args.prefix),
             first=(slot << KEY_HASH_BITS) | key_hash,
-            enough=min(max(args.limit, 1), PAGE),
+            target_entries=min(max(args.limit, 1), PAGE),
         )
         self.walk.keys(listing, send_page, now)
         return None
@@ -1007,15 +1030,19 @@ class Gathering:
 
         The first value is included whatever its size.
         """
-        for index, total_bytes in enumerate(accumulate(map(len, self.values))):
-            is_first = total_bytes == len(self.values[index])
-            if total_bytes > max_bytes and self.sizes[index] > 0 and not is_first:
+        bytes_before = 0
+        for index, value in enumerate(self.values):
+            total_bytes = bytes_before + len(value)
+            is_hit = self.sizes[index] > 0  # a miss has a negative size
+            if bytes_before and is_hit and total_bytes > max_bytes:
                 self._leave_out(index)
+            bytes_before = total_bytes
 
         body = b"".join(self.values)
         sizes = tuple(self.sizes)
         flags = bytes(self.flags)
         if not self.meta:
+            # A plain GET gets only the part of the flags that says how each value is encoded.
             return OK, Values(sizes, flags.translate(TO_ENCODINGS)), body
 
         entries = [self.entries.get(index, _NO_ENTRY) for index in range(len(sizes))]

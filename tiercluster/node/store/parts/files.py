@@ -1,4 +1,4 @@
-"""Sends the disk process commands about parts (the files of large values), and handles results.
+"""Has the disk process read, write, sync and delete parts, the files of large values.
 
 Each result counts toward the health of the cold tier, except a failure of the network.
 """
@@ -29,7 +29,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tasks import Done
 from tiercluster.node.common.tier_index import COLD
-from tiercluster.node.failover.disk_activity import HUNG_S
+from tiercluster.node.failover.disk_activity import MAX_SILENCE_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
@@ -39,16 +39,18 @@ from tiercluster.tiermap import Loss
 from .part_table import HeldPart
 
 LONG_QUEUE_S = 1.0  # a result that is cheap to compute again does not join a longer queue
-DIRECTORY_S = 30.0  # how long a command waits for a silent disk, unless a request waits for it
-LISTING_AGAIN_S = 5.0
-LISTED_NAMES = 1024  # compared with the table in one turn
-SYNCED_PARTS = 16  # by one command
+DIRECTORY_TIMEOUT_S = (
+    30.0  # how long a command waits for a silent disk, unless a request waits for it
+)
+LISTING_INTERVAL_S = 5.0
+NAMES_PER_TURN = 1024  # compared with the table in one turn
+PARTS_PER_SYNC = 16  # by one command
 ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
 
 _FILE_NAME = re.compile(rb"(?P<id>[0-9a-f]+)-(?P<number>[0-9]+)\S*")
 
 
-class Moving(NamedTuple):
+class RunningTransfer(NamedTuple):
     """A running transfer of a part, with its requester and the permission that it needs."""
 
     sender: Sender
@@ -65,7 +67,7 @@ class PartFiles:
 
     Attributes:
         is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
-        moving: The transfers under way, by request id.
+        running_transfers: The transfers under way, by request id.
         needs_check: Files may be missing, so the scrub should look for all of them.
     """
 
@@ -80,15 +82,13 @@ class PartFiles:
         self._table = self.store.parts
         self._tier = self.store.tier_health.tiers[COLD]
         self._placement: PartPlacement | None = None
-        self._list_at = 0.0
+        self._next_listing_at = 0.0
         self._is_syncing = False
-        self._listed_names: Iterator[re.Match[bytes]] | None = (
-            None  # names that are not compared yet
-        )
+        self._listed_names: Iterator[re.Match[bytes]] | None = None  # not compared yet
         self.needs_check = False
-        self.moving: dict[int, Moving] = {}
+        self.running_transfers: dict[int, RunningTransfer] = {}
         self._has_channels = False  # whether the cold process has ever had one
-        self.unlinking = 0  # the number of delete commands in flight
+        self.running_unlink_count = 0  # the number of delete commands in flight
 
     # --- what this node can do now ----------------------------------------------------------------
 
@@ -116,48 +116,57 @@ class PartFiles:
 
     def state_of(self, part: Part) -> PartState:
         """Return what this node tells others about a part, such as that it is stored or absent."""
-        held = self._table.held.get(part)
+        held_part = self._table.held_parts.get(part)
         if self.is_starting() and not self._tier.is_barred:
             return PartState.BUSY  # the node has yet to decide whether it keeps its disk's files
 
-        if held is None:
+        if held_part is None:
             return PartState.ENDED if self._table.has_ended(part.id) else PartState.ABSENT
         if not self.is_readable:
             return PartState.OUT
-        return PartState.STORED if held.is_stored else PartState.ARRIVING
+        return PartState.STORED if held_part.is_stored else PartState.ARRIVING
 
-    def if_silent(self, cost_s: float, patience_s: float, now: float) -> PartState | None:
+    def state_if_unresponsive(
+        self, compute_time_s: float, patience_s: float, now: float
+    ) -> PartState | None:
         """Return BUSY or OUT if the disk has stopped responding, and None if it can be asked.
 
         BUSY makes the requester try the other members first. Their disks may be silent too, as when
         shared storage pauses, so OUT is returned only once this disk could count as hung.
 
         Args:
-            cost_s: How long the value took to compute. It is worth waiting for that long.
+            compute_time_s: How long the value took to compute. It is worth waiting for that long.
             patience_s: How long the requester would wait.
             now: The monotonic time.
         """
         silent_s = self.cold_queue.silent_s(now)
         if silent_s < SILENT_S or not self.is_readable:
             return None
-        if silent_s < max(cost_s, patience_s, HUNG_S):
+        if silent_s < max(compute_time_s, patience_s, MAX_SILENCE_S):
             return PartState.BUSY
 
         self._table.note_reads(are_failing=True)
         return PartState.OUT
 
-    def is_loaded(self, now: float) -> bool:
+    def is_disk_busy(self, now: float) -> bool:
         return self.cold_queue.disk.is_loaded(now)
 
     def has_long_queue(self, now: float) -> bool:
         """Return whether the transfers under way will keep the disk busy for LONG_QUEUE_S."""
-        queued_bytes = sum([transfer.part.size_bytes for transfer in self.moving.values()])
+        queued_bytes = sum(
+            [transfer.part.size_bytes for transfer in self.running_transfers.values()]
+        )
         return self.cold_queue.disk.queue_s(queued_bytes, now) > LONG_QUEUE_S
 
     # --- one part ---------------------------------------------------------------------------------
 
-    def move(
-        self, held: HeldPart, order: ColdMovePart, done: Done, now: float, sender: Sender = UNBOUND
+    def start_transfer(
+        self,
+        held_part: HeldPart,
+        command: ColdMovePart,
+        done: Done,
+        now: float,
+        sender: Sender = UNBOUND,
     ) -> bool:
         """Start a read or write of a part's file, and return whether it could begin.
 
@@ -165,70 +174,76 @@ class PartFiles:
         disk has failed or the part was removed meanwhile. The first write creates the file, and no
         other can begin until it has ended.
         """
-        if held not in self._table or not self.is_readable or held.is_being_created:
+        if held_part not in self._table or not self.is_readable or held_part.is_being_created:
             return False
 
-        if order.is_write and not held.has_file:
-            order = replace(order, creates=True)
-        self._submit_transfer(order, held, done, now, sender)
+        if command.is_write and not held_part.has_file:
+            command = replace(command, creates=True)
+        self._submit_transfer(command, held_part, done, now, sender)
         return True
 
-    def keep_only(self, admitted: Admitted, now: float) -> None:
+    def abort_revoked_transfers(self, admitted: Admitted, now: float) -> None:
         """Abort the running transfers that the current credentials no longer allow.
 
         All idle channels are closed, too.
         """
         revoked_ids = [
             request_id
-            for request_id, transfer in self.moving.items()
+            for request_id, transfer in self.running_transfers.items()
             if not admitted.allows(transfer.sender, transfer.needed, transfer.part.key)
         ]
         if revoked_ids or self._has_channels:
             command = partial(ColdCutChannels, transfers=tuple(revoked_ids))
-            self.cold_queue.submit(command, lambda outcome, now: None, now, DIRECTORY_S)
+            self.cold_queue.submit(command, lambda outcome, now: None, now, DIRECTORY_TIMEOUT_S)
 
     def _submit_transfer(
-        self, order: ColdMovePart, held: HeldPart, done: Done, now: float, sender: Sender
+        self, command: ColdMovePart, held_part: HeldPart, done: Done, now: float, sender: Sender
     ) -> None:
-        """Send a read or write of a part to the disk process, and call ``done`` when it ends."""
-        is_write = order.is_write
-        if order.creates:
+        """Send a read or write of a part to the disk process, and call ``done`` when it ends.
+
+        ``done`` gets None if the disk has failed, or if the part was removed meanwhile.
+        """
+        is_write = command.is_write
+        if command.creates:
             self.unlink(now)  # the new file may need the space of removed ones
-        operation = self.recovery.operation(COLD, is_write=is_write, had_room=order.creates)
+        operation = self.recovery.operation(COLD, is_write=is_write, had_room=command.creates)
 
         def finish(outcome: ColdResult, now: float) -> None:
-            del self.moving[request_id]
+            del self.running_transfers[request_id]
             if is_write:
-                held.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
+                held_part.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
 
-            is_still_held = held in self._table
+            is_still_held = held_part in self._table
             if is_still_held and isinstance(outcome, ColdPartDone):
-                self._handle_success(held, order, outcome, operation, now)
+                self._handle_success(held_part, command, outcome, operation, now)
                 done(outcome, now)
                 return
             if is_still_held and isinstance(outcome, Failure):
-                self._handle_failure(held, outcome, operation, now)
+                self._handle_failure(held_part, outcome, operation, now)
             done(None, now)
 
         if is_write:
-            held.begin_write()
-        if order.ticket:  # the bytes go over a direct connection, not through this process
+            held_part.begin_write()
+        if command.ticket:  # the bytes go over a direct connection, not through this process
             self._has_channels = True
 
-        patience_s = TRANSFER_S if order.ticket else SILENT_S
-        request_id = self.cold_queue.transfer(order, finish, now, patience_s)
+        patience_s = TRANSFER_S if command.ticket else SILENT_S
+        request_id = self.cold_queue.transfer(command, finish, now, patience_s)
         needed_right = Right.WRITE if is_write else Right.READ
-        self.moving[request_id] = Moving(sender, needed_right, held.part)
+        self.running_transfers[request_id] = RunningTransfer(sender, needed_right, held_part.part)
 
     def _handle_success(
         self,
-        held: HeldPart,
-        order: ColdMovePart,
+        held_part: HeldPart,
+        command: ColdMovePart,
         outcome: ColdPartDone,
         operation: FailedOperation,
         now: float,
     ) -> None:
-        """Record a transfer that had no disk error, unless it was cut short."""
+        """Record a read or write that had no disk error, as a sign that the disk is healthy.
+
+        A transfer that was cut short is ignored.
+        """
         if not outcome.is_complete:
             return
 
@@ -237,42 +252,43 @@ class PartFiles:
         self.recovery.succeeded(COLD, is_write, now)
         self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
 
-        counter = "part_bytes_direct" if order.ticket else "part_bytes_relayed"
-        self._table.counts[counter] += order.end - order.start
+        used_direct_connection = bool(command.ticket)
+        counter = "part_bytes_direct" if used_direct_connection else "part_bytes_relayed"
+        self._table.counts[counter] += command.end - command.start
         if is_write:
-            self._table.note_written(held, order.end)
+            self._table.note_written(held_part, command.end)
 
     def _handle_failure(
-        self, held: HeldPart, failure: Failure, operation: FailedOperation, now: float
+        self, held_part: HeldPart, failure: Failure, operation: FailedOperation, now: float
     ) -> None:
         """Handle a disk error on a part: remove its file if it is incomplete or corrupt.
 
         The error is reported to the tier's recovery only afterwards. Recovery shrinks a full tier
         based on its current size, which must not include the space reserved for the failed file.
         """
-        if not held.is_stored:
-            self._table.remove(held)
+        if not held_part.is_stored:
+            self._table.remove(held_part)
         elif failure.kind is FailureKind.CORRUPT:
-            self.give_up([held])
+            self.discard_damaged([held_part])
         elif failure.counts:
             self._table.note_reads(are_failing=True)
         if failure is not GIVEN_UP:
             self.recovery.failed(COLD, failure, now, operation)
 
-    def give_up(self, damaged: Iterable[HeldPart]) -> None:
+    def discard_damaged(self, damaged: Iterable[HeldPart]) -> None:
         """Remove stored parts whose files are missing or corrupt, so that they are sent again."""
-        lost_parts = [held for held in damaged if held in self._table]
+        lost_parts = [held_part for held_part in damaged if held_part in self._table]
         if not lost_parts:
             return
 
-        for held in lost_parts:
-            band = self._table.values[held.part.id].band
-            self.store.missing.note_parts([held.part], band, Loss.DAMAGED)
-            self._table.remove(held)
+        for held_part in lost_parts:
+            band = self._table.values[held_part.part.id].band  # how valuable it is
+            self.store.missing.note_parts([held_part.part], band, Loss.DAMAGED)
+            self._table.remove(held_part)
 
         self._table.counts["parts_lost"] += len(lost_parts)
-        self.needs_check = True
-        value_ids = list(dict.fromkeys(held.part.id for held in lost_parts))
+        self.needs_check = True  # more files may be damaged
+        value_ids = list(dict.fromkeys(held_part.part.id for held_part in lost_parts))
         self.on_damage(value_ids)
 
     # --- the directory ----------------------------------------------------------------------------
@@ -280,9 +296,11 @@ class PartFiles:
     def tick(self, now: float) -> None:
         """Clean up abandoned uploads, delete and sync files, and look for stray files."""
         table = self._table
-        abandoned_parts = [held for held in table.arriving if not held.is_active(now, ABANDONED_S)]
-        for held in abandoned_parts:
-            table.remove(held)
+        abandoned_parts = [
+            held_part for held_part in table.arriving if not held_part.is_active(now, ABANDONED_S)
+        ]
+        for held_part in abandoned_parts:
+            table.remove(held_part)
 
         self.unlink(now)
         self._sync_files(now)
@@ -290,11 +308,11 @@ class PartFiles:
         if not self.is_readable:
             # Anything may happen to the files meanwhile, so list them again when the disk is back.
             self._listed_names = None
-            table.doubt_files()
-        elif table.needs_listing and now >= self._list_at and not self.is_starting():
+            table.request_listing()
+        elif table.needs_listing and now >= self._next_listing_at and not self.is_starting():
             table.begin_listing()
-            self._list_at = now + LISTING_AGAIN_S
-            self._list(now)
+            self._next_listing_at = now + LISTING_INTERVAL_S
+            self._list_directory(now)
         elif self.is_listing:
             self._remove_strays()
 
@@ -308,16 +326,16 @@ class PartFiles:
 
         This is done even on a disk that is out of service, since it may be out because it is full.
         """
-        names = " ".join(self._table.take_unlinked())
+        names = " ".join(self._table.take_files_to_unlink())
         if not names:
             return
 
         def finish(outcome: ColdResult, now: float) -> None:
-            self.unlinking -= 1
+            self.running_unlink_count -= 1
             if isinstance(outcome, Failure):
-                self._table.doubt_files()  # a later listing will find the files that are left
+                self._table.request_listing()  # a later listing will find the files that are left
 
-        self.unlinking += 1
+        self.running_unlink_count += 1
         self.cold_queue.submit(partial(ColdRemoveParts, names=names), finish, now, TRANSFER_S)
 
     def _sync_files(self, now: float) -> None:
@@ -329,7 +347,7 @@ class PartFiles:
         if self._is_syncing or not table.unsynced or not self.is_readable:
             return
 
-        batch = list(islice(table.unsynced, SYNCED_PARTS))
+        batch = list(islice(table.unsynced, PARTS_PER_SYNC))
         self._is_syncing = True
         operation = self.recovery.operation(COLD, is_write=True)
 
@@ -338,14 +356,14 @@ class PartFiles:
             if isinstance(outcome, Failure):
                 self.recovery.failed(COLD, outcome, now, operation)
                 return
-            for held in batch:
-                table.note_synced(held)
+            for held_part in batch:
+                table.note_synced(held_part)
             self._sync_files(now)
 
-        names = " ".join([held.part.name for held in batch])
+        names = " ".join([held_part.part.name for held_part in batch])
         self.cold_queue.submit(partial(ColdSyncParts, names=names), finish, now, TRANSFER_S)
 
-    def _list(self, now: float) -> None:
+    def _list_directory(self, now: float) -> None:
         """List the directory to delete unknown files, and request a check for missing ones."""
 
         def finish(outcome: ColdResult, now: float) -> None:
@@ -353,21 +371,21 @@ class PartFiles:
                 self._listed_names = _FILE_NAME.finditer(bytes(outcome.data))
                 self._remove_strays()
             else:
-                self._table.doubt_files()
+                self._table.request_listing()
 
         self.needs_check = True
-        self.cold_queue.submit(ColdListParts, finish, now, DIRECTORY_S)
+        self.cold_queue.submit(ColdListParts, finish, now, DIRECTORY_TIMEOUT_S)
 
     def _remove_strays(self) -> None:
         """Go through the next batch of listed file names, and queue unknown files for deletion."""
-        matches = list(islice(self._listed_names or (), LISTED_NAMES))
-        is_last_batch = len(matches) < LISTED_NAMES
+        matches = list(islice(self._listed_names or (), NAMES_PER_TURN))
+        is_last_batch = len(matches) < NAMES_PER_TURN
         if is_last_batch:
             self._listed_names = None
 
         for match in matches:
             if not self._is_known_file(match):
-                self._table.unlinked.append(match.group().decode())
+                self._table.files_to_unlink.append(match.group().decode())
 
     def _is_known_file(self, name: re.Match[bytes]) -> bool:
         """Return whether a file name, which has a value's id and a part number, is in the table."""

@@ -1,4 +1,4 @@
-"""The table of this node's parts (the files of large values), and their eviction order.
+"""The in-memory table of this node's parts (the files of large values), and their eviction order.
 
     reserved --its file is created--> being written --all bytes are there--> stored --> removed
 
@@ -42,11 +42,13 @@ from tiercluster.values.keys import scope_of
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.
-MIN_PIECE_SHARE = 8
-WRITER_S = 5.0  # for which an unfinished value is safe from eviction after a sign of its writer
+MIN_SIZE_DIVISOR = 8
+UPLOAD_GRACE_S = (
+    5.0  # for which an unfinished value is safe from eviction after a sign of its writer
+)
 MAX_TOMBSTONES = 4096
-SORTED_VALUES = 2048  # at once, by `held_by_worth`
-SORTED_PER_ITEM = 4
+SORT_BATCH_VALUES = 2048  # at once, by `held_by_worth`
+SORTED_VALUES_PER_PAUSE = 4
 
 _NEVER = -inf  # one object for all parts
 _NOT_SENT = 0  # in `PartTable.unrecorded`: no commit has included the change yet
@@ -112,7 +114,9 @@ class LargeValue:
         return gain_of(self.cost, self.hits, xxh32_intdigest(self.id) / 2**32)
 
     def is_being_written(self, now: float) -> bool:
-        return not self.is_finished and any(held.is_active(now, WRITER_S) for held in self.parts)
+        return not self.is_finished and any(
+            held_part.is_active(now, UPLOAD_GRACE_S) for held_part in self.parts
+        )
 
     def note_use(self, now: float) -> None:
         """Record that a reader is at work, so that the files stay for a while if the value ends."""
@@ -133,7 +137,7 @@ class LargeValue:
 
     def index_of(self, number: int) -> int:
         """Return the position in ``parts`` at which the part with this number is, or belongs."""
-        return bisect_left(self.parts, number, key=lambda held: held.part.number)
+        return bisect_left(self.parts, number, key=lambda held_part: held_part.part.number)
 
     def has_part(self, number: int) -> bool:
         return self.index_of(number) < self.index_of(number + 1)
@@ -147,7 +151,7 @@ class HeldPart:
         written_at: When the last write began or ended.
         written: The number of bytes that are in the file.
         writes: The number of writes under way.
-        is_short: The part had too few copies when the replicator last looked.
+        lacks_copies: The part had too few copies when the replicator last looked.
     """
 
     part: Part
@@ -155,7 +159,7 @@ class HeldPart:
     has_file: bool = False
     written: int = 0
     writes: int = 0
-    is_short: bool = False
+    lacks_copies: bool = False
 
     @property
     def is_stored(self) -> bool:
@@ -182,9 +186,9 @@ class HeldPart:
         self.has_file |= has_succeeded
 
 
-def room_for(part: Part) -> int:
+def disk_bytes_of(part: Part) -> int:
     """Return the bytes of disk space that a part is charged."""
-    return max(file_bytes(part), bytes_of(1) // MIN_PIECE_SHARE)
+    return max(file_bytes(part), bytes_of(1) // MIN_SIZE_DIVISOR)
 
 
 @lru_cache
@@ -243,7 +247,10 @@ class PartTotals:
         self._count_value(value, 1)
 
     def _count_value(self, value: LargeValue, count: int) -> None:
-        """Add a value to the totals if ``count`` is 1, or take it out of them if it is -1."""
+        """Add a value to the totals if ``count`` is 1, or take it out of them if it is -1.
+
+        Live values that are costly or frequently read are also counted in totals of their own.
+        """
         if not value.size_bytes:
             return
 
@@ -280,7 +287,7 @@ class SavedParts:
         self.clock = 0.0
         self.written = 0
         self.values: dict[bytes, LargeValue] = {}
-        self.held: dict[Part, HeldPart] = {}
+        self.held_parts: dict[Part, HeldPart] = {}
         self.totals = PartTotals()
         for row in rows_in(pages or ()):
             self._add_part(row)
@@ -289,14 +296,14 @@ class SavedParts:
 
         # Build the table's queues and lookups. The dicts with None values are ordered sets.
         values = self.values.values()
-        self.unverified: dict[HeldPart, None] = dict.fromkeys(self.held.values())
+        self.unverified: dict[HeldPart, None] = dict.fromkeys(self.held_parts.values())
         self.unfinished = {value: None for value in values if value.lease_s}
         self.newest = {value.key: value.id for value in values}
         self.newcomers = dict.fromkeys(sorted(values, key=attrgetter("stamp")))
 
     def _find_differences(self, recorded: PartPages) -> list[Part]:
         """Return the parts that are either saved here or recorded in the ledger, but not both."""
-        only_saved = self.held.copy()
+        only_saved = self.held_parts.copy()
         only_recorded = []
         for packed_part, *_ in rows_in(recorded):
             part = read_part(packed_part)
@@ -315,12 +322,12 @@ class SavedParts:
             self.values[part.id] = value
         value.priority = priority
         value.lease_s = max(value.lease_s, lease_s)
-        value.stamp = max(value.stamp, stamp)
+        value.stamp = max(value.stamp, stamp)  # its position in the order of writes
 
-        held = HeldPart(part, _NEVER, has_file=True, written=part.size_bytes)
-        value.parts.insert(value.index_of(part.number), held)
-        self.held[part] = held
-        self.totals.add(value, room_for(part))
+        held_part = HeldPart(part, _NEVER, has_file=True, written=part.size_bytes)
+        value.parts.insert(value.index_of(part.number), held_part)
+        self.held_parts[part] = held_part
+        self.totals.add(value, disk_bytes_of(part))
 
         # Work out how far the earlier process's eviction counters must at least have got.
         self.clock = max(self.clock, priority - value.gain)
@@ -334,31 +341,32 @@ class PartTable:
         values: By id.
         arriving: The parts that are not stored yet.
         unverified: The stored parts whose other copies the replicator has yet to look for.
-        extra: The parts that are or were held in place of an absent node, in the order of eviction.
-        unfinished: The values whose writers may still be at work.
-        committed: Those of them whose manifests have passed this node under the current ring.
+        extra_copies: The parts that are or were held for an absent node, in the order of eviction.
+        unfinished_uploads: The values whose writers may still be at work.
+        with_stored_manifest: The unfinished values whose manifests have passed this node under the
+            current ring.
         deleted: The values whose keys were deleted here since the collector last checked them.
-        ended: The deleted, replaced or lost values, whose files stay until their last readers
+        dead_values: The deleted, replaced or lost values, whose files stay until their last readers
             finish or the space is needed.
-        unlinked: The names of the files that the cold process has yet to be told to remove.
+        files_to_unlink: The names of the files that the cold process has yet to be told to remove.
         unrecorded: The parts whose changes the ledger lacks, each with the number of the commit
             that writes the change, or 0. Empty if there is no ledger.
         unsynced: The stored parts that a power cut may tear, the oldest first. Empty if there is no
             ledger.
         are_reads_failing: A read has failed or hung since the last successful transfer.
         needs_listing: The disk may have other files than the table, or lack some.
-        changes: Counts the parts that have come or gone; 0 if this disk has never had one.
+        change_count: Counts the parts that have come or gone; 0 if this disk has never had one.
     """
 
     def __init__(self, budget: DiskBudget) -> None:
         self._budget = budget
         self._ranking = budget.ranking
-        self.changes = 0
+        self.change_count = 0
         self.are_reads_failing = False
         self.counts = Counter[str]()
         self._ended_ids = OrderedDict[bytes, None]()
-        self._on_removal: Callable[[HeldPart], None] = lambda held: None
-        self.held: dict[Part, HeldPart] = {}
+        self._on_removal: Callable[[HeldPart], None] = lambda held_part: None
+        self.held_parts: dict[Part, HeldPart] = {}
         self.clear()
 
     def watch_removals(self, on_removal: Callable[[HeldPart], None]) -> None:
@@ -367,27 +375,27 @@ class PartTable:
 
     def clear(self) -> None:
         """Forget all parts: the disk has been emptied, or is no longer trusted."""
-        while self.held:
-            _, held = self.held.popitem()
-            self._on_removal(held)
+        while self.held_parts:
+            _, held_part = self.held_parts.popitem()
+            self._on_removal(held_part)
         self._adopt(SavedParts(None))
-        self.needs_listing = self.changes > 0
+        self.needs_listing = self.change_count > 0
 
     def _adopt(self, saved: SavedParts) -> None:
         """Replace the table's contents with saved parts. The class documents the attributes."""
         self.values = saved.values
-        self.held = saved.held
+        self.held_parts = saved.held_parts
         self._newest_id_by_key = saved.newest
 
         # Parts and values that wait for some work. The dicts with None values are ordered sets.
         self.arriving: dict[HeldPart, None] = {}
         self.unverified = saved.unverified
-        self.extra = OrderedDict[HeldPart, None]()
-        self.unfinished = saved.unfinished
-        self.committed: set[LargeValue] = set()
+        self.extra_copies = OrderedDict[HeldPart, None]()
+        self.unfinished_uploads = saved.unfinished
+        self.with_stored_manifest: set[LargeValue] = set()
         self.deleted: dict[LargeValue, None] = {}
-        self.ended = saved.totals.ended
-        self.unlinked: list[str] = []
+        self.dead_values = saved.totals.ended
+        self.files_to_unlink: list[str] = []
 
         # The ledger's record of the parts.
         self.unrecorded: dict[Part, int] = {}
@@ -409,23 +417,23 @@ class PartTable:
         self._report_sizes()
 
     def __len__(self) -> int:
-        return len(self.held)
+        return len(self.held_parts)
 
-    def __contains__(self, held: HeldPart) -> bool:
+    def __contains__(self, held_part: HeldPart) -> bool:
         """Return whether this exact object is in the table, not a newer one for the same file."""
-        return self.held.get(held.part) is held
+        return self.held_parts.get(held_part.part) is held_part
 
     @property
     def size_bytes(self) -> int:
         """The memory that this table uses."""
-        return len(self.held) * ROW_BYTES
+        return len(self.held_parts) * ROW_BYTES
 
     @property
     def room_bytes(self) -> int:
         """The disk space that the parts use."""
         return self._totals.by_band.total
 
-    def held_by_worth(self) -> Iterator[HeldPart | None]:
+    def parts_by_priority(self) -> Iterator[HeldPart | None]:
         """Yield all parts, those of the values that are most worth keeping first.
 
         Sorting all at once would stall the node. So the generator sorts in batches, and yields None
@@ -435,10 +443,10 @@ class PartTable:
         by_priority = attrgetter("priority")
 
         sorted_batches = []
-        for start in range(0, len(values), SORTED_VALUES):
-            batch = sorted(values[start : start + SORTED_VALUES], key=by_priority, reverse=True)
+        for start in range(0, len(values), SORT_BATCH_VALUES):
+            batch = sorted(values[start : start + SORT_BATCH_VALUES], key=by_priority, reverse=True)
             sorted_batches.append(batch)
-            yield from repeat(None, len(batch) // SORTED_PER_ITEM)
+            yield from repeat(None, len(batch) // SORTED_VALUES_PER_PAUSE)
 
         for value in heapq.merge(*sorted_batches, key=by_priority, reverse=True):
             yield from list(value.parts)  # a copy, as parts may be removed while the caller pauses
@@ -477,59 +485,62 @@ class PartTable:
             self.values[value.id] = value
             self._newest_id_by_key[value.key] = value.id
         if not value.is_finished:
-            self.unfinished[value] = None
+            self.unfinished_uploads[value] = None
 
-        held = HeldPart(part, written_at=now)
-        self.held[part] = held
-        self.arriving[held] = None
-        value.parts.insert(value.index_of(part.number), held)
-        self._change_size(value, room_for(part))
+        held_part = HeldPart(part, written_at=now)
+        self.held_parts[part] = held_part
+        self.arriving[held_part] = None
+        value.parts.insert(value.index_of(part.number), held_part)
+        self._change_size(value, disk_bytes_of(part))
 
         # The value is now the most recently written one, which protects it from eviction.
-        value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._budget.limit)
+        value.stamp = self._ranking.stamp(disk_bytes_of(part), value.size_bytes, self._budget.limit)
         self._budget.note_newcomer(value.stamp, value.size_bytes)
         self._newcomers.pop(value, None)
         self._newcomers[value] = None
-        return held
+        return held_part
 
-    def note_written(self, held: HeldPart, end: int) -> None:
+    def note_written(self, held_part: HeldPart, end: int) -> None:
         """Record that the part's file has all bytes up to the offset ``end``."""
-        held.written = max(held.written, end)
-        has_just_completed = held.is_stored and held in self.arriving
+        held_part.written = max(held_part.written, end)
+        has_just_completed = held_part.is_stored and held_part in self.arriving
         if not has_just_completed:
             return
 
-        del self.arriving[held]
-        self.unverified[held] = None
+        del self.arriving[held_part]
+        self.unverified[held_part] = None
         if self._is_recorded:
-            self.unrecorded[held.part] = _NOT_SENT
-            self.unsynced[held] = None
+            self.unrecorded[held_part.part] = _NOT_SENT
+            self.unsynced[held_part] = None
 
-    def doubt(self, parts: Iterable[HeldPart]) -> None:
+    def mark_unverified(self, parts: Iterable[HeldPart]) -> None:
         """Have the replicator look for the other copies of those parts that are stored."""
-        self.unverified |= {held: None for held in parts if held.is_stored and held in self}
+        self.unverified |= {
+            held_part: None for held_part in parts if held_part.is_stored and held_part in self
+        }
 
     def note_finished(self, value: LargeValue) -> None:
         """Record that the value's writer no longer has an upload lease."""
         value.is_finished = True
-        self.unfinished.pop(value, None)
-        self.committed.discard(value)
+        self.unfinished_uploads.pop(value, None)
+        self.with_stored_manifest.discard(value)
         self.end_lease(value)
 
     def end_lease(self, value: LargeValue) -> None:
         """End the lease that came with the value's parts, also for the next process."""
         if value.lease_s and self._is_recorded:
-            self.unrecorded |= {held.part: _NOT_SENT for held in value.parts}
+            self.unrecorded |= {held_part.part: _NOT_SENT for held_part in value.parts}
         value.lease_s = 0.0
 
     def note_entries(
         self, keys: Iterable[bytes], flags: Iterable[int], datas: Iterable[bytes]
     ) -> None:
         """Look among entries that are being stored for the manifests of unfinished values."""
-        for key, manifest in zip(keys, map(manifest_in, datas, flags), strict=True):
+        manifests = map(manifest_in, datas, flags)
+        for key, manifest in zip(keys, manifests, strict=True):
             value = self.values.get(manifest.id) if manifest else None
             if value and value.key == key and not value.is_finished:
-                self.committed.add(value)
+                self.with_stored_manifest.add(value)
 
     def note_deleted(self, key: bytes) -> None:
         """Have the garbage collector check the deleted key's large value next, if it had one."""
@@ -550,18 +561,18 @@ class PartTable:
                 value.hits = hits
             self._update_priority(value)
 
-    def note_copies(self, held: HeldPart, *, is_short: bool) -> None:
+    def note_copies(self, held_part: HeldPart, *, is_short: bool) -> None:
         """Record whether the part has too few copies."""
-        if held.is_short == is_short:
+        if held_part.lacks_copies == is_short:
             return
 
-        held.is_short = is_short
-        value = self.values[held.part.id]
+        held_part.lacks_copies = is_short
+        value = self.values[held_part.part.id]
         with self._totals.changing(value):
             if is_short:
-                value.short_bytes += room_for(held.part)
+                value.short_bytes += disk_bytes_of(held_part.part)
             else:
-                value.short_bytes -= room_for(held.part)
+                value.short_bytes -= disk_bytes_of(held_part.part)
 
     def end(self, id: bytes) -> None:
         """Mark a value as deleted or replaced, so that its parts are refused from now on."""
@@ -572,45 +583,45 @@ class PartTable:
         value = self.values.get(id)
         if value is not None:
             with self._totals.changing(value):
-                self.ended[value] = None
+                self.dead_values[value] = None
 
     def remove_value(self, value: LargeValue) -> None:
-        for held in list(value.parts):
-            self.remove(held)
+        for held_part in list(value.parts):
+            self.remove(held_part)
 
-    def remove(self, held: HeldPart) -> None:
+    def remove(self, held_part: HeldPart) -> None:
         """Remove the part if it is still here, free its space, and queue its file's deletion."""
-        if held not in self:
+        if held_part not in self:
             return
-        part = held.part
+        part = held_part.part
         value = self.values[part.id]
 
         # Take the part out of the table and all of its queues.
-        self.note_copies(held, is_short=False)
-        del self.held[part]
+        self.note_copies(held_part, is_short=False)
+        del self.held_parts[part]
         del value.parts[value.index_of(part.number)]
-        self.arriving.pop(held, None)
-        self.unverified.pop(held, None)
-        self.extra.pop(held, None)
-        self.unsynced.pop(held, None)
+        self.arriving.pop(held_part, None)
+        self.unverified.pop(held_part, None)
+        self.extra_copies.pop(held_part, None)
+        self.unsynced.pop(held_part, None)
 
         # The ledger, the replicator and the disk process each have to learn of the removal.
-        if self._is_recorded and held.is_stored:
+        if self._is_recorded and held_part.is_stored:
             self.unrecorded[part] = _NOT_SENT
-        self._on_removal(held)
-        self.unlinked.append(part.name)
+        self._on_removal(held_part)
+        self.files_to_unlink.append(part.name)
 
-        self._change_size(value, -room_for(part))
+        self._change_size(value, -disk_bytes_of(part))
         if not value.parts:
             self._forget_value(value)
 
     def _forget_value(self, value: LargeValue) -> None:
         """Remove all traces of a value whose last part on this node has been removed."""
         del self.values[value.id]
-        self.committed.discard(value)
-        self.unfinished.pop(value, None)
+        self.with_stored_manifest.discard(value)
+        self.unfinished_uploads.pop(value, None)
         self.deleted.pop(value, None)
-        self.ended.pop(value, None)
+        self.dead_values.pop(value, None)
         self._newcomers.pop(value, None)
         if self._newest_id_by_key.get(value.key) == value.id:
             del self._newest_id_by_key[value.key]
@@ -625,7 +636,7 @@ class PartTable:
 
     def _change_size(self, value: LargeValue, size_bytes: int) -> None:
         """Account for a new part of the value, or for a removed one if the size is negative."""
-        self.changes += 1
+        self.change_count += 1
         self._totals.add(value, size_bytes)
         self._report_sizes()
 
@@ -640,16 +651,16 @@ class PartTable:
     def note_reads(self, *, are_failing: bool) -> None:
         self.are_reads_failing = are_failing
 
-    def doubt_files(self) -> None:
+    def request_listing(self) -> None:
         """Record that the disk may have other files than the table, or lack some."""
         self.needs_listing = True
 
     def begin_listing(self) -> None:
         self.needs_listing = False
 
-    def take_unlinked(self) -> list[str]:
+    def take_files_to_unlink(self) -> list[str]:
         """Return and forget the names of the files that are to be removed."""
-        names, self.unlinked = self.unlinked, []
+        names, self.files_to_unlink = self.files_to_unlink, []
         return names
 
     # --- eviction ---------------------------------------------------------------------------------
@@ -657,7 +668,7 @@ class PartTable:
     def _update_priority(self, value: LargeValue) -> None:
         value.priority = self._ranking.clock + value.gain
 
-    def age_only(self, values: Iterable[LargeValue], priority: float) -> None:
+    def lower_priorities(self, values: Iterable[LargeValue], priority: float) -> None:
         """Lower these values' eviction priorities, after a value of this ``priority`` was evicted.
 
         `Ranking.age` ages all values instead. But an eviction for one namespace's quota must not
@@ -667,15 +678,15 @@ class PartTable:
         for value in values:
             value.priority -= decrease
 
-    def lowest(self, now: float) -> Rank:
+    def lowest_rank(self, now: float) -> Rank:
         """Return the eviction rank of the large value that would be evicted next; LAST if none.
 
         Values that are still being uploaded are not considered.
         """
-        victims = self.victims(1, now, spares_uploads=True) if self.values else ()
+        victims = self.choose_victims(1, now, spares_uploads=True) if self.values else ()
         return victims[0].rank if victims else LAST
 
-    def victims(
+    def choose_victims(
         self,
         size_bytes: int,
         now: float,
@@ -699,9 +710,9 @@ class PartTable:
 
         # Older values go first, by priority, and recently written ones only after them.
         victims: dict[LargeValue, None] = {}
-        popped: dict[bytes, LargeValue] = {}
+        popped_values: dict[bytes, LargeValue] = {}
         freed_bytes = 0
-        for value in chain(self._pop_by_priority(popped), self._newcomers):
+        for value in chain(self._pop_by_priority(popped_values), self._newcomers):
             is_spared = value is newcomer or (spares_uploads and value.is_being_written(now))
             if is_spared or value in victims:
                 continue
@@ -711,7 +722,7 @@ class PartTable:
                 break
 
         # The caller may not evict them after all, so put all values back into the heap.
-        for value in popped.values():
+        for value in popped_values.values():
             heapq.heappush(self._heap, (value.priority, value.id))
         return list(victims)
 
@@ -729,21 +740,23 @@ class PartTable:
             value.stamp = 0
             heapq.heappush(self._heap, (value.priority, value.id))
 
-    def _pop_by_priority(self, popped: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
+    def _pop_by_priority(self, popped_values: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
         """Take values off the eviction heap, and yield them, the lowest priority first.
 
-        Each value is also added to ``popped``, so that the caller can put it back.
+        Each value is also added to ``popped_values``, so that the caller can put it back.
         """
         while self._heap:
             priority_in_heap, value_id = heapq.heappop(self._heap)
             value = self.values.get(value_id)
-            if value is None or value.stamp:  # it was removed, or written to again
+            if value is None:  # it was removed
+                continue
+            if value.stamp:  # it was written to again, and so is a newcomer
                 continue
 
             if priority_in_heap < value.priority:  # it has been read since it was pushed
                 heapq.heappush(self._heap, (value.priority, value_id))
             else:
-                popped[value_id] = value
+                popped_values[value_id] = value
                 yield value
 
     # --- the ledger's record of the parts ---------------------------------------------------------
@@ -752,27 +765,29 @@ class PartTable:
         """Queue all parts for the first commit of a new ledger, and track their changes."""
         self._is_recorded = True
         self.unrecorded = {}
-        self.record_again(part for part, held in self.held.items() if held.is_stored)
+        self.queue_for_ledger(
+            part for part, held_part in self.held_parts.items() if held_part.is_stored
+        )
 
     def resume_records(self) -> None:
         """Queue the parts in which an adopted ledger differs from the table, and track changes."""
         self._is_recorded = True
-        self.record_again(self._differing)
+        self.queue_for_ledger(self._differing)
         self._differing = []
 
-    def unsettled(self) -> list[Part]:
+    def parts_with_unsettled_records(self) -> list[Part]:
         """Return the parts whose records in the ledger may differ from those of `saved`."""
-        dead_parts = [held for value in self.ended for held in value.parts]
-        return [*self.unrecorded, *(held.part for held in (*self.unsynced, *dead_parts))]
+        dead_parts = [held_part for value in self.dead_values for held_part in value.parts]
+        return [*self.unrecorded, *(held_part.part for held_part in (*self.unsynced, *dead_parts))]
 
-    def record_again(self, parts: Iterable[Part]) -> None:
+    def queue_for_ledger(self, parts: Iterable[Part]) -> None:
         """Queue these parts for the ledger's next commit, and sync the files that exist."""
         for part in parts:
             self.unrecorded[part] = _NOT_SENT
-            if part in self.held:
-                self.unsynced[self.held[part]] = None
+            if part in self.held_parts:
+                self.unsynced[self.held_parts[part]] = None
 
-    def records(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
+    def records_for_commit(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
         """Return the changes of parts to write in this commit, and mark them as sent.
 
         Returns:
@@ -782,28 +797,35 @@ class PartTable:
 
         records = dict.fromkeys([part.name for part in self.unrecorded])
         for part in self.unrecorded:
-            held = self.held.get(part)
-            if held and held.is_stored:
-                is_synced = held not in self.unsynced
-                records[held.part.name] = self.row_of(held), is_synced
+            held_part = self.held_parts.get(part)
+            if held_part and held_part.is_stored:
+                is_synced = held_part not in self.unsynced
+                records[held_part.part.name] = self.row_of(held_part), is_synced
         return records
 
-    def recorded(self, commit: int) -> None:
+    def note_records_committed(self, commit: int) -> None:
         """Forget the changes of parts that this commit has made durable."""
         self.unrecorded = {
             part: sent_in for part, sent_in in self.unrecorded.items() if sent_in != commit
         }
 
-    def note_synced(self, held: HeldPart) -> None:
+    def note_synced(self, held_part: HeldPart) -> None:
         """Record that the part's file was flushed to the disk, and queue that for the ledger."""
-        if held in self.unsynced:
-            del self.unsynced[held]
-            self.unrecorded[held.part] = _NOT_SENT
+        if held_part in self.unsynced:
+            del self.unsynced[held_part]
+            self.unrecorded[held_part.part] = _NOT_SENT
 
-    def row_of(self, held: HeldPart) -> PartRow:
+    def row_of(self, held_part: HeldPart) -> PartRow:
         """Return what is saved of a part for a restart: `Part.pack`, its rank and its lease."""
-        value = self.values[held.part.id]
-        return held.part.pack(), value.cost, value.hits, value.priority, value.stamp, value.lease_s
+        value = self.values[held_part.part.id]
+        return (
+            held_part.part.pack(),
+            value.cost,
+            value.hits,
+            value.priority,
+            value.stamp,
+            value.lease_s,
+        )
 
     # --- a restart --------------------------------------------------------------------------------
 
@@ -812,20 +834,22 @@ class PartTable:
 
         A value whose manifest is saved along with it needs no lease in the next process.
         """
-        if not self.changes:
+        if not self.change_count:
             return None
         return in_pages(self._rows_to_save())
 
     def _rows_to_save(self) -> Iterator[PartRow]:
         """Yield the record of each complete part of a live value."""
         for value in self.values.values():
-            if value in self.ended:
+            if value in self.dead_values:
                 continue
-            lease_s = 0.0 if value in self.committed else value.lease_s
-            for held in value.parts:
-                if held.is_stored:
+
+            # Once its manifest is stored, a value no longer needs the protection of a lease.
+            lease_s = 0.0 if value in self.with_stored_manifest else value.lease_s
+            for held_part in value.parts:
+                if held_part.is_stored:
                     yield (
-                        held.part.pack(),
+                        held_part.part.pack(),
                         value.cost,
                         value.hits,
                         value.priority,
@@ -842,5 +866,5 @@ class PartTable:
         self._adopt(saved)
         self._ended_ids.clear()
         self.needs_listing = saved.had_parts
-        self.changes = len(saved.held) + 1 if saved.had_parts else 0
+        self.change_count = len(saved.held_parts) + 1 if saved.had_parts else 0
         self._ranking.resume(saved.clock, saved.written)

@@ -32,11 +32,11 @@ def test_too_many_keys_end_the_record_until_the_next_interval() -> None:
     logs, log = opened()
     logs.note_keys([*map(key, range(MAX_CHANGES))] * 2, [0] * 2 * MAX_CHANGES)
     assert covers(log, 1)
-    assert not logs.may_name(key("other"), 0)
+    assert not logs.may_have_changed(key("other"), 0)
     logs.note_keys([key("more"), key("yet more")], [0, 0])
     assert not covers(log, 1)
     assert not log.intervals
-    assert logs.may_name(key("other"), 0)
+    assert logs.may_have_changed(key("other"), 0)
 
 
 def test_prefixes_of_too_many_namespaces_cost_only_the_oldest_interval() -> None:
@@ -85,8 +85,8 @@ def test_too_many_prefixes_are_merged_and_spare_other_keys() -> None:
     for changes in log.missed_by("n2", Baseline(1)), suspension.changed:
         assert changes is not None
         assert len(changes.prefixes) <= MAX_PREFIXES
-        assert all(changes.clears(prefix, 5) for prefix in deleted)
-        assert not changes.clears(key("result:b"), 1)
+        assert all(changes.may_be_deleted(prefix, 5) for prefix in deleted)
+        assert not changes.may_be_deleted(key("result:b"), 1)
 
 
 @pytest.mark.parametrize("seed", range(10))
