@@ -42,7 +42,7 @@ def _bug(
     return Bug(plant, seed, only(found), has_ordeals=True, changes=changes)
 
 
-_NEVER_UNPLACED = set_to(world, "UNPLACE_AFTER_S", inf)
+_NEVER_UNPLACED = set_to(world, "LONG_OUTAGE_S", inf)
 
 PRECIOUS_BUGS: dict[str, Bug] = {
     "replicas do not learn of reads": _bug(
