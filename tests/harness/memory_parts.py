@@ -154,13 +154,13 @@ class Nodes:
 
     def having(self, part: Part) -> list[str]:
         """Return the nodes that have all of the part."""
-        found = {node.id: self.table(node.id).held.get(part) for node in self.running}
+        found = {node.id: self.table(node.id).held_parts.get(part) for node in self.running}
         return [node for node, held in found.items() if held and held.is_stored]
 
     def lose(self, part: Part, *nodes: str) -> None:
         """Remove a part from the tables of these nodes, or of all nodes if none is named."""
         for table in map(self.table, nodes or self.having(part)):
-            table.remove(table.held[part])
+            table.remove(table.held_parts[part])
 
 
 Make = Callable[..., Nodes]
@@ -171,7 +171,7 @@ def make() -> Iterator[Make]:
     made: list[Nodes] = []
     timed = api, transfer, upload, download
     clocks = [(module, "monotonic", lambda: made[-1].now) for module in timed]
-    shorter = (upload, "LEASE_S", 2.0), (upload, "RENEW_S", 1.0), (collector, "READER_S", 2.0)
+    shorter = (upload, "LEASE_S", 2.0), (upload, "RENEW_S", 1.0), (collector, "READER_GRACE_S", 2.0)
     ids = upload, "os", SimpleNamespace(urandom=Random(0).randbytes)
     with small_parts(PIECE, *clocks, *shorter, ids):
         yield lambda *args, **more: made.append(Nodes(*args, **more)) or made[-1]

@@ -13,7 +13,7 @@ from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, record_a
 from tiercluster.node.common.effects import Origin
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.tier_index import COLD, GONE, HOT, WARM
-from tiercluster.node.control.replica_health import REST_S
+from tiercluster.node.control.replica_health import QUIET_PERIOD_S
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.entry_store import EntryStore, Found
@@ -36,12 +36,12 @@ Judge = Callable[[int], None]  # receives the place (`node/store/tiers/entry.py`
 def counters(node: SimNode) -> dict[str, int]:
     """Return the node's counters of lost entries and of replicas."""
     engine = _engine(node)
-    return dict(engine.receiver.counters(), **engine.store.left)
+    return dict(engine.receiver.counters(), **engine.store.removed_counts)
 
 
 def parts(node: SimNode) -> Collection[Part]:
     """Return the parts that the node believes it has or is receiving."""
-    held: Collection[Part] = _engine(node).store.parts.held
+    held: Collection[Part] = _engine(node).store.parts.held_parts
     return held
 
 
@@ -105,7 +105,10 @@ def ledger_work(node: SimNode) -> list[str]:
     table = engine.store.ledger_index
     if not table.is_used:
         return []
-    names = "pending displaced dirty cleared expiries gaps deferred unloaded former pending_bytes"
+    names = (
+        "pending displaced dirty cleared expiries gaps deferred unloaded discarded_rows"
+        " pending_bytes"
+    )
     work = {name: getattr(table, name) for name in names.split()}
     rows = (
         row
@@ -114,7 +117,7 @@ def ledger_work(node: SimNode) -> list[str]:
     )
     on_disk = {put.id for put in ledger.rows()} if ledger else set()
     work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
-    stored = {part.name for part, held in store.parts.held.items() if held.is_stored}
+    stored = {part.name for part, held in store.parts.held_parts.items() if held.is_stored}
     work["other files"] = stored.symmetric_difference(ledger.synced_files() if ledger else ())
     work["void"] = dict(engine.ledger_writer.counters())["ledger_void"]
     return [f"{name}: {what}" for name, what in work.items() if what]
@@ -147,7 +150,7 @@ def replica_changes_s(node: SimNode) -> float:
     if node.control is None:
         return 0.0
     health = node.control.coordinator._replicas
-    return REST_S * health._timeout_multiplier if health._out_of_sync else 0.0
+    return QUIET_PERIOD_S * health._timeout_multiplier if health._out_of_sync else 0.0
 
 
 def last_version(node: SimNode) -> int:
@@ -204,7 +207,7 @@ def _record(
     if address < 0 and not serial:
         return store.ledger_index.pending_record(address)
     if not serial:
-        found = (store.warm.blocks if place == WARM else store.packed.leaving).read(address)
+        found = (store.warm.blocks if place == WARM else store.packed.disk_bound).read(address)
         return None if isinstance(found, Failure) else found
     block = node.disk.block(serial)
     return _record_in(block, address % MAX_ENTRIES) if block else None
@@ -250,7 +253,7 @@ def watch_ledger(
 
     def watched_holds(origin: Origin, *rest: Any) -> bool:
         # The method is looked up at each call, so that a bug can be planted in a running node.
-        is_held: bool = type(writer).holds(writer, origin, *rest)
+        is_held: bool = type(writer).delay_until_committed(writer, origin, *rest)
         if (
             is_held
             and origin.keys
@@ -262,17 +265,17 @@ def watch_ledger(
     def watched_change(key: bytes, *rest: Any) -> None:
         change_unseen(key, *rest)
         unseen.add(key)
-        if store.ledger_index.defers_too_many:
+        if store.ledger_index.has_too_many_deferred_changes:
             overflows()
 
-    writer.holds = watched_holds
+    writer.delay_until_committed = watched_holds
     store.ledger_index._note_unindexed_change = watched_change
 
 
 def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:
     """Call ``declined`` with the key of each copy that a full disk does not take."""
     intake = core.engine.receiver.intake
-    take = intake.take
+    take = intake.store_or_decline
 
     def watched_take(record: Record, *rest: Any) -> None:
         before = intake.declined
@@ -280,7 +283,7 @@ def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:
         if intake.declined > before:
             declined([record.key])
 
-    intake.take = watched_take
+    intake.store_or_decline = watched_take
 
 
 def _watch_finding(store: Any, judge: Judge) -> None:

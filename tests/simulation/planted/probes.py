@@ -31,16 +31,19 @@ PROBE_BUGS = {
     ),
     "a probe has no time to sync": Bug(
         # The second change keeps the disk's signs of life from extending the probe's time.
-        all_of(set_to(probes, "SYNC_S", 0.0), set_to(disk_activity.DiskActivity, "longest_s", 0.0)),
+        all_of(
+            set_to(probes, "SYNC_ALLOWANCE_S", 0.0),
+            set_to(disk_activity.DiskActivity, "longest_s", 0.0),
+        ),
         1,
         only(BACK),
         is_idle=True,
     ),
     "a late disk counts as hung": Bug(
-        set_to(disk_activity, "HUNG_S", 0.1), 0, only(STAYS_UP), has_busy_disks=True
+        set_to(disk_activity, "MAX_SILENCE_S", 0.1), 0, only(STAYS_UP), has_busy_disks=True
     ),
     "a full disk keeps its blocks": Bug(
-        set_to(BlockWriter, "give_way", lambda self, now: None),
+        set_to(BlockWriter, "shrink_log_to_fit", lambda self, now: None),
         8,
         only(BACK),
         is_idle=True,

@@ -1,5 +1,8 @@
 """Gets tier maps by subscribing to another member (the upstream), on a node without a Raft worker.
 
+The tier map is the cluster's shared state. Commands that change it are forwarded to the upstream,
+including barriers: no-op commands whose commit proves that a map is current.
+
 A subscriber delivers the same events as a Raft worker (Applied, LeaderStatus, BarrierDone). The
 member that it subscribes at is its *upstream*. It keeps only an upstream of its own cluster that
 sees a quorum first-hand: any other member's map may be outdated, and two non-voters that subscribed
@@ -7,7 +10,7 @@ to each other would learn nothing.
 
     choose --> connected --a map of our cluster--> ours --it reports a quorum--> confirmed
       ^                                                                             |
-      +---------- no quorum for SILENCE_S, disconnected, or suspected by this node -+
+      +---------- no quorum for UPSTREAM_TIMEOUT_S, disconnected, or suspected by this node -+
 
 Pure; `node/workers/map_subscriber.py` has the thread and the connection.
 """
@@ -59,10 +62,11 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent, LeaderStatus, Superseded
 
-RENEW_S = 1.0  # between renewals of the subscription, which also prove that the member is alive
-SILENCE_S = 2.5  # without news of a quorum: try another member
-PROPOSAL_S = 2.0  # a proposal without an answer is dropped; its proposer tries again
-OWN_BARRIER = "barrier:"  # id prefix of this node's own barriers
+# Between renewals of the subscription, which also prove that the member is alive.
+RENEW_INTERVAL_S = 1.0
+UPSTREAM_TIMEOUT_S = 2.5  # without news of a quorum: try another member
+PROPOSAL_TIMEOUT_S = 2.0  # a proposal without an answer is dropped; its proposer tries again
+BARRIER_ID_MARKER = "barrier:"  # id prefix of this node's own barriers
 # Any other status means that the command is undecided, and has to be proposed again.
 _OUTCOMES = {Status.REFUSED: OutcomeCode.REFUSED, Status.UNKNOWN_REF: OutcomeCode.UNKNOWN}
 
@@ -103,7 +107,7 @@ def barrier_frame(node: str, barrier_id: str) -> bytes:
 
     If it is passed to `MapSubscriber.propose`, a `BarrierDone` event with ``barrier_id`` follows.
     """
-    return encode_command(Barrier(id=f"{OWN_BARRIER}{barrier_id}", by=node))
+    return encode_command(Barrier(id=f"{BARRIER_ID_MARKER}{barrier_id}", by=node))
 
 
 class MapSubscriber:
@@ -142,8 +146,8 @@ class MapSubscriber:
         self._unanswered: dict[int, _ForwardedCommand] = {}  # by request id
         self._last_request_id = 0
 
-    def link_checked(self, is_up: bool, is_new: bool, now: float) -> None:
-        """Renew the subscription if the connection is new, and otherwise every RENEW_S.
+    def renew_if_due(self, is_up: bool, is_new: bool, now: float) -> None:
+        """Renew the subscription if the connection is new, and otherwise every RENEW_INTERVAL_S.
 
         Each renewal also asks whether the upstream still has a quorum. Without those answers,
         `tick` would replace the upstream.
@@ -154,9 +158,9 @@ class MapSubscriber:
             now: Monotonic seconds.
         """
         if not is_up:
-            self._upstream.disconnected()
+            self._upstream.record_disconnect()
 
-        is_renewal_due = is_new or now - self._renewed_at > RENEW_S
+        is_renewal_due = is_new or now - self._renewed_at > RENEW_INTERVAL_S
         if not is_renewal_due:
             return
 
@@ -164,9 +168,12 @@ class MapSubscriber:
         known_map = self._subscribed.map
         digest = known_map.digest if self._is_upstream_trusted else ""
         subscribe = Subscribe(known_map.version, replay=True, digest=digest)
-        if self._send(Kind.SUBSCRIBE, subscribe) is None:
-            return
-        if self._send(Kind.STATUS, StatusQuery(brief=True)) is not None:
+        subscribe_request_id = self._send(Kind.SUBSCRIBE, subscribe)
+        if subscribe_request_id is None:
+            return  # It could not be sent, so the next call tries again.
+
+        status_request_id = self._send(Kind.STATUS, StatusQuery(brief=True))
+        if status_request_id is not None:
             self._renewed_at = now
 
     def tick(self, now: float) -> None:
@@ -240,10 +247,10 @@ class MapSubscriber:
         # Only this node's own barriers are special. An operator's barrier is an ordinary command.
         command_id = decode_command(frame).id
         barrier_id = None
-        if OWN_BARRIER in command_id:
-            _, _, barrier_id = command_id.partition(OWN_BARRIER)
+        if BARRIER_ID_MARKER in command_id:
+            _, _, barrier_id = command_id.partition(BARRIER_ID_MARKER)
 
-        deadline = now + PROPOSAL_S
+        deadline = now + PROPOSAL_TIMEOUT_S
         self._forward(_ForwardedCommand(deadline, command_id, barrier_id, frame))
 
     def _forward(self, command: _ForwardedCommand) -> None:
@@ -300,23 +307,34 @@ class MapSubscriber:
 
     def _on_reply(self, reply: Reply, now: float) -> None:
         """Dispatch one reply by its type: a map, a status, or the answer to a proposal."""
-        answers_command = reply.rid in self._unanswered
-        match reply.fields:
-            case MapUpdate(data=data) if data:  # It is empty if this node already has the map.
-                self._on_map_update(reply.fields)
-            case Report():
-                self._on_status(decode_status(reply.fields), now)
-            case Decided(code, reason, version) if answers_command:
-                # Parse the code first: if it is invalid, the command must go on waiting.
-                outcome_code = OutcomeCode(code)
-                command = self._unanswered.pop(reply.rid)
-                self._on_decided(command, outcome_code, reason, version)
-            case _ if answers_command:
-                command = self._unanswered.pop(reply.rid)
-                self._on_error_reply(command, reply)
+        fields = reply.fields
+        # A map update has no data if this node already has the map.
+        if isinstance(fields, MapUpdate) and fields.data:
+            self._on_map_update(fields)
+            return
+        if isinstance(fields, Report):
+            self._on_status(decode_status(fields), now)
+            return
+
+        request_id = reply.rid
+        if request_id not in self._unanswered:
+            return  # No forwarded command is waiting for this reply.
+
+        if isinstance(fields, Decided):
+            # Parse the code first: if it is invalid, the command must go on waiting.
+            outcome_code = OutcomeCode(fields.code)
+            command = self._unanswered.pop(request_id)
+            self._on_decided(command, outcome_code, fields.reason, fields.version)
+        else:
+            command = self._unanswered.pop(request_id)
+            self._on_error_reply(command, reply)
 
     def _on_map_update(self, update: MapUpdate) -> None:
-        """Apply a full map or a delta, if it is newer and from this cluster's current voters."""
+        """Apply a full map or a delta, if it is newer and from this cluster's current voters.
+
+        Such a map also shows that the upstream can be trusted, so the commands that were held back
+        until then are sent.
+        """
         assert self._address is not None
         known_map = self._subscribed.map
         was_trusted = self._is_upstream_trusted
@@ -389,7 +407,7 @@ class MapSubscriber:
         # 2. n2 notices and subscribes to n1, which has just heard of a quorum from n2.
         # 3. Each repeats what it was told, and they assure each other of a quorum forever.
         if status.quorum:
-            self._upstream.confirmed(status.id, now)
+            self._upstream.record_quorum(status.id, now)
 
 
 def _is_of_current_voters(new: TierMap, known: TierMap) -> bool:
@@ -522,7 +540,7 @@ class Upstream:
         id_by_address = {member.address: member.id for member in other_members}
         self._upstream_id = id_by_address.get(address)
         self._is_confirmed = False
-        self.leave_at = now + SILENCE_S
+        self.leave_at = now + UPSTREAM_TIMEOUT_S
         return address
 
     def _list_candidates(self, other_members: list[Member], seeds: Sequence[str]) -> list[str]:
@@ -548,15 +566,15 @@ class Upstream:
         tie_breaker = xxh3_64_intdigest(f"{self._node} {member.id}".encode())
         return is_last_resort, is_suspected, tie_breaker
 
-    def confirmed(self, member: str, now: float) -> None:
-        """Keep the upstream for another SILENCE_S, because it has reported a quorum."""
+    def record_quorum(self, member: str, now: float) -> None:
+        """Keep the upstream for another UPSTREAM_TIMEOUT_S, because it has reported a quorum."""
         self._upstream_id = member
         self._tried_addresses = set()
         self._has_subscribed = True
         self._is_confirmed = True
-        self.leave_at = now + SILENCE_S
+        self.leave_at = now + UPSTREAM_TIMEOUT_S
 
-    def disconnected(self) -> None:
+    def record_disconnect(self) -> None:
         """Switch to another member at once if a working subscription has lost its connection.
 
         A member that has not reported a quorum yet keeps its full timeout, as it may still be
@@ -566,10 +584,10 @@ class Upstream:
             self.leave_at = -math.inf
 
     def suspected(self, member: str, now: float) -> None:
-        """Switch members at once if the silent one is the upstream, but at most once in SILENCE_S.
+        """Leave the upstream at once if it is the silent member; at most once per timeout.
 
         A node that suspects all members must still stay with one for long enough to get an answer.
         """
-        if member == self._upstream_id and now - self._suspected_at > SILENCE_S:
+        if member == self._upstream_id and now - self._suspected_at > UPSTREAM_TIMEOUT_S:
             self._suspected_at = now
             self.leave_at = -math.inf

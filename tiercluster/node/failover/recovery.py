@@ -1,5 +1,7 @@
 """Responds to a failing storage tier by shrinking it, making it read-only, or taking it out of use.
 
+Each tier has a circuit breaker, which opens (trips) after too many failures.
+
     an operation failed --it began in another breaker epoch, or its tier is already out--> nothing
                         --a recovery since it began covers it--> nothing more
                         --decide--> REALLOCATE     the limit drops, the excess is evicted
@@ -290,7 +292,7 @@ class Recovery(Job):
 
     # --- DEGRADE --------------------------------------------------------------------------------
 
-    def reads_are_proven(self, tier_index: TierIndex, failure: Failure | None, now: float) -> None:
+    def handle_test_read(self, tier_index: TierIndex, failure: Failure | None, now: float) -> None:
         """Handle the result of a test read on a tier that has just been made read-only.
 
         If the read has failed too, take the tier out of service.

@@ -1,5 +1,8 @@
 """Postpones very large (bulk) requests, and reads by clients that are not reading their answers.
 
+A connection is *clogged* while its client has too many unread answers. Its reads are then *held*
+until the client has caught up.
+
 Sixteen requests of 2,000 keys take a second. A ping behind them would get this node voted out.
 And a read of thirty bytes can have an answer of megabytes, which must not be built while earlier
 ones are still here. To the protocol the delay looks like a slow network: deadline, lease and
@@ -90,7 +93,7 @@ class Backlog:
         self._bulk_bytes += size_bytes
         return True
 
-    def hold_if_clogged(self, identity: bytes, request: Request) -> bool:
+    def defer_if_client_is_behind(self, identity: bytes, request: Request) -> bool:
         """Defer a read whose client has too many unread answers, or refuse it if too many wait.
 
         Return False if the request is not such a read, and so is left to the caller.
@@ -137,7 +140,7 @@ class Backlog:
         request_id, request = self.bulk_requests.popitem(last=False)
         self._bulk_bytes -= _memory_of(request)
 
-        if not self.hold_if_clogged(request_id.identity, request):
+        if not self.defer_if_client_is_behind(request_id.identity, request):
             self._serve(request_id.identity, request, self._clock())
 
     def _serve_oldest_held_read(self, identity: bytes) -> bool:

@@ -1,5 +1,7 @@
 """How a node applies a new tier map (the cluster's shared state): one ordered list of steps.
 
+The map says which nodes are members, and which of them hold each slot (a fixed share of the keys).
+
 Each step takes the same `MapChange`, and updates one component or a few related ones. No request is
 handled between two steps, and nothing is sent until the last step has run.
 
@@ -298,7 +300,7 @@ class MapSteps:
 
         # Slots that have moved away may have left entries here that their new holders lack.
         moved_slots = engine.returns.use_map()
-        engine.visits.bring(moved_slots)
+        engine.visits.add_slots_to_share(moved_slots)
 
     def update_change_logs(self, change: MapChange) -> None:
         """Begin, extend or drop the logs of the keys that change while a member is away."""

@@ -1,4 +1,7 @@
-"""The one budget that all background work of a node shares, so that clients come first.
+"""Throttles a node's background work, such as copying, so that clients come first.
+
+Work is done in small batches, each followed by a pause (a *rest*) that grows with the load from
+clients. Each kind of work has its own `Throttle`.
 
     no requests          large steps, one after the other
     a trickle of them    small steps, with short rests
@@ -22,7 +25,7 @@ from math import inf
 from typing import NamedTuple
 
 from tiercluster.node.common.rates import RecentRate
-from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.node.store.entries.block_reads import PORTION_BYTES, PORTION_ENTRIES
 from tiercluster.node.store.progress import Progress
 from tiercluster.tiermap import TierMap
 
@@ -38,13 +41,13 @@ MAX_DELAY_S = 0.02  # the most that a late answer counts; a longer wait is proba
 BURST_S = 0.01  # requests that come together count as if spread over so much time before
 BUSY_LOAD = 0.3  # leaves only MIN_SHARE; one client that always waits for one of three nodes
 LOAD_S = 1.0  # over which the load, the share of the time that clients wait, is averaged
-LASTING_LOAD_S = 8.0  # the same when it falls: a client that is held up has not gone away
+LONG_LOAD_WINDOW_S = 8.0  # the same when it falls: a client that is held up has not gone away
 QUIET_S = 2.0  # after the last request; then the node is idle
 SMALL_STEP_ENTRIES = 24
 SMALL_STEP_BYTES = 256 * 2**10
-CREDIT_S = 0.02  # how far a throttle may catch up, because a pause ends only at a tick
+MAX_CATCH_UP_S = 0.02  # how far a throttle may catch up, because a pause ends only at a tick
 MAX_REST_S = 10.0
-COPIED_S = 5.0  # over which the rate of copying is averaged
+COPY_RATE_WINDOW_S = 5.0  # over which the rate of copying is averaged
 
 
 def work_of(size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: int = 0) -> float:
@@ -70,8 +73,8 @@ class Step(NamedTuple):
 def step_of(*, is_small: bool) -> Step:
     """Return the limits for one batch of background work. Small batches delay clients less."""
     if is_small:
-        return Step(min(SMALL_STEP_ENTRIES, PORTION), min(SMALL_STEP_BYTES, PORTION_BYTES))
-    return Step(PORTION, PORTION_BYTES)
+        return Step(min(SMALL_STEP_ENTRIES, PORTION_ENTRIES), min(SMALL_STEP_BYTES, PORTION_BYTES))
+    return Step(PORTION_ENTRIES, PORTION_BYTES)
 
 
 class BackgroundBudget:
@@ -86,10 +89,10 @@ class BackgroundBudget:
 
     def __init__(self) -> None:
         self.waits_until = -inf
-        self.copied = RecentRate(COPIED_S)
+        self.copied = RecentRate(COPY_RATE_WINDOW_S)
         self.progress = Progress()
         self._load = RecentRate(LOAD_S)
-        self._lasting_load = RecentRate(LASTING_LOAD_S)
+        self._lasting_load = RecentRate(LONG_LOAD_WINDOW_S)
         self._throttles: list[Throttle] = []
         self._is_stop_waiting = False
 
@@ -154,23 +157,23 @@ class Throttle:
     """Paces one kind of background work, within its share of the node's budget.
 
     Attributes:
-        due: The monotonic time at which the next batch of work may begin.
+        next_batch_at: The monotonic time at which the next batch of work may begin.
     """
 
     def __init__(self, budget: BackgroundBudget) -> None:
         self._budget = budget
         self._resting = RecentRate(LOAD_S)
-        self.due = -inf
+        self.next_batch_at = -inf
 
     def use(self, now: float) -> float:
         """Return how much of its time allowance this kind of work has used lately, from 0 to 1."""
-        if now > self.due + LOAD_S:
+        if now > self.next_batch_at + LOAD_S:
             return 0.0
-        return 1.0 if now < self.due else min(self._resting.at(now), 1.0)
+        return 1.0 if now < self.next_batch_at else min(self._resting.at(now), 1.0)
 
     def allows(self, now: float) -> bool:
         """Return whether the pause is over, so that the next batch of background work may begin."""
-        return now >= self.due
+        return now >= self.next_batch_at
 
     def step(self, now: float) -> Step:
         """Return the limits for the next batch of work; they are lower if clients are active."""
@@ -187,8 +190,10 @@ class Throttle:
         """
         rest_s = self.rest_s(work_s, now)
         self._resting.add(rest_s, now)
-        self.due = min(max(self.due, now - CREDIT_S) + rest_s, now + MAX_REST_S)
-        return self.due
+        self.next_batch_at = min(
+            max(self.next_batch_at, now - MAX_CATCH_UP_S) + rest_s, now + MAX_REST_S
+        )
+        return self.next_batch_at
 
     def spend_for_peer(self, work_s: float, now: float) -> int:
         """Charge work done for a peer, and return the milliseconds that the peer should pause.

@@ -1,7 +1,7 @@
-"""Evicts the copies held for absent nodes before a full disk evicts anything valuable. Pure.
+"""Frees a full disk by evicting extra copies, which this node holds only for an absent node.
 
 A copy is *extra* if this node has it only in place of a member or a disk that is away, while one of
-the slot's usual holders has it, too (`SecondCopies.extra`). Such copies only borrow their room:
+the slot's usual holders has it, too (`SecondCopies.extra_slots`). Such copies only borrow room:
 
     taken --while two margins of `DiskBudget.extra_room` are left
     given up --once less than one margin is left--> the other holders count it as lacking
@@ -20,12 +20,12 @@ from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import MANIFEST_BIT
 from tiercluster.node.store.ledger.worths import band_in, bytes_in
-from tiercluster.node.store.parts.part_table import room_for
+from tiercluster.node.store.parts.part_table import disk_bytes_of
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.operations.parts import Part
 
-TURN_COPIES = 2048  # rows, and parts, that one turn passes over; and the rest of the last slot
-MAX_YIELDING = 4096  # rows that one commit gives up
+COPIES_PER_TURN = 2048  # rows, and parts, that one turn passes over; and the rest of the last slot
+MAX_ROWS_PER_COMMIT = 4096  # rows that one commit gives up
 
 _LOWEST_BAND = 0
 
@@ -42,35 +42,37 @@ class ExtraCopies:
     ) -> None:
         self._store = store
         self._rule = rule
-        self._slots = deque[int]()  # the next to be searched first
+        self._slots_to_search = deque[int]()
         self._on_parts_gone = on_parts_gone
 
     def use_map(self) -> None:
         """Cancel planned evictions after a cluster change, as an entry may now be the last copy."""
-        self._slots = deque(sorted(self._rule.extra))
-        self._store.ledger_index.yielding.clear()
+        self._slots_to_search = deque(sorted(self._rule.extra_slots))
+        self._store.ledger_index.rows_to_evict_first.clear()
 
     @property
-    def is_freeing(self) -> bool:
+    def has_pending_evictions(self) -> bool:
         """Whether the next ledger commit will free disk space by evicting extra copies."""
-        return bool(self._store.ledger_index.yielding) and self._store.ledger_index.is_open
+        return (
+            bool(self._store.ledger_index.rows_to_evict_first) and self._store.ledger_index.is_open
+        )
 
     def includes(self, part: Part) -> bool:
         """Whether this node would hold the part only in place of an absent member or disk."""
-        return slot_of_part(part) in self._rule.extra
+        return slot_of_part(part) in self._rule.extra_slots
 
-    def give_way(self, needed_bytes: int = 0) -> None:
+    def evict_to_make_room(self, needed_bytes: int = 0) -> None:
         """Evict copies held for absent nodes, until the disk has room for ``needed_bytes`` more.
 
         Parts of large values are removed at once, and small entries by the next ledger commit.
         """
-        if not self._slots or self._store.is_sealed:
+        if not self._slots_to_search or self._store.is_sealed:
             return
         self._remove_extra_parts(needed_bytes)
         if self._store.ledger_index.is_open:
             self._choose_extra_rows(needed_bytes)
 
-    def _make_shortfall_function(self, needed_bytes: int) -> Callable[[int], int]:
+    def _make_bytes_to_free_function(self, needed_bytes: int) -> Callable[[int], int]:
         """Return a function that says how many bytes to free before extra copies may stay.
 
         Its argument is the copies' band (their worth, on a logarithmic scale). Copies of a higher
@@ -80,40 +82,40 @@ class ExtraCopies:
         ledger = self._store.ledger_index
 
         # The rows that were already chosen will free their space with the next commit.
-        chosen_worths = [ledger.worths.get(row_id) for row_id in ledger.yielding]
+        chosen_worths = [ledger.worths.get(row_id) for row_id in ledger.rows_to_evict_first]
         chosen_bytes = sum(bytes_in(worth) for worth in chosen_worths if worth)
         wanted_bytes = needed_bytes + (budget.margin_bytes - budget.room_of_rows(chosen_bytes))
 
         @cache
-        def shortfall(band: int) -> int:
+        def bytes_to_free(band: int) -> int:
             return wanted_bytes - budget.extra_room(band)
 
-        return shortfall
+        return bytes_to_free
 
     def _remove_extra_parts(self, needed_bytes: int) -> None:
         """Remove parts held for absent nodes, until the disk has room for ``needed_bytes`` more."""
         table = self._store.parts
-        shortfall = self._make_shortfall_function(needed_bytes)
+        bytes_to_free = self._make_bytes_to_free_function(needed_bytes)
         victims = []
         freed_bytes = 0
 
-        for _ in range(min(len(table.extra), TURN_COPIES)):
-            if freed_bytes >= shortfall(_LOWEST_BAND):
+        for _ in range(min(len(table.extra_copies), COPIES_PER_TURN)):
+            if freed_bytes >= bytes_to_free(_LOWEST_BAND):
                 break
 
             # Rotate the queue, so that the next call continues with other parts.
-            held = next(iter(table.extra))
-            table.extra.move_to_end(held)
+            held_part = next(iter(table.extra_copies))
+            table.extra_copies.move_to_end(held_part)
 
-            is_replicated = held.is_stored and not held.is_short
-            is_space_needed = freed_bytes < shortfall(table.values[held.part.id].band)
-            if is_replicated and is_space_needed and self.includes(held.part):
-                victims.append(held)
-                freed_bytes += room_for(held.part)
+            is_replicated = held_part.is_stored and not held_part.lacks_copies
+            is_space_needed = freed_bytes < bytes_to_free(table.values[held_part.part.id].band)
+            if is_replicated and is_space_needed and self.includes(held_part.part):
+                victims.append(held_part)
+                freed_bytes += disk_bytes_of(held_part.part)
 
-        for held in victims:
-            table.remove(held)
-        self._on_parts_gone([held.part.id for held in victims])
+        for held_part in victims:
+            table.remove(held_part)
+        self._on_parts_gone([held_part.part.id for held_part in victims])
 
     def _choose_extra_rows(self, needed_bytes: int) -> None:
         """Pick persistent entries held for absent nodes, for the next ledger commit to evict.
@@ -121,28 +123,29 @@ class ExtraCopies:
         The manifests of large values are skipped, because they free little space.
         """
         ledger = self._store.ledger_index
-        shortfall = self._make_shortfall_function(needed_bytes)
+        bytes_to_free = self._make_bytes_to_free_function(needed_bytes)
         freed_bytes = 0
         skipped_rows = 0
 
-        for _ in range(len(self._slots)):
-            if freed_bytes >= shortfall(_LOWEST_BAND) or skipped_rows >= TURN_COPIES:
+        for _ in range(len(self._slots_to_search)):
+            if freed_bytes >= bytes_to_free(_LOWEST_BAND) or skipped_rows >= COPIES_PER_TURN:
                 break
 
             # Rotate the queue, so that the next call continues with other slots.
-            slot = self._slots[0]
-            self._slots.rotate(-1)
+            slot = self._slots_to_search[0]
+            self._slots_to_search.rotate(-1)
 
             for row_id, worth in ledger.worths.rows_in(slot):
+                is_manifest = row_id & MANIFEST_BIT
                 is_exempt = (
-                    row_id & MANIFEST_BIT or row_id in ledger.pending or row_id in ledger.yielding
+                    is_manifest or row_id in ledger.pending or row_id in ledger.rows_to_evict_first
                 )
-                is_commit_full = len(ledger.yielding) >= MAX_YIELDING
-                if is_exempt or is_commit_full or freed_bytes >= shortfall(band_in(worth)):
+                is_commit_full = len(ledger.rows_to_evict_first) >= MAX_ROWS_PER_COMMIT
+                if is_exempt or is_commit_full or freed_bytes >= bytes_to_free(band_in(worth)):
                     skipped_rows += 1
                     continue
 
-                ledger.yielding[row_id] = ledger.commit
+                ledger.rows_to_evict_first[row_id] = ledger.commit
                 freed_bytes += self._store.budget.room_of_rows(bytes_in(worth))
-                # A read can find the row gone before the commit is reported.
+                # Mark the slot now, as a read can find the row gone before the commit is reported.
                 self._store.completeness.note_partly_stored((slot,))

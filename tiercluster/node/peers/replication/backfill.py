@@ -1,4 +1,7 @@
-"""Backfill: a slot's owner copies entries to a replica that is missing them, or fetches its own.
+"""Copies a slot's existing entries to a node that is missing them, which is called a backfill.
+
+The slot's owner does the work: it sends entries to a replica, or fetches its own from the replicas.
+It lists the keys a page at a time, and then reads and copies their values.
 
     for a replica that asks:  what it has (`check`) --> a page of the other keys --> into its stream
     for itself:               a page of the replicas' keys --> those that it lacks --> stored
@@ -42,11 +45,11 @@ from tiercluster.node.store.entries.entry_store import (
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.walk import END, Listing, Walk
-from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
 from tiercluster.values.serialization import PERSISTENT
 
 from .check import Check, Checks, SharedEntry
 from .intake import MAX_WANTED, Intake
+from .positions import join_position, split_position
 from .replica_reads import ReplicaReads
 from .sender import ReplicationSender
 
@@ -55,9 +58,9 @@ MAX_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not 
 OUTAGE_S = 30.0
 # The time between two scans of this node's incomplete slots, unless it loses more entries.
 OWN_SCAN_INTERVAL_S = 0.25
-PAGE_S = 0.0005  # the work of listing a page, beside that for each key
+PAGE_OVERHEAD_S = 0.0005  # the work of listing a page, beside that for each key
 PAUSE_S = 0.05  # after a page that could not be read
-REPAIRS_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
+PAUSE_AFTER_REPAIR_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
 
 _SELF = ""  # the node of the job in which the owner backfills itself
 _READ_TIMEOUT_S = 2 * TIMEOUT_S  # for the lookup of one step's values
@@ -100,7 +103,7 @@ class _BackfillJob:
 
 def _start_of(slot: int) -> int:
     """Return the first position of a slot, in the order in which keys are listed."""
-    return slot << KEY_HASH_BITS
+    return join_position(slot, key_hash=0)
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -153,8 +156,9 @@ class Backfill(Job):
         # 1. A node asks for a slot, and gets the first half of its entries.
         # 2. It loses a tier, with some of those entries, and asks again with a newer loss number.
         # 3. The second half arrives. With the newer loss number the slot would count as complete.
-        offered_slots = job.check.offered if job.check else ()
-        for slot in set(slots).difference(job.page_slots, offered_slots):
+        slots_being_compared = job.check.replica_versions if job.check else ()
+        unstarted_slots = set(slots).difference(job.page_slots, slots_being_compared)
+        for slot in unstarted_slots:
             job.loss_numbers[slot] = loss_number
 
         self.sender.note_room(node)
@@ -189,7 +193,7 @@ class Backfill(Job):
         jobs = [*self._jobs.values(), *self._repairs.values()]
         return any(self._can_take_step(job, now) for job in jobs)
 
-    def gives_up(self, now: float) -> bool:
+    def skips_failed_tiers(self, now: float) -> bool:
         """Return whether backfills should skip the entries in this node's failed tiers.
 
         They do after waiting OUTAGE_S for those tiers, or once other members hold the copies in
@@ -204,7 +208,7 @@ class Backfill(Job):
     def _can_take_step(self, job: _BackfillJob, now: float) -> bool:
         """Return whether a job's previous step has ended, and its receiver is ready for more."""
         sender = self.sender
-        if job.is_busy or now < job.next_step_at or now < sender.rests_until(job.node):
+        if job.is_busy or now < job.next_step_at or now < sender.backfill_paused_until(job.node):
             return False
 
         # Clients' writes queue behind the copies, so only one step may be in the stream at a time.
@@ -216,7 +220,7 @@ class Backfill(Job):
 
     def _competes_with_clients(self, job: _BackfillJob, now: float) -> bool:
         """Return whether this node or the job's receiver is serving clients."""
-        has_asked_to_rest = now < self.sender.rests_until(job.node) + QUIET_S
+        has_asked_to_rest = now < self.sender.backfill_paused_until(job.node) + QUIET_S
         return has_asked_to_rest or self.background.has_clients(now)
 
     def _step_limits(self, job: _BackfillJob, now: float) -> Step:
@@ -234,7 +238,7 @@ class Backfill(Job):
             self._no_outage_at = now
 
         if self._completeness.incomplete and _SELF not in self._jobs:
-            self._begin_own(now)
+            self._begin_own_backfill(now)
 
         for job in list(self._repairs.values()):
             self._advance_repair(job, now)
@@ -242,8 +246,11 @@ class Backfill(Job):
             self._advance_backfill(job, now)
 
     def _advance_backfill(self, job: _BackfillJob, now: float) -> None:
-        """Start a backfill's next step if it is time, or drop the job if it cannot continue."""
-        is_finished = not job.loss_numbers
+        """Start a backfill's next step if it is time, or drop the job if it cannot continue.
+
+        A step either lists the next page of keys, or reads the values of the current page.
+        """
+        is_finished = not job.loss_numbers  # This has an item for each slot still to copy.
         is_receiver_full = self._receiver_pressure(job) & Pressure.NO_ROOM
         if is_finished or is_receiver_full or self._has_lost_its_stream(job):
             del self._jobs[job.node]
@@ -272,7 +279,7 @@ class Backfill(Job):
         backfill = self._jobs.get(job.node)
         if backfill is not None:
             # Pause the backfill. Afterwards it must ask again which entries the node has.
-            backfill.next_step_at = now + REPAIRS_S
+            backfill.next_step_at = now + PAUSE_AFTER_REPAIR_S
             backfill.check = None
 
         has_no_stream = job.node != _SELF and not self.sender.epoch(job.node)
@@ -292,7 +299,7 @@ class Backfill(Job):
             origin=None,
             until=now + _READ_TIMEOUT_S,
             max_bytes=limits.size_bytes,
-            doubts_absence=True,
+            asks_replicas_if_absent=True,
             is_background=True,
         )
         job.is_busy = True
@@ -301,15 +308,16 @@ class Backfill(Job):
     def _on_repair_read(
         self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome], now: float
     ) -> None:
-        """Copy the individually requested entries to their receiver, once they have been read.
+        """Copy the entries that a node has requested by key (a repair), once they have been read.
 
-        Keys that the lookup has deferred stay queued for the next step, unless it deferred all.
+        ``outcomes`` has the result of the lookup for each of ``keys``. Keys that it has deferred
+        (LATER) stay queued for the next step. If it has deferred all, they are dropped instead.
         """
         job.is_busy = False
         if self._repairs.get(job.node) is not job:
             return  # The repair has been cancelled.
 
-        unsettled_keys = self._unsettled_keys()
+        keys_in_flight = self._keys_in_flight()
         are_all_deferred = all(outcome is LATER for outcome in outcomes)
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if outcome is not LATER or are_all_deferred:
@@ -319,19 +327,22 @@ class Backfill(Job):
                 continue
             # When this node repairs itself, only the values that came from a replica are new to it.
             if job.node != _SELF or outcome.tier_index == REMOTE:
-                self._copy_entry(job, key, slot, outcome, unsettled_keys, now)
+                self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
         self._charge_for_step(job, now)
         self.tiering.make_room(now)
 
-    def _unsettled_keys(self) -> set[bytes]:
+    def _keys_in_flight(self) -> set[bytes]:
         """Return the keys whose last change may be missing on some holder, or on its disk."""
-        keys, _clears = self.sender.unsettled()
+        keys, _clears = self.sender.changes_in_flight()
         return set(keys)
 
-    def _begin_own(self, now: float) -> None:
-        """Start to fetch from the replicas what is missing in the slots that this node owns."""
-        # Finding the slots takes a scan, so limit how often that happens while there are clients.
+    def _begin_own_backfill(self, now: float) -> None:
+        """Start to fetch from the replicas what is missing in the slots that this node owns.
+
+        The search for such slots is slow. While there are clients, it therefore runs only every
+        OWN_SCAN_INTERVAL_S, or when the counter of lost entries (the loss number) has changed.
+        """
         loss_number = self._completeness.loss_number
         has_new_loss = loss_number != self._loss_number_at_own_scan
         if now < self._next_own_scan_at and not has_new_loss and self.background.has_clients(now):
@@ -349,9 +360,11 @@ class Backfill(Job):
         slots_without_replicas = [
             slot for slot in incomplete_slots if not self.replica_reads.exist(slot)
         ]
-        self._completeness.complete_alone(slots_without_replicas)
+        self._completeness.complete_without_source(slots_without_replicas)
 
-        slots_to_fetch = set(incomplete_slots).intersection(self._completeness.due(now))
+        slots_to_fetch = set(incomplete_slots).intersection(
+            self._completeness.slots_to_backfill(now)
+        )
         if slots_to_fetch:
             self.begin(_SELF, tuple(slots_to_fetch), self._completeness.loss_number)
 
@@ -372,11 +385,11 @@ class Backfill(Job):
                 first=job.position,
                 then=partial(self._on_keys_listed, job, {}),
                 now=now,
-                most=limits.entries,
+                max_entries=limits.entries,
             )
         elif check is None or not check.slots.issuperset(job.page_slots):
             on_offer = partial(self._on_versions_offered, job)
-            self.checks.ask(job.node, job.page_slots, job.position, on_offer, now)
+            self.checks.request_versions(job.node, job.page_slots, job.position, on_offer, now)
         elif check.position < check.end:
             self.checks.compare(check, partial(self._on_versions_compared, job, check), now)
         else:
@@ -384,7 +397,7 @@ class Backfill(Job):
 
     def _choose_page_slots(self, job: _BackfillJob) -> None:
         """Select the slots that are still to be copied, from the job's position onwards."""
-        current_slot = job.position >> KEY_HASH_BITS
+        current_slot, _key_hash = split_position(job.position)
         job.page_slots = sorted(slot for slot in job.loss_numbers if slot >= current_slot)
 
         if not job.page_slots:
@@ -394,17 +407,21 @@ class Backfill(Job):
             job.page_slots = sorted(job.loss_numbers)
 
     def _list_local_keys(self, job: _BackfillJob, check: Check, limits: Step, now: float) -> None:
-        """List the next page of this node's keys, except those that the replica already has."""
+        """List the next page of this node's keys, except those that the replica already has.
+
+        ``check`` is the finished comparison with the replica's disk, and ``limits`` bounds the
+        page.
+        """
         listing = Listing(
             prefix=b"",
             slots=job.page_slots,
             first=job.position,
-            heads=False,
-            most=limits.entries,
-            gives_up=self.gives_up(now),
+            metadata_only=False,
+            max_entries=limits.entries,
+            may_skip_failed_tiers=self.skips_failed_tiers(now),
             until=check.end,
-            most_bytes=limits.size_bytes,
-            skips=check.kept,
+            max_bytes=limits.size_bytes,
+            skips=check.shared_addresses,
         )
         self.walk.keys(listing, partial(self._on_keys_listed, job, listing.fetched), now)
 
@@ -425,7 +442,7 @@ class Backfill(Job):
         if self._jobs.get(job.node) is not job:
             return  # The backfill has been cancelled.
 
-        self.checks.vouch(check, shared_entries)
+        self.checks.confirm_current_entries(check, shared_entries)
         job.unpaid_s += work_of(checks=len(shared_entries))
         self.background.progress.advance(("check", job.node), END - check.position)
         self._charge_for_step(job, now)
@@ -449,7 +466,7 @@ class Backfill(Job):
 
         keys, next_position = page
         job.position = next_position
-        job.unpaid_s += PAGE_S + work_of(checks=len(keys))
+        job.unpaid_s += PAGE_OVERHEAD_S + work_of(checks=len(keys))
         job.page_slots = [slot for slot in job.page_slots if _start_of(slot) < next_position]
         job.keys = [(key, slot_of(key)) for key in keys]
         job.prefetched = {
@@ -473,7 +490,7 @@ class Backfill(Job):
             until=now + _READ_TIMEOUT_S,
             max_bytes=self._step_limits(job, now).size_bytes,
             fetched=prefetched,
-            shows_out=True,
+            reports_out_of_service=True,
             is_background=True,
         )
         self.lookup.run(query, now)
@@ -494,7 +511,8 @@ class Backfill(Job):
         # 2. If x counted as absent, as it does for a client, the slot would be complete without it.
         # 3. The disk returns, and we hand the slot over to a node that does not have x.
         # So the backfill starts over. Its next listing waits for the tier, or records the skip.
-        if OUT in outcomes:
+        is_tier_out_of_service = OUT in outcomes
+        if is_tier_out_of_service:
             del self._jobs[job.node]
             return
 
@@ -522,7 +540,7 @@ class Backfill(Job):
         job.keys = []
         check = job.check
         shared_entries: list[SharedEntry] = []
-        unsettled_keys = self._unsettled_keys()
+        keys_in_flight = self._keys_in_flight()
 
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if outcome is None:
@@ -530,15 +548,15 @@ class Backfill(Job):
 
             if isinstance(outcome, Unknown):
                 job.keys.append((key, slot))
-            elif check and check.has(slot, outcome.version):
+            elif check and check.replica_has(slot, outcome.version):
                 shared_entries.append((slot, outcome.version, outcome.expires))
                 job.unpaid_s += work_of(len(outcome.value))
             elif job.node != _SELF or outcome.tier_index == REMOTE:
                 # When this node backfills itself, only values from a replica are new to it.
-                self._copy_entry(job, key, slot, outcome, unsettled_keys, now)
+                self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
         if check:
-            self.checks.vouch(check, shared_entries)
+            self.checks.confirm_current_entries(check, shared_entries)
 
     def _note_progress(self, job: _BackfillJob) -> None:
         """Report the progress within each slot, because finishing a slot may take minutes."""
@@ -554,12 +572,12 @@ class Backfill(Job):
         key: bytes,
         slot: int,
         entry: Found,
-        unsettled_keys: set[bytes],
+        keys_in_flight: set[bytes],
         now: float,
     ) -> None:
         """Send one entry to the job's replica, or store it here if this node is the receiver.
 
-        ``unsettled_keys`` are the keys whose last change may not be safe on every holder yet.
+        ``keys_in_flight`` are the keys whose last change may not be safe on every holder yet.
         """
         self.entries += 1
         self.bytes += len(entry.value)
@@ -567,7 +585,7 @@ class Backfill(Job):
         job.unpaid_s += work_of(len(entry.value), entries=1)
 
         if job.node == _SELF:
-            self.intake.take(entry.record(key), slot, entry.expires, now)
+            self.intake.store_or_decline(entry.record(key), slot, entry.expires, now)
             return
 
         # A replica with a full disk may decline an optional copy. It can judge for itself what a
@@ -577,7 +595,7 @@ class Backfill(Job):
 
         # A change that is not yet safe everywhere is sent as an ordinary write, so that the replica
         # keeps it for resending after a failover.
-        if key in unsettled_keys or key in self.store.ledger_index.dirty:
+        if key in keys_in_flight or key in self.store.ledger_index.dirty:
             is_optional = False
 
         # Hot path: this runs for every entry of a backfill.
@@ -586,7 +604,10 @@ class Backfill(Job):
         )
 
     def _end_page(self, job: _BackfillJob) -> None:
-        """Finish a page of keys: tell the receiver which slots are now completely copied."""
+        """Finish a page of keys, and tell the receiver which slots are now completely copied.
+
+        A slot is complete once the job's position in the listing of keys has passed its end.
+        """
         finished_slots = tuple(
             slot for slot in job.page_slots if _start_of(slot + 1) <= job.position
         )
@@ -596,13 +617,14 @@ class Backfill(Job):
             job.check = None
         job.position %= END  # After the last slot, wrap around to the first.
 
-        # The receiver is given the oldest loss number, because only earlier losses are repaired.
+        # A loss number counts the receiver's losses at the time of its request. Report the oldest,
+        # because entries that the receiver has lost since then may still be missing.
         loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]
         oldest_loss_number = min(loss_numbers, default=0)
         if job.node == _SELF:
             self._completeness.complete(finished_slots, oldest_loss_number)
         else:
-            self.sender.backfilled(job.node, finished_slots, oldest_loss_number)
+            self.sender.send_backfill_done(job.node, finished_slots, oldest_loss_number)
 
     def counters(self) -> Counters:
         return (

@@ -8,7 +8,7 @@ This exchange is called *peering*. It concerns *rows*: the persistent values in 
 
 Rows are restored only if an owner has lacked entries. Otherwise the backfill keeps or brings all.
 
-A change is *unsettled* while some holder, or its ledger, may lack it. Nobody knows on
+A change is *in flight* while some holder, or its ledger, may lack it. Nobody knows on
 which side of a departure such a change lies. So those that stay add it to the log, and the member
 that leaves does not restore its key. No answer shows a key in the log before all replicas have that
 log (`barriers`). So a new holder can rely on its own log, even if its owner never sends one.
@@ -35,7 +35,7 @@ from tiercluster.tiermap import TierMap, has_working_disk
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
 
-LINGER_S = 10.0  # for which the logs stay after the last member is back
+LOG_RETENTION_S = 10.0  # for which the logs stay after the last member is back
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -48,7 +48,7 @@ class _HolderChange:
         is_direct: No map with yet other holders can have been skipped in between.
         continuing: The members that have neither left nor restarted.
         without_disk: The members whose disk may have entries that could not be copied.
-        unsettled: By slot, the changes that may not have reached every holder or its disk.
+        changes_in_flight: By slot, the changes that may not be on every holder's disk.
     """
 
     old: TierMap
@@ -56,7 +56,7 @@ class _HolderChange:
     is_direct: bool
     continuing: set[str]
     without_disk: set[str]
-    unsettled: Mapping[int, ChangedKeys]
+    changes_in_flight: Mapping[int, ChangedKeys]
 
 
 class Peering(Job):
@@ -80,69 +80,74 @@ class Peering(Job):
         # By slot, an upper bound on the map version with which its current interval began.
         self._interval_began = [0] * SLOTS
         self._last_held_version = 0  # the version of the last map in which this node held slots
-        # By slot, the changes that were unsettled when this node or its predecessor stopped.
-        self._unsettled_at_stop: Mapping[int, ChangedKeys] = {}
+        # By slot, the changes that were in flight when this node or its predecessor stopped.
+        self._in_flight_at_stop: Mapping[int, ChangedKeys] = {}
         # The change logs that the previous process saved, kept until the next tier map is applied.
         self._saved_logs: dict[int, SlotHistory] = {}
         # By slot, the changes that other nodes may not know of until they have received the slot's
         # log.
-        self._unshared: Mapping[int, ChangedKeys] = {}
+        self._changes_in_unconfirmed_logs: Mapping[int, ChangedKeys] = {}
         # The store's loss counter when the logs were last updated with its losses.
         self._loss_number = 0
         # When the logs may be discarded; infinite while a member is away.
         self._discard_logs_at = inf
 
-    def unsettled(self, *, only_rows: bool = False) -> defaultdict[int, ChangedKeys]:
+    def changes_in_flight(self, *, only_persistent: bool = False) -> defaultdict[int, ChangedKeys]:
         """Return, by slot, the changes that may not have reached every copy or its disk.
 
         Args:
-            only_rows: Include only the keys that have a value in this node's ledger.
+            only_persistent: Include only the keys that have a value in this node's ledger.
         """
         store = self._store
         changes_by_slot = defaultdict[int, ChangedKeys](ChangedKeys)
 
-        keys, clears = self._sender.unsettled()
+        keys, clears = self._sender.changes_in_flight()
         for key, slot in zip(keys, slots_of(keys), strict=True):
-            if not only_rows or store.ledger_index.find(key, slot):
+            if not only_persistent or store.ledger_index.find(key, slot):
                 changes_by_slot[slot].add_key(store.hashes.fingerprint_of(key))
         for clear in clears:
             for slot in clear.slots:
                 changes_by_slot[slot].add_prefix(clear.selector, clear.version)
 
-        for slot, changes in self._unsettled_at_stop.items():
+        for slot, changes in self._in_flight_at_stop.items():
             changes_by_slot[slot].update(changes)
 
         # The changes of an ended stream still count, until the replicas have the slot's log:
         # 1. We send x = 2 to B, which is frozen. C replaces B, and we leave before C has our log.
         #    So C's own log does not list x.
         # 2. We return and restore x = 2, which is read. Then B returns and restores x = 1.
-        for slot in self._unshared.keys() & self._sender.unpeered():
-            changes_by_slot[slot].update(self._unshared[slot])
+        slots_awaiting_logs = self._sender.slots_awaiting_logs()
+        for slot in self._changes_in_unconfirmed_logs.keys() & slots_awaiting_logs:
+            changes_by_slot[slot].update(self._changes_in_unconfirmed_logs[slot])
 
         return changes_by_slot
 
     def inherit(
-        self, version: int, unsettled: Mapping[int, ChangedKeys], logs: Iterable[SlotHistory]
+        self,
+        version: int,
+        changes_in_flight: Mapping[int, ChangedKeys],
+        logs: Iterable[SlotHistory],
     ) -> None:
         """Take over the change logs from an earlier process's disk, for the next `use_map`.
 
         Args:
             version: The map version under which the disk was written.
-            unsettled: By slot, the changes that another holder may have been missing at that time.
+            changes_in_flight: By slot, the changes that another holder may have been missing at
+                that time.
             logs: The saved logs. The caller must ensure that no node has served their slots since.
         """
         self._saved_logs = {log.slot: log for log in logs}
         self._last_held_version = version
-        self._unsettled_at_stop = unsettled
+        self._in_flight_at_stop = changes_in_flight
 
     def seal(self) -> Mapping[int, ChangedKeys]:
         """Return the changes that other copies may lack as this node stops, and keep a snapshot.
 
-        Later calls of `unsettled` need the snapshot, because the replication streams from which it
-        is derived end with the next tier map.
+        Later calls of `changes_in_flight` need the snapshot, because the replication streams from
+        which it is derived end with the next tier map.
         """
-        self._unsettled_at_stop = self.unsettled()
-        return self._unsettled_at_stop
+        self._in_flight_at_stop = self.changes_in_flight()
+        return self._in_flight_at_stop
 
     # --- the map ----------------------------------------------------------------------------------
 
@@ -155,7 +160,7 @@ class Peering(Job):
         store = self._store
         if not store.ledger_index.is_used:
             return
-        hidden_slots = store.hidden_by(self._state.min_epochs)
+        hidden_slots = store.slots_hidden_by(self._state.min_epochs)
         if not hidden_slots:
             return
 
@@ -165,10 +170,9 @@ class Peering(Job):
         # 2. The owner deletes x, and both crash before our disk has that delete.
         # 3. Our disk would claim that the logs have all changes since the values were hidden.
         logged_slots = self._slots_logged_by_others() | store.ledger_index.suspended.keys()
-        baselines = dict.fromkeys(
-            logged_slots & set(hidden_slots), Baseline(self._last_held_version)
-        )
-        store.suspend(baselines, self.unsettled())
+        restorable_slots = logged_slots & set(hidden_slots)
+        baselines = dict.fromkeys(restorable_slots, Baseline(self._last_held_version))
+        store.suspend(baselines, self.changes_in_flight())
 
     def _slots_logged_by_others(self) -> set[int]:
         """Return the slots for which the new tier map surely makes other nodes log changes.
@@ -189,14 +193,15 @@ class Peering(Job):
         }
 
     def use_map(self, now: float) -> list[SlotHistory]:
-        """Update the change logs for a new map, and return those to send to the replicas.
+        """Update the logs of changed keys for a new map, and return those to send to the replicas.
 
-        Call this after the store has the new slots, and before the sender does.
+        Each slot has a log while one of its nodes is away. Call this after the store has the new
+        slots, and before the sender does.
         """
         old = self._map
         new = self._view.map
         self._map = new
-        self._discard_logs_at = inf if _is_anybody_away(new) else now + LINGER_S
+        self._discard_logs_at = inf if _is_anybody_away(new) else now + LOG_RETENTION_S
         self._note_absences()
 
         saved_logs = self._saved_logs  # A previous process's logs are valid for this one map only.
@@ -215,14 +220,14 @@ class Peering(Job):
         for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].precede(saved_logs[slot])
         if not self._store.is_sealed:
-            self._unsettled_at_stop = {}
+            self._in_flight_at_stop = {}
 
         owned_slots = [slot for slot in moved_slots if self._store.owned[slot]]
         slots_with_losses = self._note_losses()
         return self._restore_and_export({*owned_slots, *slots_with_losses})
 
     def _update_logs(self, old: TierMap, new: TierMap) -> list[int]:
-        """Start, extend or drop each slot's change log after a change of owners or replicas.
+        """Start, extend or drop each slot's log of changed keys, after nodes have come or gone.
 
         Return the slots that have a log and whose owner or replicas may have changed.
         """
@@ -232,16 +237,14 @@ class Peering(Job):
             is_direct=self._is_one_change(old, new),
             continuing=_continuing_members(old, new),
             without_disk=self._members_without_disk(old, new),
-            unsettled=self.unsettled(),
+            changes_in_flight=self.changes_in_flight(),
         )
 
         moved_slots = []
         holder_pairs = zip(_holders_in(old), _holders_in(new), strict=True)
         for slot, (old_holders, new_holders) in enumerate(holder_pairs):
-            has_same_holders = old_holders == new_holders and change.continuing.issuperset(
-                old_holders
-            )
-            if change.is_direct and has_same_holders:
+            has_any_restarted = not change.continuing.issuperset(old_holders)
+            if change.is_direct and old_holders == new_holders and not has_any_restarted:
                 continue
 
             self._update_log(slot, old_holders, new_holders, change)
@@ -249,7 +252,7 @@ class Peering(Job):
                 moved_slots.append(slot)
 
         if moved_slots:
-            self._unshared = change.unsettled
+            self._changes_in_unconfirmed_logs = change.changes_in_flight
         return moved_slots
 
     def _members_without_disk(self, old: TierMap, new: TierMap) -> set[str]:
@@ -286,7 +289,7 @@ class Peering(Job):
 
         # Only a node that has kept its copy of the slot throughout has seen every change.
         is_holder = self._view.node in self._state.table[slot]
-        is_copy_new = slot in self._state.begun
+        is_copy_new = slot in self._state.reset_slots
         if not is_holder or is_copy_new:
             self._logs.pop(slot, None)
 
@@ -295,18 +298,20 @@ class Peering(Job):
             return
 
         log = self._logs.setdefault(
-            slot, SlotLog(previous_start, previous_start, lacks=is_copy_new)
+            slot, SlotLog(previous_start, previous_start, was_owner_incomplete=is_copy_new)
         )
         departed = _departed_holders(old_holders, new_holders, change.continuing)
         last_commits = {node: self._sender.contact.commits.get(node, 0) for node in departed}
-        log.begin_interval(self._interval_began[slot], last_commits, change.unsettled.get(slot))
+        log.begin_interval(
+            self._interval_began[slot], last_commits, change.changes_in_flight.get(slot)
+        )
 
-        # A slot counts as complete even without the values on a former holder's failed disk.
+        # Record whether the owner may be missing values. That includes the values on a former
+        # holder's failed disk, although the slot counts as complete without them.
         old_owner_and_departed = (*old_holders[:1], *departed)
-        if self._is_incomplete_owner(slot) or not change.without_disk.isdisjoint(
-            old_owner_and_departed
-        ):
-            log.note_lack()
+        had_failed_disk = not change.without_disk.isdisjoint(old_owner_and_departed)
+        if self._is_incomplete_owner(slot) or had_failed_disk:
+            log.note_owner_incomplete()
 
         may_have_missed_changes = is_copy_new and not change.is_direct
         if may_have_missed_changes or self._recovers_from_replica(slot, change.old):
@@ -328,7 +333,9 @@ class Peering(Job):
 
     def _is_incomplete_owner(self, slot: int) -> bool:
         """Return whether this node owns the slot, and may lack some of its entries."""
-        return bool(self._store.owned[slot]) and self._store.completeness.may_lack(slot)
+        return bool(self._store.owned[slot]) and self._store.completeness.may_be_missing_entries(
+            slot
+        )
 
     def _recovers_from_replica(self, slot: int, old: TierMap) -> bool:
         """Return whether the slot is to be recovered from a replica that survived a crash intact.
@@ -350,8 +357,8 @@ class Peering(Job):
         If a slot that this node owns has just lost entries, its log is sent to the replicas, which
         then restore any unchanged values that they have set aside.
         """
-        if self._unshared and not self._sender.unpeered():
-            self._unshared = {}  # All replicas have confirmed the logs.
+        if self._changes_in_unconfirmed_logs and not self._sender.slots_awaiting_logs():
+            self._changes_in_unconfirmed_logs = {}  # All replicas have confirmed the logs.
 
         if self._logs:
             self._note_absences()
@@ -380,9 +387,11 @@ class Peering(Job):
         logged_slots = [
             slot for slot in slots_with_losses if store.owned[slot] and slot in self._logs
         ]
-        slots_with_first_loss = [slot for slot in logged_slots if not self._logs[slot].lacks]
+        slots_with_first_loss = [
+            slot for slot in logged_slots if not self._logs[slot].was_owner_incomplete
+        ]
         for slot in slots_with_first_loss:
-            self._logs[slot].note_lack()
+            self._logs[slot].note_owner_incomplete()
 
         return slots_with_first_loss
 
@@ -398,7 +407,7 @@ class Peering(Job):
         table = self._state.table
         return [self._logs[slot].history(slot) for slot in slots if len(table[slot]) > 1]
 
-    def follow(self, owner: str, histories: Sequence[SlotHistory]) -> None:
+    def adopt_owner_logs(self, owner: str, histories: Sequence[SlotHistory]) -> None:
         """As a replica, adopt an owner's logs of changed keys, and restore unchanged values.
 
         These are persistent values that this node hid as possibly stale, because it was away. They
@@ -420,9 +429,10 @@ class Peering(Job):
         self._restore(updated_slots)
 
     def _restore(self, slots: Iterable[int]) -> None:
-        """Restore the unchanged values that were set aside in these slots, where they are needed.
+        """Make the values that were hidden in these slots readable again, if they are needed.
 
-        They are needed if the slot's log says that an owner has been missing entries.
+        A value is restored only if the slot's log shows that its key has not changed. The values
+        are needed if an owner has been missing entries, or if this node may have their only copies.
         """
         ledger = self._store.ledger_index
         # A log that has started over no longer says that entries are missing, but the map does.
@@ -432,9 +442,11 @@ class Peering(Job):
         for slot in slots:
             log = self._logs[slot]
             suspension = ledger.suspended.get(slot)
-            if suspension and (log.lacks or may_have_last_copies):
+            if suspension and (log.was_owner_incomplete or may_have_last_copies):
                 missed_changes = log.missed_by(self._view.node, suspension.baseline)
-                ledger.judge_suspended(slot, missed_changes, are_needed=log.lacks)
+                ledger.decide_on_suspended_rows(
+                    slot, missed_changes, are_needed=log.was_owner_incomplete
+                )
 
 
 def _holders_in(tier_map: TierMap) -> Choices:

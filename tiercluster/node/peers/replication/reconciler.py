@@ -1,5 +1,9 @@
 """Keeps a slot's nodes in step on reads and evictions, and replaces lost copies of costly values.
 
+A persistent value is *valuable* if it was costly to compute or is often read. Nodes regularly
+*offer* such values to the other nodes that should have a copy, which fetch the ones they are
+missing.
+
 A *row* is a small persistent value, and a *holder* is the owner or a replica of its slot.
 
 - **Reads.** Only the owner sees them, so it tells the replicas.
@@ -66,20 +70,20 @@ from .replica_state import ReplicaState
 from .sender import ReplicationSender
 
 # After examining this many rows, a pass finishes the current slot and waits for the next tick.
-TURN_ROWS = 8192
-OFFERED_BYTES = 16 * 2**20  # of the values in one offer
-OFFERED_STEPS = 4  # an offer has the rows for so many steps of a repair
+ROWS_PER_TICK = 8192
+MAX_OFFER_BYTES = 16 * 2**20  # of the values in one offer
+STEPS_PER_OFFER = 4  # an offer has the rows for so many steps of a repair
 POLL_S = 0.05  # between two offers of rows that are on their way
 # How long to keep offering a batch if none of its rows arrives at the other holders.
-PATIENCE_S = 2.0
+OFFER_TIMEOUT_S = 2.0
 MIN_PAUSE_S = 0.5  # between two passes
 MAX_PAUSE_S = 300.0
 # The pause after a pass is this many times as long as the time wasted on refused rows.
 PAUSE_FACTOR = 10
-YOUNG_S = 0.5  # for which a row may be newer than the one that another holder has evicted
+RECENT_WRITE_S = 0.5  # for which a row may be newer than the one that another holder has evicted
 # The most recently written values that await `evict_if_refused`. Further ones are kept, and count
 # as lacking a copy.
-MAX_UNDECIDED = 8192
+MAX_EVICTION_CANDIDATES = 8192
 
 _LACKING = bytes((RowState.LACKING,))
 
@@ -95,6 +99,11 @@ class _Disk(NamedTuple):
 def _slot_of_row(row_id: int) -> int:
     """Return the slot that is encoded in a row's id."""
     return row_id >> ROW_BITS
+
+
+def _number_of_row(row_id: int) -> int:
+    """Return the serial number in a row's id. Rows that were written later have higher numbers."""
+    return row_id & ROW_MASK
 
 
 def _in_batches(keys: list[bytes]) -> Iterator[tuple[bytes, ...]]:
@@ -127,8 +136,8 @@ class Reconciler(Job):
     """Shares read counts and evictions with a slot's other holders, and restores lost copies.
 
     A *row* is a persistent entry in the ledger. It is *valuable* if it was costly to compute or is
-    often read. The argument ``put_off`` takes the time, and returns the slots that this node holds
-    only while another member restarts.
+    often read. The argument ``postponed_slots`` takes the time, and returns the slots that this
+    node holds only while another member restarts.
     """
 
     view: MapView
@@ -143,7 +152,7 @@ class Reconciler(Job):
     peers: PeerRequests
     outbox: Outbox
     background: BackgroundBudget
-    put_off: Callable[[float], Container[int]]
+    postponed_slots: Callable[[float], Container[int]]
 
     def __post_init__(self) -> None:
         self._ledger_index = self.store.ledger_index
@@ -157,19 +166,20 @@ class Reconciler(Job):
             background=self.background,
         )
 
-        # Rows with a higher number than `_newest_old_row` were written recently. Every YOUNG_S it
-        # advances to `_last_row`, which was the ledger's newest row one period earlier.
+        # Rows with a higher number than `_newest_old_row` were written recently. Every
+        # RECENT_WRITE_S it advances to `_last_row`, which was the ledger's newest row one period
+        # earlier.
         self._newest_old_row = 0
         self._last_row = 0
         self._rows_aged_at = -inf
 
     @property
-    def lacking(self) -> int:
+    def rows_to_copy(self) -> int:
         """The number of costly or often-read persistent values that may be missing a copy.
 
         If this node or its disk is leaving, only values that may be on no remaining member count.
         """
-        return self._offers.lacking
+        return self._offers.rows_to_copy
 
     @property
     def is_busy(self) -> bool:
@@ -178,8 +188,8 @@ class Reconciler(Job):
     def counters(self) -> Counters:
         offers = self._offers
         return (
-            ("rows_to_copy", self.lacking if offers.copies is _Copies.CHECKING else 0),
-            ("rows_too_large", min(offers.too_large, self.lacking)),
+            ("rows_to_copy", self.rows_to_copy if offers.copies is _Copies.CHECKING else 0),
+            ("rows_too_large", min(offers.too_large, self.rows_to_copy)),
             ("copies_declined", self.intake.declined),
         )
 
@@ -188,7 +198,7 @@ class Reconciler(Job):
         """The number of costly or often-read persistent values known to have too few copies."""
         offers = self._offers
         return self._amount_in(
-            offers.short_slots, with_lacking=offers.copies is _Copies.LACKING
+            offers.under_replicated_slots, with_lacking=offers.copies is _Copies.LACKING
         ).values
 
     @property
@@ -196,7 +206,7 @@ class Reconciler(Job):
         """The count and size of costly or often-read persistent values that may be only here."""
         offers = self._offers
         rows = self._amount_in(
-            offers.sole_slots, with_lacking=offers.copies is not _Copies.COMPLETE
+            offers.slots_without_other_disk, with_lacking=offers.copies is not _Copies.COMPLETE
         )
         return Amount(rows.values, self.store.budget.room_of_rows(rows.size_bytes))
 
@@ -211,7 +221,7 @@ class Reconciler(Job):
         """
         worths = self._ledger_index.worths
         in_slots = worths.valuable.of(slots)
-        if not with_lacking or not self.lacking:
+        if not with_lacking or not self.rows_to_copy:
             return in_slots
 
         elsewhere = worths.lacking.of(set(range(SLOTS)) - slots)
@@ -220,12 +230,14 @@ class Reconciler(Job):
         )
 
     def use_map(self) -> None:
-        self.store.completeness.use_larger_disks(self.second_copies.filled_first(self.view.node))
-        self._offers.use_holders(self.replica_state.residents)
+        self.store.completeness.set_kept_by_larger_disk(
+            self.second_copies.kept_by_larger_disk(self.view.node)
+        )
+        self._offers.use_holders(self.replica_state.regular_holders)
 
     def tick(self, now: float) -> None:
         """Share recent reads, report oversized values, and go on offering values to other nodes."""
-        if now >= self._rows_aged_at + YOUNG_S:
+        if now >= self._rows_aged_at + RECENT_WRITE_S:
             # The rows that existed one period ago no longer count as recently written.
             self._newest_old_row = self._last_row
             self._last_row = self._ledger_index.last_row
@@ -290,7 +302,9 @@ class Reconciler(Job):
         Only the owner sees reads, so replicas would otherwise evict popular values.
         """
         ledger = self._ledger_index
-        read_counts = self.recent_reads.pop(now, is_wanted=ledger.is_used or self.sender.is_on)
+        read_counts = self.recent_reads.pop(
+            now, is_wanted=ledger.is_used or self.sender.has_replicas
+        )
         keys_and_slots = list(zip(read_counts, slots_of(list(read_counts)), strict=True))
 
         # A value's "worth" packs its size, cost and hits into one number; 0 if it is not on disk.
@@ -309,8 +323,9 @@ class Reconciler(Job):
     def _note_reads(self, note: NoteReads, now: float) -> None:
         """As a replica, record the client reads that an owner reports.
 
-        Also tell the owner which of the costly or often-read values among them are missing here. A
-        value may have become popular only after this node had evicted or declined it.
+        Each key comes with its *worth*: its size, cost and hit count, packed into one number. If a
+        value is worth keeping but is missing here, tell the owner. It may have become popular only
+        after this node had evicted or declined it.
         """
         store = self.store
         missing_keys: list[bytes] = []
@@ -324,7 +339,7 @@ class Reconciler(Job):
 
             is_slot_ready = store.ledger_index.is_open and slot not in store.completeness.incomplete
             should_be_here = is_slot_ready and is_valuable(band_in(worth))
-            if should_be_here and self.intake.without_need(key, slot, worth, now) is None:
+            if should_be_here and self.intake.reason_not_to_fetch(key, slot, worth, now) is None:
                 missing_keys.append(key)
 
         if note.node in self.view.others_up:
@@ -354,6 +369,9 @@ class Reconciler(Job):
     def note_evicted(self, keys: Keys) -> None:
         """Tell the other nodes with copies that this disk has evicted these persistent entries.
 
+        Normally all copies are evicted together. If only this node is short of space, the others
+        keep theirs, and the slot is marked as partly stored here, so that a miss asks them.
+
         Args:
             keys: Pairs of a key and its slot.
         """
@@ -366,10 +384,10 @@ class Reconciler(Job):
         others_must_keep: Keys = []  # The other holders keep these keys, and offer them again.
 
         for key, slot in keys:
-            if is_joining or slot in self.second_copies.extra:
+            if is_joining or slot in self.second_copies.extra_slots:
                 self.store.completeness.note_partly_stored((slot,))
                 others_must_keep.append((key, slot))
-            elif slot in self.second_copies.filled_first(self.view.node):
+            elif slot in self.second_copies.kept_by_larger_disk(self.view.node):
                 # Another holder of the slot has a larger disk.
                 self.store.completeness.note_partly_stored((slot,))
                 others_may_evict.append((key, slot))
@@ -390,12 +408,12 @@ class Reconciler(Job):
         each eviction would be too late: a read can miss a value before its eviction is reported.
         """
         store = self.store
-        slots_with_larger_disk = self.second_copies.filled_first(self.view.node)
+        slots_with_larger_disk = self.second_copies.kept_by_larger_disk(self.view.node)
         unmarked_slots = slots_with_larger_disk.difference(store.completeness.partly_stored)
 
-        has_been_full = self.intake.declined or store.left["evicted"]
+        has_been_full = self.intake.declined or store.removed_counts["evicted"]
         if unmarked_slots and has_been_full:
-            store.completeness.note_partly_stored(unmarked_slots.intersection(store.kept))
+            store.completeness.note_partly_stored(unmarked_slots.intersection(store.kept_slots))
 
     def _report_too_large(self) -> None:
         """Tell the other holders to keep the values that are too large for this node's ledger."""
@@ -416,7 +434,10 @@ class Reconciler(Job):
             self._notify(node, Kind.ROWS_EVICTED, RowsEvicted(batch, limit_bytes, is_short))
 
     def _handle_evictions(self, evicted: RowsEvicted, now: float) -> None:
-        """Handle a peer's evictions: evict each value here too, or mark it as under-replicated."""
+        """Handle values that a peer has evicted: evict each one here too, or offer it again later.
+
+        ``evicted`` also describes the peer's disk, which decides whether this node follows suit.
+        """
         ledger = self._ledger_index
         for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
             row = ledger.find(key, slot)
@@ -426,16 +447,16 @@ class Reconciler(Job):
             if expires <= now:
                 continue
 
-            # The band is the value's worth on a logarithmic scale. A disk evicts a token only when
-            # it is unused, so an evicted token is worth the least.
+            # The band ranks how much a value is worth keeping. A token is evicted only when it is
+            # unused, so an evicted token gets the lowest band.
             band = band_in(ledger.worths.get(row_id))
             evicted_band = 0 if is_token(key) else band
-            should_evict = self.store.budget.follows(
+            should_evict = self.store.budget.should_also_evict(
                 evicted_band, evicted.limit_bytes, evicted.is_short
             )
 
             # A recently written value may be newer than the one that the peer has evicted.
-            is_recent = (row_id & ROW_MASK) > self._newest_old_row
+            is_recent = _number_of_row(row_id) > self._newest_old_row
 
             if should_evict and not is_recent and ledger.is_open:
                 self._evict(key, slot)
@@ -450,7 +471,7 @@ class Reconciler(Job):
     def _evict(self, key: bytes, slot: int) -> None:
         """Remove a value that another holder has evicted; an owner makes its replicas follow."""
         self.store.forget(key, slot)
-        self.store.left["evicted"] += 1
+        self.store.removed_counts["evicted"] += 1
         if self.store.owned[slot]:
             self.sender.evict(slot, key)
 
@@ -459,9 +480,10 @@ class Reconciler(Job):
     def _consider_offer(self, offer: OfferRows, now: float) -> bytes:
         """Decide which of the values that a peer offers to fetch, and request those.
 
-        Return the reply to the offer: a `RowState` byte for each key, such as HELD, WANTED or FULL.
+        Return the reply to the offer. It has a `RowState` byte for each key, which says whether the
+        value is here already (HELD), is being fetched (WANTED), does not fit (FULL), and so on.
         """
-        temporary_slots = self.put_off(now)
+        temporary_slots = self.postponed_slots(now)
         states = bytearray()
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
             is_holder = self.view.node in self.replica_state.table[slot]
@@ -477,7 +499,7 @@ class Reconciler(Job):
     def _request_wanted_keys(self) -> None:
         """Request the offered values that this node wants. They always come through their owner."""
         keys_by_owner = defaultdict[str, list[bytes]](list)
-        for key in self.intake.pop_unasked():
+        for key in self.intake.pop_keys_to_request():
             owner = self.replica_state.table[slot_of(key)][0]
             keys_by_owner[owner].append(key)
 
@@ -496,8 +518,9 @@ class _Offers:
     another node has evicted.
 
     Attributes:
-        short_slots: The slots of this node that have too few working disks for their copies.
-        sole_slots: The slots whose rows no other member can have.
+        under_replicated_slots: The slots of this node that have too few working disks for their
+            copies.
+        slots_without_other_disk: The slots whose rows no other member can have.
         too_large: How many rows were too large for another holder in the last pass.
         keeps_last_copies: Whether this node is stopping with a costly or often-read value for which
             no other node had room.
@@ -514,7 +537,7 @@ class _Offers:
     def __post_init__(self) -> None:
         self._ledger_index = self.store.ledger_index
         self._throttle = self.background.throttle()
-        # By row row_id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
+        # By row id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
         self._eviction_candidates: dict[int, float] = {}
         # The absent members that were expected back soon, when the last pass began.
         self._members_expected_back: set[str] = set()
@@ -522,10 +545,10 @@ class _Offers:
         self._other_disks: list[tuple[_Disk, ...]] = [()] * SLOTS
         self.is_leaving = False
         # Whether a row must reach all of those disks. Otherwise one is enough.
-        self._needs_all = True
+        self._needs_all_disks = True
         self.copies = _Copies.COMPLETE
-        self.short_slots: set[int] = set()
-        self.sole_slots: set[int] = set()
+        self.under_replicated_slots: set[int] = set()
+        self.slots_without_other_disk: set[int] = set()
         self.too_large = 0
         self.keeps_last_copies = False
         # The slots with a new holder, whose rows have yet to be marked as missing a copy.
@@ -547,7 +570,7 @@ class _Offers:
         return self._ledger_index.row_count > 0 and is_readable and not store.is_sealed
 
     @property
-    def lacking(self) -> int:
+    def rows_to_copy(self) -> int:
         """The number of persistent values that may lack a copy, plus one per unexamined slot."""
         if not self._can_offer:
             return 0
@@ -568,11 +591,15 @@ class _Offers:
         # 1. The replica evicts x = 1, while x = 2 is on its way there.
         # 2. It is offered x, which it lacks and has no room for.
         # 3. This node would evict x = 2, which was just written.
-        if len(self._eviction_candidates) < MAX_UNDECIDED:
-            self._eviction_candidates[row_id] = self._now + YOUNG_S
+        if len(self._eviction_candidates) < MAX_EVICTION_CANDIDATES:
+            self._eviction_candidates[row_id] = self._now + RECENT_WRITE_S
 
     def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
-        """Update which other disks should store each slot, and start over if that has changed."""
+        """Update which other disks should store each slot, and start over if that has changed.
+
+        ``table`` lists the nodes that store each slot. Starting over cancels the current pass of
+        offers, and checks again which values the other disks are missing.
+        """
         me = self.view.me
         is_leaving = me is None or not takes_parts(me)
         # A leaving node needs only one copy on a member that stays, which then makes the others.
@@ -582,17 +609,17 @@ class _Offers:
         self._other_disks = self._other_disks_by_slot(table)
         self._find_slots_short_of_disks(table)
 
-        is_same_role = is_leaving == self.is_leaving and needs_all == self._needs_all
+        is_same_role = is_leaving == self.is_leaving and needs_all == self._needs_all_disks
         if is_same_role and previous_disks == self._other_disks:
             return
 
-        if needs_all and not self._needs_all:
+        if needs_all and not self._needs_all_disks:
             # So far only one of the disks had to confirm each row, so treat all of them as new.
             previous_disks = [()] * SLOTS
         self._recheck_changed_slots(previous_disks)
 
         self.is_leaving = is_leaving
-        self._needs_all = needs_all
+        self._needs_all_disks = needs_all
         self.copies = _Copies.CHECKING
         self._eviction_candidates.clear()  # A new holder that has no room has evicted nothing.
         self._pass.cancel()
@@ -614,7 +641,10 @@ class _Offers:
         return [disks_by_holders[holders] for holders in table]
 
     def _recheck_changed_slots(self, previous_disks: Sequence[tuple[_Disk, ...]]) -> None:
-        """Schedule the slots to be checked again whose rows may now be missing on another disk."""
+        """Queue the slots whose values may now be missing on another disk, to be offered again.
+
+        ``previous_disks`` lists, by slot, the other disks that stored it until now.
+        """
         for slot, (previous, current) in enumerate(
             zip(previous_disks, self._other_disks, strict=True)
         ):
@@ -624,27 +654,33 @@ class _Offers:
             # If every disk had to have each row, only a new disk can be missing any. If one copy
             # was enough, that copy may have been on a disk that has gone.
             has_new_disk = not set(previous).issuperset(current)
-            if has_new_disk or not self._needs_all:
+            if has_new_disk or not self._needs_all_disks:
                 self._slots_to_recheck.add(slot)
 
     def _find_slots_short_of_disks(self, table: Sequence[tuple[str, ...]]) -> None:
-        """Work out which of this node's slots have too few other disks, or none at all."""
+        """Work out which of this node's slots have too few other disks, or none at all.
+
+        ``table`` lists the nodes that store each slot.
+        """
         view = self.view
         held_slots = [slot for slot, holders in enumerate(table) if view.node in holders]
 
         needed_disks = others_needed(view.me, view.map)
-        self.short_slots = {
+        self.under_replicated_slots = {
             slot for slot in held_slots if len(self._other_disks[slot]) < needed_disks
         }
 
-        # Without replicas, the members that stand in for a failed disk have got nothing from it.
+        # Without replicas, the members that replace a failed disk have received nothing from it.
         has_only_copies = view.map.copies == 1 and not self.store.is_disk_readable
-        self.sole_slots = {
+        self.slots_without_other_disk = {
             slot for slot in held_slots if has_only_copies or not self._other_disks[slot]
         }
 
     def tick(self, now: float) -> None:
-        """Continue the current pass of offers, or start a new one if rows may be missing a copy."""
+        """Keep offering the persistent values (rows) that may be missing a copy on another node.
+
+        This continues the current pass through those rows, or starts a new pass when one is due.
+        """
         self._now = now
         ledger = self._ledger_index
         if not ledger.row_count:
@@ -660,15 +696,18 @@ class _Offers:
             self._pass.cancel()
         elif not self._pass.is_idle:
             self._pass.tick(now)
-        elif self.lacking:
+        elif self.rows_to_copy:
             # Start early if an absent member is no longer expected, as peers then accept more.
-            expected_back = self.second_copies.expected(now)
+            expected_back = self.second_copies.members_expected_back(now)
             if now >= self._next_pass_at or expected_back != self._members_expected_back:
                 self._members_expected_back = expected_back
                 self._pass.start(self._offer_all(), now)
 
     def _offer_all(self) -> Steps[None]:
-        """Run one pass: offer each row that may be missing a copy, the most valuable ones first."""
+        """Offer the other nodes each persistent value (row) of which they may be missing a copy.
+
+        The most valuable rows go first. This generator is one pass, and is spread over many ticks.
+        """
         started_at = self._now
         resolved_before = self._resolved_count
 
@@ -699,26 +738,26 @@ class _Offers:
         )
 
     def _find_rows_to_offer(self) -> Steps[Iterator[int]]:
-        """Return the ids of the rows that may be missing a copy, the most valuable ones first.
+        """Return the ids of the persistent values (rows) that may be missing a copy, best first.
 
-        The scan pauses until the next tick after about TURN_ROWS rows, to let requests through.
+        The scan pauses until the next tick after about ROWS_PER_TICK rows, to let requests through.
         """
         worths = self._ledger_index.worths
-        # A band is a worth on a logarithmic scale. Arrays keep the many ids compact.
+        # A row's band ranks how much it is worth keeping. Arrays keep the many ids compact.
         ids_by_band = defaultdict[int, "array[int]"](lambda: array("Q"))
         rows_since_pause = 0
 
         for slot in range(SLOTS):
             if slot in self._slots_to_recheck:
                 self._slots_to_recheck.remove(slot)
-                worths.doubt_copies(slot)
+                worths.mark_slot_lacking(slot)
 
             rows_to_offer, examined_count = worths.lacking_in(slot)
             for row_id, band in rows_to_offer:
                 ids_by_band[band].append(row_id)
 
             rows_since_pause += examined_count
-            if rows_since_pause >= TURN_ROWS:
+            if rows_since_pause >= ROWS_PER_TICK:
                 rows_since_pause = 0
                 yield [self._pass.next_tick]
 
@@ -729,7 +768,9 @@ class _Offers:
     def _schedule_next_pass(
         self, *, duration_s: float, resolved_count: int, failures: Counter[int]
     ) -> None:
-        """Schedule the next pass of offers: the more time this one has wasted, the later.
+        """Schedule the next round of offering values to peers: the more were refused, the later.
+
+        Otherwise a peer with a full disk would be offered the same values (rows) over and over.
 
         Args:
             duration_s: How long this pass took.
@@ -753,10 +794,10 @@ class _Offers:
         The value has all its copies, needs none, or cannot get any.
         """
         self._ledger_index.worths.note_copies(row_id, is_lacking=False)
-        self.background.progress.advance("rows", self.lacking)
+        self.background.progress.advance("rows", self.rows_to_copy)
 
     def _split_into_batches(self, row_ids: Iterable[int]) -> Iterator[list[int]]:
-        """Group rows into batches whose number and total size are small enough for one offer."""
+        """Group persistent values (rows) into batches that are small enough for one offer."""
         batch: list[int] = []
         size_bytes = 0
         for row_id in row_ids:
@@ -765,8 +806,8 @@ class _Offers:
 
             # The size of a step depends on the load, which may change between two batches.
             rows_per_step = self._throttle.step(self._now).entries
-            max_rows = min(OFFERED_STEPS * rows_per_step, MAX_OFFERED_ROWS)
-            if len(batch) >= max_rows or size_bytes >= OFFERED_BYTES:
+            max_rows = min(STEPS_PER_OFFER * rows_per_step, MAX_OFFERED_ROWS)
+            if len(batch) >= max_rows or size_bytes >= MAX_OFFER_BYTES:
                 yield batch
                 batch = []
                 size_bytes = 0
@@ -796,7 +837,11 @@ class _Offers:
         return ids_by_key
 
     def _locate_rows(self, row_ids: list[int]) -> dict[int, NeedsFetch]:
-        """Return, by id, the location on disk of each of these rows that should be offered now."""
+        """Return, by id, where on disk each of these persistent values (rows) is.
+
+        Rows are left out if they no longer exist, or if their offer is scheduled for later. A row
+        that no other disk could take is not offered again.
+        """
         locations: dict[int, NeedsFetch] = {}
         for row_id in row_ids:
             slot = _slot_of_row(row_id)
@@ -804,7 +849,7 @@ class _Offers:
                 self._stop_offering(row_id)  # No other disk could take a copy.
                 continue
 
-            still_exists = self._ledger_index.worths.get(row_id)
+            still_exists = bool(self._ledger_index.worths.get(row_id))
             offer_at = self._eviction_candidates.get(row_id, -inf)
             if still_exists and offer_at <= self._now:
                 locations[row_id] = NeedsFetch(slot, address_of(row_id))
@@ -816,7 +861,7 @@ class _Offers:
         fetched = Fetched()
         finish_times: list[float] = []  # gets its only item when the read has finished
         reading = Reading(
-            locations, fetched, finish_times.append, self._now + TIMEOUT_S, heads=True
+            locations, fetched, finish_times.append, self._now + TIMEOUT_S, metadata_only=True
         )
         self.block_reads.start(reading, self._now)
 
@@ -877,16 +922,16 @@ class _Offers:
 
         return failures
 
-    def _evict_refused(self, candidates: dict[bytes, int], failures: dict[bytes, int]) -> None:
+    def _evict_refused(self, row_ids: dict[bytes, int], failures: dict[bytes, int]) -> None:
         """Evict the local copies of recently written values that a full peer has refused.
 
         Args:
-            candidates: By key, the ids of the rows that `evict_if_refused` has scheduled.
+            row_ids: By key, the ids of the rows that `evict_if_refused` has scheduled.
             failures: The peers' reply for each key that is still missing a copy. The keys that are
                 given up here are removed from it.
         """
         ledger = self._ledger_index
-        for key, row_id in candidates.items():
+        for key, row_id in row_ids.items():
             if failures.get(key) == RowState.FULL and ledger.is_open:
                 del failures[key]
                 self._resolved_count += 1
@@ -919,7 +964,7 @@ class _Offers:
             By key, the peers' reply (a `RowState`) for each value that is still missing a copy.
         """
         failures: dict[bytes, int] = {}
-        give_up_at = self._now + PATIENCE_S
+        give_up_at = self._now + OFFER_TIMEOUT_S
 
         while rows and self._now < give_up_at:
             replies = yield from self._offer_once(rows, is_last)
@@ -930,12 +975,12 @@ class _Offers:
             }
             has_made_progress = len(rows_in_transit) < len(rows)
             if has_made_progress:
-                give_up_at = self._now + PATIENCE_S
+                give_up_at = self._now + OFFER_TIMEOUT_S
             rows = rows_in_transit
 
             # Give the peers time to fetch. This also keeps the next batch from starting too early.
             ask_again_at = self._now + self._poll_interval_s(rows)
-            while rows and self._now < max(ask_again_at, self._throttle.due):
+            while rows and self._now < max(ask_again_at, self._throttle.next_batch_at):
                 yield [self._pass.next_tick]
 
         return failures
@@ -956,7 +1001,7 @@ class _Offers:
             other_states = replies[key] - {RowState.HELD}
             is_held_by_all = is_held_by_any and not other_states
 
-            has_enough_copies = is_held_by_all if self._needs_all else is_held_by_any
+            has_enough_copies = is_held_by_all if self._needs_all_disks else is_held_by_any
             if has_enough_copies:
                 self._stop_offering(row_id)
                 self._resolved_count += 1
@@ -972,12 +1017,14 @@ class _Offers:
         worths = self._ledger_index.worths
         size_bytes = sum(bytes_in(worths.get(row_id)) for row_id in rows.values())
         transfer_s = self._throttle.rest_s(work_of(size_bytes, len(rows)), self._now)
-        return max(min(transfer_s, PATIENCE_S) / 2, POLL_S)
+        return max(min(transfer_s, OFFER_TIMEOUT_S) / 2, POLL_S)
 
     def _offer_once(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
         """Offer persistent values to the peers once, and return their replies (`RowState`) by key.
 
-        ``rows`` has the values' row ids. ``is_last`` marks the last copies of a leaving node.
+        ``rows`` has the values' ids by key. ``is_last`` says that this node is leaving and may have
+        the only copies. An offer names each key and its worth (size, cost and hits), but not its
+        value.
         """
         worths = self._ledger_index.worths
         keys_by_node = self._group_by_recipient(rows, is_last)

@@ -56,7 +56,7 @@ from .replica_state import ReplicaState
 from .sender import ReplicationSender
 from .uncommitted_suffix import UncommittedSuffix
 
-ASKED_KEYS = 1000  # in one message
+MAX_KEYS_PER_REQUEST = 1000  # in one message
 
 _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
 
@@ -138,7 +138,7 @@ class ReplicaReads:
 
         def on_reply(node: str, batch: list[bytes], reply: Reply | None, now: float) -> None:
             nonlocal pending_replies
-            outcomes = self._outcomes_of(node, reply, len(batch), sent_at=sent_at, now=now)
+            outcomes = self._process_reply(node, reply, len(batch), sent_at=sent_at, now=now)
             self._record_outcomes(query.from_replicas, batch, outcomes, now)
 
             pending_replies -= 1
@@ -164,8 +164,8 @@ class ReplicaReads:
 
         batches = []
         for node, node_keys in keys_by_node.items():
-            for start in range(0, len(node_keys), ASKED_KEYS):
-                batches.append((node, node_keys[start : start + ASKED_KEYS]))
+            for start in range(0, len(node_keys), MAX_KEYS_PER_REQUEST):
+                batches.append((node, node_keys[start : start + MAX_KEYS_PER_REQUEST]))
         return batches
 
     def _request_values(
@@ -179,9 +179,9 @@ class ReplicaReads:
         """Ask one replica for these keys. ``on_reply`` gets None if sending fails or times out."""
         request = ReplicaGet(
             keys=tuple(keys),
-            heads=query.heads,
-            is_backfill=query.shows_out,
-            must_be_sure=query.shows_out and query.doubts_absence,
+            heads=query.metadata_only,
+            is_backfill=query.reports_out_of_service,
+            must_be_sure=query.reports_out_of_service and query.asks_replicas_if_absent,
             step_bytes=query.max_bytes if query.is_background else 0,
         )
         time_left_s = query.until - now
@@ -193,10 +193,10 @@ class ReplicaReads:
         if not is_sent:
             on_reply(None, now)
 
-    def _outcomes_of(
+    def _process_reply(
         self, node: str, reply: Reply | None, key_count: int, *, sent_at: float, now: float
     ) -> list[Outcome]:
-        """Return an outcome for each key that was requested from a replica, given its reply.
+        """Turn a replica's reply into an outcome for each key, and watch a replica that gave none.
 
         Without a usable reply, every outcome is LATER (try again), or FAILED if the replica has
         also stopped answering pings.
@@ -206,9 +206,12 @@ class ReplicaReads:
             return outcomes
 
         if reply is None:
+            # The first missing reply starts the timer. A later one may find that it has run out.
             contact = self.sender.contact
-            contact.expect((node,), now)  # Start timing the replica's silence.
-            if node in contact.silent(now, self.silent_s * self.timeout_multiplier):
+            contact.start_silence_timers((node,), now)
+
+            timeout_s = self.silent_s * self.timeout_multiplier
+            if node in contact.silent_members(now, timeout_s):
                 return [FAILED] * key_count
 
         return [LATER] * key_count
@@ -216,7 +219,11 @@ class ReplicaReads:
     def _record_outcomes(
         self, results: ReplicaEntries, keys: list[bytes], outcomes: list[Outcome], now: float
     ) -> None:
-        """Merge one replica's outcomes into ``results``, where the first value found wins."""
+        """Merge one replica's outcomes into ``results``, where the first value found wins.
+
+        A value marked DIVERGENT is a previous owner's write that this node never received. It is
+        stored here instead, and its key is looked up again.
+        """
         for key, outcome in zip(keys, outcomes, strict=True):
             # A key that has changed since the request is no longer in `results`.
             if outcome is None or key not in results:
@@ -245,7 +252,7 @@ class ReplicaReads:
         # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
         # 2. We cannot read our own copy of the counter, and adopt that replica's.
         # 3. The retry of the INCR finds its idempotency key unknown here, and would count again.
-        self.replica_state.adopted(slot, now)
+        self.replica_state.note_adopted_write(slot, now)
 
     def keys(
         self,
@@ -254,7 +261,7 @@ class ReplicaReads:
         first: int,
         then: Listed,
         now: float,
-        most: int = 0,
+        max_entries: int = 0,
     ) -> None:
         """List one page of the replicas' keys, for a scan or a backfill.
 
@@ -264,9 +271,9 @@ class ReplicaReads:
             first: The position at which the page begins.
             then: Called with the keys and the next position, or None if the page must be retried.
             now: Monotonic seconds.
-            most: The page size for each replica; 0 for the default.
+            max_entries: The page size for each replica; 0 for the default.
         """
-        if not self.sender.unpeered().isdisjoint(slots):
+        if not self.sender.slots_awaiting_logs().isdisjoint(slots):
             then(None, now)  # A replica may be about to restore more keys from its disk.
             return
 
@@ -290,11 +297,12 @@ class ReplicaReads:
         for node, node_slots in slots_by_node.items():
             first_slot, first_hash = split_position(first)
             request = ReplicaKeys(
-                prefix, tuple(node_slots), slot=first_slot, key_hash=first_hash, most=most
+                prefix, tuple(node_slots), slot=first_slot, key_hash=first_hash, most=max_entries
             )
-            if not self.peers.send(
+            is_sent = self.peers.send(
                 node, Kind.REPLICA_KEYS, request, b"", on_reply, now, min_timeout_s=TIMEOUT_S
-            ):
+            )
+            if not is_sent:
                 on_reply(None, now)
 
     def _begin_listing(
@@ -353,7 +361,7 @@ class ReplicaReads:
         """Record which slots are complete on some replica, and which are incomplete on all."""
         replica_counts = listing.replica_count_by_slot
         incomplete_counts = Counter(slot for page in listing.pages for slot in page.lacking)
-        self.replica_state.lacked_by_all(
+        self.replica_state.note_lost_on_all_replicas(
             slot for slot, count in incomplete_counts.items() if count == replica_counts[slot]
         )
 
@@ -431,8 +439,8 @@ class ReplicaAnswers:
     """The replica's side: answers an owner's requests for entries and for lists of keys.
 
     ``may_answer``: whether this node replicates the slots, in its own map and in the owner's
-    (`ReplicationReceiver.may_answer`). ``gives_up``: whether backfills have stopped waiting for
-    this node's failed tiers (`Backfill.gives_up`).
+    (`ReplicationReceiver.may_answer`). ``skips_failed_tiers``: whether backfills have stopped
+    waiting for this node's failed tiers (`Backfill.skips_failed_tiers`).
     """
 
     lookup: Lookup
@@ -442,7 +450,7 @@ class ReplicaAnswers:
     outbox: Outbox
     background: BackgroundBudget
     may_answer: Callable[[Sequence[int], int], bool]
-    gives_up: Callable[[float], bool]
+    skips_failed_tiers: Callable[[float], bool]
 
     def __post_init__(self) -> None:
         self._throttle = self.background.throttle()
@@ -478,9 +486,10 @@ class ReplicaAnswers:
             act=on_lookup_done,
             origin=origin,
             until=now + TIMEOUT_S / 2,
-            heads=request.heads and not any(is_divergent),
+            metadata_only=request.heads and not any(is_divergent),
             max_bytes=max_bytes,
-            shows_out=request.must_be_sure or (request.is_backfill and not self.gives_up(now)),
+            reports_out_of_service=request.must_be_sure
+            or (request.is_backfill and not self.skips_failed_tiers(now)),
         )
         return self.lookup.run(query, now)
 
@@ -535,8 +544,8 @@ class ReplicaAnswers:
             prefix=request.prefix,
             slots=slots,
             first=join_position(request.slot, request.key_hash),
-            most=min(request.most, PAGE) if request.most else PAGE,
-            gives_up=not is_backfill or self.gives_up(now),
+            max_entries=min(request.most, PAGE) if request.most else PAGE,
+            may_skip_failed_tiers=not is_backfill or self.skips_failed_tiers(now),
         )
         self.walk.keys(listing, on_listed, now)
         return None
@@ -550,7 +559,7 @@ class ReplicaAnswers:
         next_slot, next_hash = split_page_end(end)
         return ReplicaPage(
             keys=tuple(keys),
-            lacking=tuple(slot for slot in slots if self.completeness.lacks_for_good(slot)),
+            lacking=tuple(slot for slot in slots if self.completeness.has_permanent_loss(slot)),
             slot=next_slot,
             key_hash=next_hash,
             whole=tuple(slot for slot in slots if slot not in self.completeness.incomplete),

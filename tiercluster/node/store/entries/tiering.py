@@ -1,5 +1,9 @@
 """Decides which tier stores an entry, and moves entries down when a tier is full, or up when read.
 
+The tiers are hot (plain memory), warm (compressed memory) and cold (disk). The disk evicts its
+oldest blocks, so a *clock hand* runs ahead of the eviction and rewrites the entries that should
+stay.
+
     new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
              ^---------- read again and again -------'
 
@@ -45,7 +49,7 @@ from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.changes import Batch, Replication
 from tiercluster.node.store.ledger.ledger_table import MAX_LAG_BYTES
 from tiercluster.node.store.tiers.entry import Entry
-from tiercluster.node.store.tiers.eviction import FOR_WORK, PINNED_SHARE
+from tiercluster.node.store.tiers.eviction import PINNED_LIMIT_DIVISOR, WORK_PIN_QUEUE
 from tiercluster.values.serialization import PERSISTENT
 
 from .block_writer import BlockWriter
@@ -54,16 +58,19 @@ from .cold_queue import BATCH_BYTES, ColdQueue, Excerpts
 from .entry_store import EntryStore, Found
 from .retention import Retention, pinned_for
 
-LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
-FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
-FULL_LEAVING_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
+# Above capacity - capacity / WARM_BUFFER_DIVISOR warm begins to move blocks to disk.
+WARM_BUFFER_DIVISOR = 8
+WARM_FULL_DIVISOR = 16  # above capacity - capacity / WARM_FULL_DIVISOR writers wait for the disk
+MAX_DISK_BOUND_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
 MAX_DEMOTED = 250  # between two ticks; then writers wait for the next
 DEMOTION_US = 50  # the estimated work of one demotion
 DEMOTED_BYTES = 8192  # this many bytes of a value count as one more demotion
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 INDEX_SHARE = 0.75  # the most that each memory tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused positions
-CLAIMED_SHARE = 4 * PINNED_SHARE  # a claimed value above 1 / CLAIMED_SHARE of hot is not pinned
+MAX_CLAIMED_DIVISOR = (
+    4 * PINNED_LIMIT_DIVISOR
+)  # a claimed value above 1 / MAX_CLAIMED_DIVISOR of hot is not pinned
 
 # How far the warm tier may overflow while the disk is out of service. This covers the blocks that
 # may have been on their way to the disk.
@@ -75,7 +82,7 @@ STEP_ENTRIES = 256
 STEP_BLOCKS = 4096
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
 # whose entries were all read would be rewritten completely to make room for one more.
-MAX_KEPT_SHARE = 0.8
+CREDIT_PER_WRITTEN_ENTRY = 0.8
 COMPACTED_BYTES = 64 * 2**20  # that the clock hand may pass in one step of a compaction
 MAX_CREDIT = 100_000  # entries
 
@@ -130,7 +137,7 @@ class Tiering(Job):
         return (
             ("demoted", self.demoted),
             ("promoted", self.promoted),
-            *self.store.left.items(),
+            *self.store.removed_counts.items(),
             ("index_bytes", self._index_bytes),
             ("index_excess_bytes", self._index_excess_bytes),
         )
@@ -202,7 +209,7 @@ class Tiering(Job):
         After False, the caller must store each entry with `place`.
         """
         store = self.store
-        if store.parts.unfinished:
+        if store.parts.unfinished_uploads:
             store.parts.note_entries(batch.keys, batch.flags, batch.values)
 
         is_hot_healthy = HOT in self._tier_health.writable and not store.hot.faults.is_on
@@ -223,7 +230,9 @@ class Tiering(Job):
             self.store.accounts.charge((record.key,), (record.value,))
         return tier_index
 
-    def place_own(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
+    def place_client_write(
+        self, record: Record, slot: int, expires: float, now: float
+    ) -> TierIndex:
         """Store a client's write, like `place`.
 
         Returns:
@@ -264,7 +273,7 @@ class Tiering(Job):
         budget = self.store.budget
         value_bytes = len(record.value)
         return value_bytes <= budget.largest or log.has_room(
-            self._packed.leaving.size_bytes + value_bytes
+            self._packed.disk_bound.size_bytes + value_bytes
         )
 
     # --- down -------------------------------------------------------------------------------------
@@ -275,7 +284,7 @@ class Tiering(Job):
         The result says whether memory is still full (`is_full`), so that writers should wait.
         """
         store = self.store
-        leaving = self._packed.leaving
+        leaving = self._packed.disk_bound
         hot = store.hot
         admission = self.retention.admission
         policy = hot.policy
@@ -302,7 +311,7 @@ class Tiering(Job):
                 self.demote(victim, slot, now)
 
         # Second, move blocks from memory to the disk, and drop those that cannot wait any longer.
-        warm_excess_bytes = self._warm_excess_bytes(LEAVING_SHARE)
+        warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
         if warm_excess_bytes <= 0 and not leaving.size_bytes:
             self.was_full = self.is_overfull
             return self.was_full
@@ -352,14 +361,18 @@ class Tiering(Job):
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry from the hot tier to a lower tier. Return False if the entry is lost."""
         store = self.store
-        if not store.is_visible(entry.key, slot, now) and store.clean(entry.key, slot, now):
-            return True  # it was expired or invalid, so nothing is lost
+        if not store.is_visible(entry.key, slot, now):
+            was_invalid = store.remove_if_invalid(entry.key, slot, now)
+            if was_invalid:
+                return True  # nothing of value is lost
 
         store.directory.remove(entry.key, slot)
         value = store.hot.read(entry)
         if isinstance(value, Failure):
             self._tier_health.failed(HOT, value, now)
-        if isinstance(value, Failure) or self._tier_health.live[HOT] == NOT_LIVE:
+            store.lose((slot,), "unreadable")
+            return False
+        if self._tier_health.live[HOT] == NOT_LIVE:  # the hot tier is out of service
             store.lose((slot,), "unreadable")
             return False
 
@@ -375,15 +388,15 @@ class Tiering(Job):
         disk is short of space demotes instead, so that healthy replicas do not lose the entry.
         """
         store = self.store
-        is_disk_short = self.sender.is_on and store.budget.is_short
+        is_disk_short = self.sender.has_replicas and store.budget.is_short
         may_evict = store.owned[slot] and not (is_disk_short or entry.flags & PERSISTENT)
         if not (may_evict and store.is_visible(entry.key, slot, now)):
             self.demote(entry, slot, now)
             return
 
         self.store.directory.remove(entry.key, slot)
-        self.store.left["not_admitted"] += 1
-        if self.sender.is_on:
+        self.store.removed_counts["not_admitted"] += 1
+        if self.sender.has_replicas:
             self.sender.drop(slot, entry.key)
 
     def move(
@@ -418,7 +431,7 @@ class Tiering(Job):
         for tier_index in tier_indexes:
             # A persistent entry that does not go to the hot tier is offered to the ledger, once.
             if should_try_ledger and tier_index != HOT:
-                if self.store.ledger_index.keep(record, slot, expires, is_in_hot=False):
+                if self.store.ledger_index.persist(record, slot, expires, is_in_hot=False):
                     return COLD
                 should_try_ledger = False
 
@@ -432,10 +445,11 @@ class Tiering(Job):
     ) -> bool:
         """Store an entry in the given tier, and return whether the tier took it."""
         if tier_index == COLD:
-            is_queue_full = self._packed.leaving.size_bytes >= self._queue_bytes
+            is_queue_full = self._packed.disk_bound.size_bytes >= self._queue_bytes
             if is_queue_full or not self._fits_disk(record):
                 return False
-            return self._packed.add(record, slot, expires, is_for_disk=True) is None
+            failure = self._packed.add(record, slot, expires, is_for_disk=True)
+            return failure is None
 
         # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
         failure = self._try_memory_tier(tier_index, record, slot, expires)
@@ -472,9 +486,9 @@ class Tiering(Job):
     @property
     def is_full(self) -> bool:
         """Whether memory is full of entries that the next tier has not taken yet."""
-        leaving_bytes = self._packed.leaving.size_bytes
+        leaving_bytes = self._packed.disk_bound.size_bytes
         is_waiting_for_disk = (
-            leaving_bytes > FULL_LEAVING_BYTES or self._warm_excess_bytes(FULL_SHARE) > 0
+            leaving_bytes > MAX_DISK_BOUND_BYTES or self._warm_excess_bytes(WARM_FULL_DIVISOR) > 0
         )
         return (is_waiting_for_disk and COLD in self._tier_health.writable) or self.is_overfull
 
@@ -502,15 +516,14 @@ class Tiering(Job):
             flags |= Pressure.BUSY
 
         if COLD in self._tier_health.writable:
-            warm_excess_bytes = self._warm_excess_bytes(LEAVING_SHARE)
-            queued_bytes = self._packed.leaving.size_bytes
+            warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
+            queued_bytes = self._packed.disk_bound.size_bytes
             if warm_excess_bytes > 0 or queued_bytes:
                 # The node is busy once either buffer before the disk is a quarter full.
-                warm_buffer_bytes = self._packed.warm.capacity // LEAVING_SHARE
-                if (
-                    4 * warm_excess_bytes > warm_buffer_bytes
-                    or 4 * queued_bytes > FULL_LEAVING_BYTES
-                ):
+                warm_buffer_bytes = self._packed.warm.capacity // WARM_BUFFER_DIVISOR
+                is_warm_buffer_filling = 4 * warm_excess_bytes > warm_buffer_bytes
+                is_disk_queue_filling = 4 * queued_bytes > MAX_DISK_BOUND_BYTES
+                if is_warm_buffer_filling or is_disk_queue_filling:
                     flags |= Pressure.BUSY
                 backlog_bytes += max(0, self._warm_excess_bytes()) + queued_bytes
         elif not self._takes_backfills_without_disk:
@@ -563,14 +576,14 @@ class Tiering(Job):
     def pin_claimed(self, key: bytes, slot: int, found: Found, now: float) -> None:
         """Protect an entry from eviction in the hot tier while a client recomputes its value."""
         store = self.store
-        if len(found.value) * CLAIMED_SHARE > store.hot.capacity:
+        if len(found.value) * MAX_CLAIMED_DIVISOR > store.hot.capacity:
             return  # too large to pin
 
         if found.tier_index != HOT:
             self._move_up(key, slot, found, now)
         position = store.directory.positions[slot].get(key)
         if position:
-            store.hot.policy.pin(position, FOR_WORK)
+            store.hot.policy.pin(position, WORK_PIN_QUEUE)
 
     def _move_up(self, key: bytes, slot: int, found: Found, now: float) -> None:
         """Move an entry to the hot tier, unless it does not fit or a valid one is already there."""
@@ -580,8 +593,10 @@ class Tiering(Job):
         has_room_for_displaced = COLD in writable or self._has_memory_room(hot.largest)
         if HOT not in writable or len(found.value) > hot.largest or not has_room_for_displaced:
             return
-        if key in store.directory.positions[slot] and not store.clean(key, slot, now):
-            return
+        if key in store.directory.positions[slot]:
+            was_invalid = store.remove_if_invalid(key, slot, now)
+            if not was_invalid:
+                return
 
         batch = Batch.of(found.record(key), slot, found.expires)
         failure = store.put_hot(batch, is_promotion=True)
@@ -622,9 +637,8 @@ class SecondChance(Job):
         self.is_reading = False
         self.is_stopped = False
         self._credit = 0.0  # how many more entries a crowded disk may rewrite
-        self._written_when_credited = (
-            0  # the writer's count of entries when the credit was last raised
-        )
+        # The writer's count of entries when the credit was last raised.
+        self._written_when_credited = 0
         self._compacts_until = 0
         self.kept = 0
         self.compacted = 0
@@ -671,13 +685,14 @@ class SecondChance(Job):
         # Every entry that is written earns credit for rewrites, which a crowded disk must ration.
         newly_written = self._writer.written - self._written_when_credited
         self._written_when_credited = self._writer.written
-        self._credit = min(self._credit + MAX_KEPT_SHARE * newly_written, MAX_CREDIT)
+        self._credit = min(self._credit + CREDIT_PER_WRITTEN_ENTRY * newly_written, MAX_CREDIT)
+        # A crowded disk (one with mostly live entries) rescues entries only if it can afford to.
         if self._log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
 
         locations, end_serial, size_bytes = self._choose_entries()
         if not locations:
-            self._log.pass_to(end_serial)
+            self._log.advance_clock_hand(end_serial)
             return
 
         serials, ordinals = zip(*locations, strict=True)
@@ -687,9 +702,15 @@ class SecondChance(Job):
         )
 
     def _adjust_disk_space(self, now: float) -> None:
-        """Update the disk's temporary extra capacity, and shrink the log if its space is needed."""
+        """Keep the disk log within the space that it may use now.
+
+        The disk may borrow extra capacity for a while, which it repays once the log is idle. The
+        log shrinks if the file system is too full, or if large or persistent values need the space.
+        """
         budget = self._budget
-        is_idle = not (self._writer.is_busy or self.is_reading or self._store.packed.unreleased)
+        is_idle = not (
+            self._writer.is_busy or self.is_reading or self._store.packed.leaves_to_release
+        )
 
         budget.borrow()
         if budget.is_in_debt and is_idle and self._log.due_bytes <= 0:
@@ -698,9 +719,9 @@ class SecondChance(Job):
         if self._store.is_sealed:
             return
         if budget.excess_bytes > 0:
-            self._writer.give_way(now)
+            self._writer.shrink_log_to_fit(now)
         if is_idle and budget.is_shared:
-            self._writer.make_way_for_files(now)
+            self._writer.shrink_log_for_other_data(now)
 
     def _choose_entries(self) -> tuple[_Locations, int, int]:
         """Choose the entries to save from eviction in the next blocks of the disk log.
@@ -724,6 +745,7 @@ class SecondChance(Job):
             and size_bytes < BATCH_BYTES
         ):
             position = serial - log.first
+            # The masks have one bit for each entry of the block.
             entry_bits = log.live[position]
             if is_crowded:  # then only the entries that have been read are saved
                 entry_bits &= log.read[position]
@@ -734,9 +756,9 @@ class SecondChance(Job):
                     if (entry_bits >> ordinal) & 1
                 ]
                 locations += [(serial, ordinal) for ordinal in ordinals]
-                size_bytes += log.raw_kib[position] * 1024
+                size_bytes += log.unpacked_kib[position] * 1024
             serial += 1
-            unscanned_bytes -= log.stored[position]
+            unscanned_bytes -= log.disk_bytes[position]
         return locations, serial, size_bytes
 
     def _repack_read_entries(
@@ -766,7 +788,7 @@ class SecondChance(Job):
                 self._repack(record, serial, ordinal, is_crowded, now)
             log.release(serial - log.first, entry_bit)
 
-        log.pass_to(end_serial)
+        log.advance_clock_hand(end_serial)
         self._tiering.make_room(now)
 
     def _repack(
@@ -780,9 +802,10 @@ class SecondChance(Job):
         """
         store = self._store
         slot = slot_of(record.key)
-        address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)
+        address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)  # 0: no entry
         _, current_serial, _ = store.packed.locate(address)
-        if current_serial != serial or address % MAX_ENTRIES != ordinal:
+        is_current_entry = current_serial == serial and address % MAX_ENTRIES == ordinal
+        if not is_current_entry:
             return
 
         store.packed.forget(record.key, slot)

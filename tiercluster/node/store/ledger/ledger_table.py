@@ -1,4 +1,8 @@
-"""The in-memory index of the ledger, the SQLite database of a node's persistent entries (rows).
+"""The in-memory index of the ledger, a database with one row for each persistent entry.
+
+Each entry is one *row*, whose id combines its slot (its share of the keys) with a row number.
+Changes are queued here until a numbered *commit* writes them to the disk. A row that may be
+outdated is hidden by giving it the expiry UNCHECKED.
 
     new --> pending, in memory --a commit--> on disk --changed, expired or evicted--> gone
 
@@ -48,9 +52,10 @@ MAX_LAG_BYTES = MAX_PENDING_BYTES // 4  # above this, writers of new keys and ba
 MAX_DISPLACED = 2**20  # keys; further entries are not persistent until they leave hot
 MAX_DEFERRED = 2**18  # keys; then the slots that are not read back yet are given up
 MAX_TOO_LARGE = 8192  # keys between two ticks; the other holders do not hear of further ones
-MAX_READ = 8192  # rows whose reads wait for the next commit; further ones keep their priorities
-PUT_BYTES = 400  # of memory for a pending entry, beside its key and value
-STAMPED_BYTES = 120  # of the disk for a row, beside its key and value
+# Rows whose reads wait for the next commit; further ones keep their priorities.
+MAX_READ_ROWS = 8192
+PENDING_OVERHEAD_BYTES = 400  # of memory for a pending entry, beside its key and value
+ROW_OVERHEAD_BYTES = 120  # of the disk for a row, beside its key and value
 ROW_LOG_BYTES = 6 * 4096  # of SQLite's log for a new row: its pages, and those of a row that goes
 MIN_ROWS = 16  # see `max_rows`
 KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
@@ -59,6 +64,16 @@ KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
 _SIZE_BITS = 3
 _SMALLEST_BITS = 9
 _SIZE_MASK = (1 << _SIZE_BITS) - 1
+
+
+def _row_id(slot: int, location: int) -> int:
+    """Return the id of a row, given its slot and its location field in the index."""
+    return slot << ROW_BITS | _row_number(location)
+
+
+def _row_number(id_or_location: int) -> int:
+    """Return a row's number, which is in the low bits of both its id and its location field."""
+    return id_or_location & ROW_MASK
 
 
 def address_of(id: int) -> int:
@@ -96,7 +111,7 @@ class Rows:
 
     index: PackedIndex
     unloaded: set[int] = field(default_factory=set)
-    left_bytes: int = 0  # the disk space that a discarded ledger's files may still take
+    leftover_bytes: int = 0  # the disk space that a discarded ledger's files may still take
 
     def may_have(self, key: bytes, slot: int) -> bool:
         return slot in self.unloaded or self.index.find(key, slot) is not None
@@ -126,14 +141,14 @@ class LedgerTable:
         cleared: The selectors of the deletes under which the disk may still have values.
         expiries: By id, the new expiry of a row, or None to delete it.
         gaps: The slots whose rows are to be marked on disk as possibly outdated.
-        yielding: The ids of the rows held for absent nodes that are to be evicted first.
-        durable: The number of the last commit that the disk is known to have.
-        awaited: The last commit for which another node is delaying its answers.
+        rows_to_evict_first: The ids of the rows held for absent nodes that are to be evicted first.
+        durable_commit: The number of the last commit that the disk is known to have.
+        awaited_commit: The last commit for which another node is delaying its answers.
         suspended: By slot, the rows that are hidden, but may be restored.
         restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
-        hidden_in: The last commit that invalidates rows which were discarded without knowing their
-            keys.
-        resumed_in: The first commit that records the most recent end of a slot's suspension.
+        last_hiding_commit: The last commit that invalidates rows which were discarded without
+            knowing their keys.
+        last_unsuspend_commit: The first commit that records the latest end of a suspension.
         pending: By id, the rows that the disk may lack.
         read: By id, the new usage statistics and eviction priority of the rows that were read.
         deferred: The changes to slots whose index is not loaded yet: by slot and key, a new expiry,
@@ -141,8 +156,8 @@ class LedgerTable:
         wanted: The unloaded slots for which requests wait.
         too_large: The keys, with their slots, that were too large to persist, until the other
             holders are told.
-        former: The rows that a discarded ledger may still have on disk, until the cluster has
-            recorded that it must not be trusted.
+        discarded_rows: The rows that a discarded ledger may still have on disk, until the cluster
+            has recorded that it must not be trusted.
         missing: The valuable rows and parts that may have been lost.
         lifetime: Counts how often the ledger was discarded.
         unloaded: The slots whose index has not been read back from the disk yet.
@@ -167,16 +182,16 @@ class LedgerTable:
 
         # Commit numbers start at 1, so 0 comes before every commit.
         self.commit = 1
-        self.durable = 0
-        self.awaited = 0
-        self.hidden_in = 0
-        self.resumed_in = 0
+        self.durable_commit = 0
+        self.awaited_commit = 0
+        self.last_hiding_commit = 0
+        self.last_unsuspend_commit = 0
 
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
         self.displaced: dict[bytes, int] = {}
         self.too_large: dict[bytes, int] = {}
-        self.former: Rows | None = None
+        self.discarded_rows: Rows | None = None
         self.missing = Missing(budget, hashes)
         self.counts = Counter[str]()
         self._reset()
@@ -194,7 +209,7 @@ class LedgerTable:
         self.pending: dict[int, Put] = {}
         self.expiries: dict[int, tuple[int, float | None]] = {}
         self.gaps: dict[int, int] = {}
-        self.yielding: dict[int, int] = {}
+        self.rows_to_evict_first: dict[int, int] = {}
         self.read: dict[int, tuple[int, float]] = {}
 
         # The progress of loading the index after a restart.
@@ -223,47 +238,47 @@ class LedgerTable:
     def set_open(self, *, is_open: bool) -> None:
         self.is_open = is_open
 
-    def adopt(self, found: FoundLedger, count: int, shift_s: float) -> None:
+    def adopt(self, found_ledger: FoundLedger, row_count: int, shift_s: float) -> None:
         """Take over the ledger of an earlier process. Its index is loaded later, slot by slot.
 
         Args:
-            found: What the cold store has found on the disk.
-            count: The approximate number of rows.
+            found_ledger: What the cold store has found_ledger on the disk.
+            row_count: The approximate number of rows.
             shift_s: Added to the ledger's times, it gives this process's monotonic times.
         """
         self.is_used = True
-        self._adopted_row_count = count
+        self._adopted_row_count = row_count
         self.index.adopt({}, shift_s)
         self.unloaded.update(range(SLOTS))
 
         # Continue the earlier process's numbering, in which our own commit numbers mean nothing.
-        self.last_row = found.last_row
-        self.last_sent = found.last_row
-        self.commit = found.commit + 1
-        self.durable = found.commit
-        self.hidden_in = 0
-        self.awaited = 0
-        self.resumed_in = 0
+        self.last_row = found_ledger.last_row
+        self.last_sent = found_ledger.last_row
+        self.commit = found_ledger.commit + 1
+        self.durable_commit = found_ledger.commit
+        self.last_hiding_commit = 0
+        self.awaited_commit = 0
+        self.last_unsuspend_commit = 0
 
-        self._budget.note_ledger(found.size_bytes)
+        self._budget.note_ledger(found_ledger.size_bytes)
         self._budget.restored()
-        self._budget.ranking.resume(*found.ranking)
-        self._budget.ranking.note_lowest_row(Rank(*found.lowest))
+        self._budget.ranking.resume(*found_ledger.ranking)
+        self._budget.ranking.note_lowest_row(Rank(*found_ledger.lowest))
 
     def resume(self, durable: int, next_commit: int, slots: Iterable[SlotRows]) -> None:
         """Continue an adopted ledger where an earlier process has left it, with its index."""
-        self.durable = durable
+        self.durable_commit = durable
         self.commit = next_commit
         for rows in slots:
-            self.loaded(rows)
+            self.add_loaded_slot(rows)
 
-    def redo(
+    def requeue_missed_changes(
         self,
         gaps: Iterable[int],
         expiries: Mapping[int, float | None],
         deferred: Mapping[bytes, float | None],
     ) -> None:
-        """Queue the changes that an earlier process could not commit, and saved as `MissedChanges`.
+        """Queue the changes that an earlier process could not commit, and saved in a file.
 
         Args:
             gaps: The slots whose rows are to be marked as possibly outdated.
@@ -277,7 +292,7 @@ class LedgerTable:
             if expires is None:
                 self.forget(key, slot_of(key))
             else:
-                self.retime(key, slot_of(key), expires + self.index.shift_s)
+                self.set_expiry(key, slot_of(key), expires + self.index.shift_s)
 
         # The saved file has already made these changes durable, so no answer has to wait for them.
         self.dirty = {}
@@ -297,13 +312,13 @@ class LedgerTable:
         self.missing.note_given_up(self.index, self.worths)
 
         # The disk may still have the old rows, so remember them until the cluster distrusts them.
-        self._rows.left_bytes = self._budget.ledger_bytes
-        if self.former is None:
-            self.former = self._rows
+        self._rows.leftover_bytes = self._budget.ledger_bytes
+        if self.discarded_rows is None:
+            self.discarded_rows = self._rows
 
         self.is_open = False
         self.lifetime += 1
-        self.hidden_in = self.commit
+        self.last_hiding_commit = self.commit
         self._reset()
 
     def renumber_rows(self) -> None:
@@ -312,10 +327,10 @@ class LedgerTable:
 
     def note_void(self) -> None:
         """Stop waiting for the disk to remove old values, as no restart would trust them now."""
-        self.former = None
+        self.discarded_rows = None
         self.dirty = {}
         self.cleared = {}
-        self.awaited = 0
+        self.awaited_commit = 0
 
     @property
     def pending_bytes(self) -> int:
@@ -371,7 +386,9 @@ class LedgerTable:
             if with_copied or not self.is_copied(row_id):
                 yield key_hash, address_of(row_id), expires
 
-    def manifests_and(self, namespace: range, slot: int, key_hashes: range) -> Iterator[Picked]:
+    def find_manifests_and_namespace(
+        self, namespace: range, slot: int, key_hashes: range
+    ) -> Iterator[Picked]:
         """Search a range of a slot's key hashes for manifests, and for the rows of a namespace.
 
         Each result covers one leaf of the index, and has the key hash, address and expiry of each
@@ -421,7 +438,8 @@ class LedgerTable:
             hits: How often the entry is known to have been read, on any node.
             is_read: There was a read that this node has not counted yet.
         """
-        row_id, _ = self.find(key, slot) or (0, 0.0)
+        row = self.find(key, slot)
+        row_id = row[0] if row else 0  # no row has the id 0
         old_worth = self.worths.get(row_id)  # packs size, cost and hits; 0 if there is no row
         known_hits = hits_in(old_worth) if old_worth else self.displaced.get(key, 0)
         if is_read:
@@ -435,14 +453,16 @@ class LedgerTable:
         if new_worth == old_worth and not is_read:
             return
 
+        # Update the row in memory, and in the queue of new rows if it is still there.
         self.worths.change(row_id, new_worth)
         priority = self._compute_priority(key, self._hashes.hash_of(key), new_worth)
         put = self.pending.get(row_id)
         if put:
             self.pending[row_id] = put._replace(worth=new_worth, priority=priority)
 
+        # Have the next commit update the row on the disk, unless too many updates are queued.
         may_be_on_disk = row_id & ROW_MASK <= self.last_sent
-        if may_be_on_disk and (row_id in self.read or len(self.read) < MAX_READ):
+        if may_be_on_disk and (row_id in self.read or len(self.read) < MAX_READ_ROWS):
             self.read[row_id] = new_worth, priority
 
     def _compute_priority(self, key: bytes, key_hash: int, worth: int) -> float:
@@ -453,8 +473,11 @@ class LedgerTable:
 
     # --- new entries ------------------------------------------------------------------------------
 
-    def keep(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
+    def persist(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
         """Queue a persistent entry for writing to the ledger, unless it is already there.
+
+        If the ledger cannot take the entry now, its key is remembered (displaced) for a later
+        attempt. ``is_in_hot`` says that the in-memory hot tier has a copy of the entry.
 
         Returns:
             Whether the entry can be read from the ledger. If not, a tier must hold it.
@@ -474,6 +497,7 @@ class LedgerTable:
                 self.forget(record.key, slot)
             row_id = self._add_row(record, slot, expires) if accepts_rows and has_room else None
 
+        # Remember which rows have a copy in the hot tier.
         if row_id is not None and is_in_hot:
             if row_id not in self._copies[slot]:
                 self._copy_count += 1
@@ -506,7 +530,7 @@ class LedgerTable:
         # Rank the row for eviction.
         budget = self._budget
         key_hash, check = self._hashes.hash_and_check(key)
-        stamp = budget.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, budget.limit)
+        stamp = budget.ranking.stamp(size_bytes + ROW_OVERHEAD_BYTES, size_bytes, budget.limit)
         priority = self._compute_priority(key, key_hash, worth)
         if priority < TOKEN_PRIORITY:
             budget.ranking.note_newest(priority)
@@ -527,7 +551,7 @@ class LedgerTable:
             flags,
             value,
         )
-        budget.add_pending(size_bytes + PUT_BYTES)
+        budget.add_pending(size_bytes + PENDING_OVERHEAD_BYTES)
         if len(value) >= CHECKED_BYTES:
             self.versions[row_id] = version
         return row_id
@@ -544,7 +568,7 @@ class LedgerTable:
         elif key not in self.displaced:
             self.counts["not_persisted"] += 1
 
-    def copy_left(self, key: bytes, slot: int) -> None:
+    def note_hot_copy_removed(self, key: bytes, slot: int) -> None:
         """Record that a persistent entry has left the hot tier, and is now only in the ledger."""
         row = self.find(key, slot)
         if row is not None:
@@ -565,7 +589,7 @@ class LedgerTable:
 
     # --- changes ----------------------------------------------------------------------------------
 
-    def due_for(self, keys: Sequence[bytes]) -> int:
+    def commit_needed_for(self, keys: Sequence[bytes]) -> int:
         """Return the commit that makes the changes of these keys or selectors durable, or 0."""
         if not (self.dirty or self.cleared):
             return 0
@@ -577,16 +601,16 @@ class LedgerTable:
         return max(commits, default=0)
 
     @property
-    def last_due(self) -> int:
+    def last_needed_commit(self) -> int:
         """The commit that takes the last changed or hidden row off the disk; 0 if none is left."""
-        last = max((*self.dirty.values(), *self.cleared.values(), self.hidden_in))
-        return last if last > self.durable else 0
+        last = max((*self.dirty.values(), *self.cleared.values(), self.last_hiding_commit))
+        return last if last > self.durable_commit else 0
 
     def forget(self, key: bytes, slot: int) -> None:
         """Delete the key's row, because the key was overwritten or deleted."""
         if self.missing.slots:
             self.missing.note_changed(key, slot)
-        if self.unloaded or self.former:
+        if self.unloaded or self.discarded_rows:
             self._note_unindexed_change(key, slot, None)
 
         number = self.index.remove(key, slot)
@@ -617,11 +641,15 @@ class LedgerTable:
         """Take a row out of the queue for the next commit, if it is there, and free its memory."""
         put = self.pending.pop(row_id, None)
         if put:
-            self._budget.add_pending(-(len(put.key) + len(put.value) + PUT_BYTES))
+            self._budget.add_pending(-(len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES))
 
-    def retime(self, key: bytes, slot: int, expires: float) -> None:
-        """Give the key's row a new expiry. A row hidden as possibly outdated stays hidden."""
-        if self.unloaded or self.former:
+    def set_expiry(self, key: bytes, slot: int, expires: float) -> None:
+        """Give the key's row a new expiry. A row hidden as possibly outdated stays hidden.
+
+        If the disk may have the old expiry, the key becomes dirty: answers about it wait for the
+        next commit.
+        """
+        if self.unloaded or self.discarded_rows:
             self._note_unindexed_change(key, slot, expires)
 
         row = self.find(key, slot)
@@ -669,21 +697,23 @@ class LedgerTable:
             elif changes[key] is not None:  # a new expiry must not undo an earlier write or delete
                 changes[key] = expires
             self._make_dirty(key)
-        elif self.former and self.former.may_have(key, slot):
+        elif self.discarded_rows and self.discarded_rows.may_have(key, slot):
             self._make_dirty(key)
 
     @property
-    def defers_many(self) -> bool:
+    def has_many_deferred_changes(self) -> bool:
         """Whether so many changes wait for the index to load that writers must pause."""
         return self._deferred_count > MAX_DEFERRED // 2
 
     @property
-    def defers_too_many(self) -> bool:
+    def has_too_many_deferred_changes(self) -> bool:
         """Whether so many changes await the index's loading that their slots must be discarded."""
         return self._deferred_count > MAX_DEFERRED
 
     def clear(self, selector: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
-        """Record a prefix delete, whose tombstone the next commit's header will contain.
+        """Record that all keys with some prefix were deleted.
+
+        The next commit makes the delete durable, by saving it in the ledger's header.
 
         Args:
             selector: What is deleted.
@@ -698,14 +728,17 @@ class LedgerTable:
 
         # If the disk may have matching rows, answers about them must wait for the commit.
         key_hashes = self._hashes.hash_range_of(prefix)
-        ledgers = [rows for rows in (self._rows, self.former) if rows is not None]
-        if any(rows.may_have_any(key_hashes, slots) for rows in ledgers):
+        current_and_discarded_rows = [
+            rows for rows in (self._rows, self.discarded_rows) if rows is not None
+        ]
+        if any(rows.may_have_any(key_hashes, slots) for rows in current_and_discarded_rows):
             self.cleared[selector] = self.commit
 
         if not is_whole:
             return []
 
-        cuts: list[Cut] = []
+        # Cut the namespace out of each slot's index, in whole sections (leaves).
+        removed_sections: list[Cut] = []
         for slot in self.index.leaves.keys() & slots:
             leaves = self.index.cut(slot, key_hashes)
             if not leaves:
@@ -713,10 +746,10 @@ class LedgerTable:
             copied_ids = {
                 row_id for row_id, key in self._copies[slot].items() if key.startswith(prefix)
             }
-            cuts += [Cut(slot, leaf, copied_ids) for leaf in leaves]
+            removed_sections += [Cut(slot, leaf, copied_ids) for leaf in leaves]
             for row_id in copied_ids:
                 self._drop_copy(row_id)
-        return cuts
+        return removed_sections
 
     def release(self, cut: Cut, now: float) -> int:
         """Delete rows of a cleared namespace. Return how many were live and not in the hot tier."""
@@ -729,18 +762,20 @@ class LedgerTable:
         return live_count
 
     def discard(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
-        """Hide the row at an address, searching this range of key hashes, and have it deleted.
+        """Hide the row at an address, and have the next commit delete it.
+
+        ``key_hashes`` is the range of the index in which to search for the row.
 
         Returns:
             Whether an entry is lost: False if there is no such row, or hot has a copy.
         """
         row_id = id_at(address)
-        was_found = self.index.hide(slot, row_id & ROW_MASK, key_hashes)
+        was_found = self.index.hide(slot, _row_number(row_id), key_hashes)
         if not was_found:
             return False
 
         self._queue_expiry(row_id, UNCHECKED)
-        self.hidden_in = self.commit
+        self.last_hiding_commit = self.commit
         self.versions.pop(row_id, None)
 
         key_in_hot = self._drop_copy(row_id)
@@ -752,10 +787,11 @@ class LedgerTable:
     def discard_damaged(self, slot: int, address: int, key_hashes: range) -> bool:
         """Discard an unreadable row, and count it as damaged unless it was deleted meanwhile.
 
-        The arguments and the result are as for `discard`.
+        ``key_hashes`` is the range of the index in which to search for the row. The result says
+        whether an entry was lost, which is not the case if the hot tier has a copy.
         """
         row_id = id_at(address)
-        row = self.index.entry_at(slot, row_id & ROW_MASK, key_hashes)
+        row = self.index.entry_at(slot, _row_number(row_id), key_hashes)
         if row is None:
             return False
 
@@ -773,29 +809,33 @@ class LedgerTable:
         The entry is at ``position`` in ``leaf``, a section of the index. ``expires`` is on the
         ledger's own clock.
         """
-        row_id = slot << ROW_BITS | leaf.locations[position] & ROW_MASK
+        row_id = _row_id(slot, leaf.locations[position])
         worth = self.worths.get(row_id)
         monotonic_expiry = expires + self.index.shift_s
         self.missing.note_row(slot, leaf.key_hashes[position], worth, monotonic_expiry, cause)
 
-    def doubt(self, slots: Iterable[int]) -> set[int]:
-        """Hide the rows of these slots as possibly outdated. Return the slots that may have any."""
+    def hide_as_unchecked(self, slots: Iterable[int]) -> set[int]:
+        """Hide all rows of these slots as possibly outdated, until their owners confirm them.
+
+        Any plan to restore the rows from a log of changes is dropped. The result has those of the
+        slots that may have rows.
+        """
         slots_with_rows = self.index.leaves.keys() | self.unloaded | self.suspended.keys()
-        doubted_slots = slots_with_rows & set(slots)
-        if not doubted_slots:
-            return doubted_slots
+        hidden_slots = slots_with_rows & set(slots)
+        if not hidden_slots:
+            return hidden_slots
 
-        self.forget_copies(doubted_slots)
-        self._cancel_queued_changes(doubted_slots)
+        self.forget_copies(hidden_slots)
+        self._cancel_queued_changes(hidden_slots)
 
-        for slot in doubted_slots:
+        for slot in hidden_slots:
             self.suspended.pop(slot, None)
             self.restoring.pop(slot, None)
-            self.index.doubt(slot)
+            self.index.hide_until_checked(slot)
             self.gaps[slot] = self.commit
-            self.hidden_in = self.commit
+            self.last_hiding_commit = self.commit
             self._deferred_count -= len(self.deferred.pop(slot, ()))
-        return doubted_slots
+        return hidden_slots
 
     def _cancel_queued_changes(self, slots: set[int]) -> None:
         """Cancel the uncommitted new rows and new expiries of slots that are being hidden.
@@ -816,9 +856,9 @@ class LedgerTable:
 
     def note_awaited(self, commit: int) -> None:
         """Record that another node delays its answers until this commit is on the disk."""
-        self.awaited = max(self.awaited, commit)
+        self.awaited_commit = max(self.awaited_commit, commit)
 
-    def hold_all_keys(self) -> None:
+    def delay_all_answers(self) -> None:
         """Delay the answers about all keys until the next commit is on the disk."""
         self.cleared[b""] = self.commit
 
@@ -826,7 +866,7 @@ class LedgerTable:
         """Unhide the rows that the slot's owner says are current. Expiries are by address."""
         expiries_by_id = {id_at(address): expires for address, expires in expiries.items()}
         expiries_by_number = {
-            row_id & ROW_MASK: expires for row_id, expires in expiries_by_id.items()
+            _row_number(row_id): expires for row_id, expires in expiries_by_id.items()
         }
         self.index.confirm(slot, key_hashes, expiries_by_number)
 
@@ -836,9 +876,10 @@ class LedgerTable:
     # --- suspended rows ---------------------------------------------------------------------------
 
     def suspend(self, slot: int, baseline: Baseline, changed: ChangedKeys) -> None:
-        """Hide a slot's persistent entries as possibly outdated, to be restored later.
+        """Hide a slot's rows because this node may miss writes, and prepare to restore them later.
 
-        They are current up to the point ``baseline``. The keys in ``changed`` are never restored.
+        ``baseline`` is the point in the slot's history up to which the rows are current. The keys
+        in ``changed`` are already known to have changed, and are never restored.
         """
         # The rows of a cleared namespace leave the index before they leave the disk.
         may_have_rows = slot in self.index.leaves or slot in self.unloaded or changed.prefixes
@@ -857,10 +898,12 @@ class LedgerTable:
 
     def _hide_suspended(self, slot: int) -> None:
         """Hide the rows of a suspended slot, and save their expiries for when they are restored."""
-        self.suspended[slot].remember(self.index.leaves.get(slot, ()))
-        self.index.doubt(slot)
+        self.suspended[slot].save_expiries(self.index.leaves.get(slot, ()))
+        self.index.hide_until_checked(slot)
 
-    def judge_suspended(self, slot: int, missed: ChangedKeys | None, *, are_needed: bool) -> None:
+    def decide_on_suspended_rows(
+        self, slot: int, missed: ChangedKeys | None, *, are_needed: bool
+    ) -> None:
         """Decide on a slot's suspended rows, by the owner's log of changes.
 
         Args:
@@ -868,29 +911,36 @@ class LedgerTable:
             missed: The changes since the rows were suspended; None if the log may not have all.
             are_needed: The owner lacks entries. Otherwise a backfill keeps or brings all rows.
         """
-        if self.suspended[slot].judge(missed, are_needed=are_needed):
+        if self.suspended[slot].decide_restoration(missed, are_needed=are_needed):
             self.restoring[slot] = None
 
     def restore_next(self, slot: int) -> None:
         """Put a slot at the head of ``restoring``, because a request waits for its rows."""
         self.restoring.move_to_end(slot, last=False)
 
-    def show(self, slot: int, ended: Iterable[int], doubtful: Iterable[int] = ()) -> None:
+    def unhide_unchanged_rows(
+        self,
+        slot: int,
+        deleted_addresses: Iterable[int],
+        unverifiable_addresses: Iterable[int] = (),
+    ) -> None:
         """Unhide a slot's persistent entries whose keys have not changed; delete the rest.
 
         Args:
             slot: A slot in ``restoring``.
-            ended: The addresses of entries that a prefix delete has removed.
-            doubtful: The addresses of entries that may have been deleted. They are not restored,
+            deleted_addresses: The entries that a prefix delete has removed.
+            unverifiable_addresses: The entries that may have been deleted. They are not restored,
                 and count as lost unless another node has them.
         """
         suspension = self.suspended[slot]
         leaves = self.index.leaves.get(slot, ())
-        deleted_numbers = {id_at(address) & ROW_MASK for address in ended}
-        doubtful_numbers = {id_at(address) & ROW_MASK for address in doubtful}
+        deleted_numbers = {_row_number(id_at(address)) for address in deleted_addresses}
+        unverifiable_numbers = {_row_number(id_at(address)) for address in unverifiable_addresses}
 
-        for leaf, position, expires in suspension.unchanged(leaves, deleted_numbers):
-            if leaf.locations[position] & ROW_MASK in doubtful_numbers:
+        for leaf, position, expires in suspension.unchanged_rows(leaves, deleted_numbers):
+            # Hot path: this runs for every row, so its number is extracted inline.
+            row_number = leaf.locations[position] & ROW_MASK
+            if row_number in unverifiable_numbers:
                 self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
             else:
                 leaf.expiries[position] = expires  # a real expiry makes the row visible again
@@ -898,20 +948,24 @@ class LedgerTable:
         del self.restoring[slot]
         self._delete_unchecked(slot)
 
-    def give_up(self, slots: Iterable[int]) -> None:
+    def delete_suspended_rows(self, slots: Iterable[int]) -> None:
         """Delete these slots' hidden entries that were kept in the hope of restoring them.
 
         Slots whose restoration is already scheduled are left alone.
         """
-        abandoned_slots = (self.suspended.keys() & slots) - self.restoring.keys()
-        self.doubt(abandoned_slots & self.unloaded)
+        suspended_slots = self.suspended.keys() & slots
+        abandoned_slots = suspended_slots - self.restoring.keys()
 
-        for slot in abandoned_slots - self.unloaded:
+        # Rows whose index is not in memory cannot be deleted one by one, so they are only hidden.
+        self.hide_as_unchecked(abandoned_slots & self.unloaded)
+
+        loaded_slots = abandoned_slots - self.unloaded
+        for slot in loaded_slots:
             suspension = self.suspended[slot]
-            if suspension.is_refused:
-                # The owner is missing entries, so these rows may have been the last copies.
+            if suspension.is_unverifiable:
+                # The slot's owner is missing entries, so these may have been the last copies.
                 leaves = self.index.leaves.get(slot, ())
-                for leaf, position, expires in suspension.unchanged(leaves):
+                for leaf, position, expires in suspension.unchanged_rows(leaves):
                     self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
                     self.has_kept_rows = False
             self._delete_unchecked(slot)
@@ -922,19 +976,19 @@ class LedgerTable:
         Both changes reach the disk in the same commit.
         """
         del self.suspended[slot]
-        self.resumed_in = self.commit
+        self.last_unsuspend_commit = self.commit
         for key_hash, number in self.index.unchecked(slot):
             self.index.pop(slot, key_hash, number)
             self._release_row(slot << ROW_BITS | number)
-            self.hidden_in = self.commit
+            self.last_hiding_commit = self.commit
 
     # --- the disk's answers -----------------------------------------------------------------------
 
-    def want(self, slots: Iterable[int]) -> None:
+    def request_loading(self, slots: Iterable[int]) -> None:
         """Have the index of these unloaded slots loaded first, because requests wait for it."""
         self.wanted.update(slots)
 
-    def loaded(self, rows: SlotRows) -> None:
+    def add_loaded_slot(self, rows: SlotRows) -> None:
         """Add a slot's index as read from the disk, and apply the changes deferred until now."""
         slot = rows.slot
         self.unloaded.remove(slot)
@@ -943,12 +997,12 @@ class LedgerTable:
         self.index.load(slot, rows.columns)
         self.versions.update(rows.versions)
         self.worths.load(slot, rows.worths)
-        for row_id in rows.replaced:
+        for row_id in rows.replaced:  # their keys have newer rows
             self._release_row(row_id)
 
         # The slot may have been hidden as possibly outdated before it was loaded.
         if slot in self.gaps:
-            self.index.doubt(slot)
+            self.index.hide_until_checked(slot)
         if slot in self.suspended:
             self._hide_suspended(slot)
 
@@ -957,10 +1011,10 @@ class LedgerTable:
             if expires is None:
                 self.forget(key, slot)
             else:
-                self.retime(key, slot, expires)
+                self.set_expiry(key, slot, expires)
 
     def unload(self) -> list[SlotRows]:
-        """Drop the uncommitted rows, and export the index for the next process (see `loaded`)."""
+        """Drop the uncommitted rows, and export the index for the next process to load."""
         for put in list(self.pending.values()):
             self.forget(put.key, put.id >> ROW_BITS)
 
@@ -988,7 +1042,7 @@ class LedgerTable:
 
         # Save suspended rows with their real expiries. The ledger's header will hide them again.
         if slot in self.suspended:
-            for leaf, position, expires in self.suspended[slot].unchanged(leaves):
+            for leaf, position, expires in self.suspended[slot].unchanged_rows(leaves):
                 leaf.expiries[position] = expires
 
         columns_by_leaf = [leaf.columns for leaf in leaves]
@@ -1004,51 +1058,54 @@ class LedgerTable:
         remaining_bytes = max_bytes
         for put in self.pending.values():
             is_full = remaining_bytes <= 0 or len(puts) >= max_rows
-            if is_full and put.id & ROW_MASK > self.last_sent:  # this row has never been sent
+            if is_full and _row_number(put.id) > self.last_sent:  # this row has never been sent
                 if puts:
-                    self.last_sent = max(self.last_sent, puts[-1].id & ROW_MASK)
+                    self.last_sent = max(self.last_sent, _row_number(puts[-1].id))
                 return puts
 
             puts.append(put)
-            remaining_bytes -= len(put.key) + len(put.value) + PUT_BYTES
+            remaining_bytes -= len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES
 
         self.last_sent = self.last_row
         return puts
 
-    def sent(self, reads: int, *, may_evict: bool) -> None:
-        """Record that a commit was sent, which included the first ``reads`` items of ``read``."""
+    def note_commit_sent(self, read_count: int, *, may_evict: bool) -> None:
+        """Record that a commit was sent, with the first ``read_count`` items of ``read``."""
         self.commit += 1
-        self.read = dict(islice(self.read.items(), reads, None))
+        self.read = dict(islice(self.read.items(), read_count, None))
         self.is_evicting = may_evict
 
-    def answered(self) -> None:
+    def note_commit_answered(self) -> None:
         """Record that no commit is under way any more, whether it has succeeded or not."""
         self.is_evicting = False
 
-    def committed(self, number: int) -> None:
+    def note_committed(self, durable_commit: int) -> None:
         """Forget the pending changes that the commit sent last has made durable."""
-        self.durable = number
+        self.durable_commit = durable_commit
 
+        # Rows are sent in the order of their numbers, which are the low bits of their ids.
         written_ids = [row_id for row_id in self.pending if row_id & ROW_MASK <= self.last_sent]
         for row_id in written_ids:
             self._drop_pending(row_id)
 
         # Keep only the changes that wait for a later commit.
-        self.dirty = {key: commit for key, commit in self.dirty.items() if commit > number}
+        self.dirty = {key: commit for key, commit in self.dirty.items() if commit > durable_commit}
         self.cleared = {
-            prefix: commit for prefix, commit in self.cleared.items() if commit > number
+            prefix: commit for prefix, commit in self.cleared.items() if commit > durable_commit
         }
         self.expiries = {
             row_id: (commit, expires)
             for row_id, (commit, expires) in self.expiries.items()
-            if commit > number
+            if commit > durable_commit
         }
-        self.gaps = {slot: commit for slot, commit in self.gaps.items() if commit > number}
-        self.yielding = {
-            row_id: commit for row_id, commit in self.yielding.items() if commit > number
+        self.gaps = {slot: commit for slot, commit in self.gaps.items() if commit > durable_commit}
+        self.rows_to_evict_first = {
+            row_id: commit
+            for row_id, commit in self.rows_to_evict_first.items()
+            if commit > durable_commit
         }
 
-    def removed(self, id: int, key_hash: int) -> tuple[float, bytes]:
+    def note_removed_by_disk(self, id: int, key_hash: int) -> tuple[float, bytes]:
         """Remove from the index a row that the disk has evicted or swept.
 
         Returns:

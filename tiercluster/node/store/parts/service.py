@@ -1,5 +1,8 @@
 """Serves requests to find, read, write and drop parts, the files of large values.
 
+A part's bytes travel either inside requests and answers (a *relay*), or over a direct TCP
+connection to the disk process (a *channel*). A *ticket* authorizes one transfer over a channel.
+
 The shard decides on each request, and the cold process moves the bytes.
 
     MovePart --a write of a new part--> room is made; the first bytes will create its file --.
@@ -52,11 +55,12 @@ from tiercluster.operations.parts import PART_PIECES, RELAYED_PIECES, Part, byte
 from .collector import Collector
 from .files import PartFiles
 from .inliner import Inliner
-from .part_table import HeldPart, LargeValue, room_for
-from .replicator import WRITER_S, Replicator, UsualHolders, work_of_part
+from .part_table import HeldPart, LargeValue, disk_bytes_of
+from .replicator import WRITER_HEAD_START_S, Replicator, UsualHolders, work_of_part
 from .room import Room
 
-TICKET_S = 6.0  # within which its connection must arrive; a far client needs seven round trips
+# Within which its connection must arrive; a far client needs seven round trips.
+TICKET_LIFETIME_S = 6.0
 COUNTERS = (
     *("large_values_evicted", "large_values_collected", "large_values_lost"),
     *("large_values_not_admitted", "parts_copied", "parts_lost"),
@@ -85,12 +89,12 @@ class _Ticket(NamedTuple):
     """An authorized transfer of a part, for which the requester has yet to connect."""
 
     expires: float
-    held: HeldPart
-    order: ColdMovePart
+    held_part: HeldPart
+    command: ColdMovePart
     sender: Sender
 
 
-class _MoveRequest(NamedTuple):
+class _TransferRequest(NamedTuple):
     """A validated request to read or write a range of a part."""
 
     args: MovePart
@@ -147,14 +151,14 @@ class PartService(Job):
             missing=store.missing,
         )
         self.extras = ExtraCopies(
-            store, rule, on_parts_gone=lambda ids: self.room.tell_lacking(ids)
+            store, rule, on_parts_gone=lambda ids: self.room.request_new_copies(ids)
         )
         self.room: Room = Room(
             view=view,
             store=store,
             collector=self.collector,
             outbox=outbox,
-            are_moving=self._are_moving,
+            may_have_parts_to_send=self._may_have_parts_to_send,
             extras=self.extras,
         )
         self.inliner = Inliner(
@@ -166,10 +170,10 @@ class PartService(Job):
         )
 
         # Transfers over direct connections (channels), each of which needs a ticket.
-        self._offer = ChannelOffer()
+        self._channel_settings = ChannelOffer()
         self._issued_count = 0
-        self._tickets: dict[bytes, _Ticket] = {}  # not used yet; the oldest first
-        self._begun_tickets: dict[MovePart, bytes] = {}  # in use on an open channel, by request
+        self._unused_tickets: dict[bytes, _Ticket] = {}  # by number; the oldest first
+        self._tickets_in_use: dict[MovePart, bytes] = {}  # on an open channel, by request
 
     @property
     def hits(self) -> int:
@@ -181,13 +185,13 @@ class PartService(Job):
 
         Their requesters' credentials may have been revoked.
         """
-        self._offer = offer
-        self._tickets = {}
+        self._channel_settings = offer
+        self._unused_tickets = {}
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
         """End the transfers and uploads that the current credentials no longer allow."""
-        self._files.keep_only(admitted, now)
-        for value in list(self._table.unfinished):
+        self._files.abort_revoked_transfers(admitted, now)
+        for value in list(self._table.unfinished_uploads):
             if not (admitted.knows(value.writer) and admitted.may_write(value.writer, value.key)):
                 self._end_upload(value)
         self._files.unlink(now)
@@ -199,8 +203,8 @@ class PartService(Job):
         value readable by storing its manifest.
         """
         self._table.note_finished(value)
-        for held in [arriving for arriving in value.parts if not arriving.is_stored]:
-            self._table.remove(held)
+        for held_part in [arriving for arriving in value.parts if not arriving.is_stored]:
+            self._table.remove(held_part)
 
     def counters(self) -> Counters:
         return (
@@ -213,17 +217,19 @@ class PartService(Job):
     @property
     def sole_parts(self) -> int:
         """The number of parts to copy elsewhere before this node stops; 0 if unreadable."""
-        return self.replicator.sole_parts if self._table.held and self._files.is_readable else 0
+        return (
+            self.replicator.sole_parts if self._table.held_parts and self._files.is_readable else 0
+        )
 
     @property
     def is_busy(self) -> bool:
         if self._files.is_listing or self.room.is_busy:
             return True
-        return bool(self._table.held) and self.replicator.is_busy
+        return bool(self._table.held_parts) and self.replicator.is_busy
 
     def tick(self, now: float) -> None:
         """Run the background work for parts, unless this node has never had or needed one."""
-        if not (self._table.changes or self._store.budget.wanted_bytes):
+        if not (self._table.change_count or self._store.budget.wanted_bytes):
             return
 
         if not self._store.is_sealed:
@@ -235,10 +241,12 @@ class PartService(Job):
 
     def are_removed(self, values: Iterable[LargeValue]) -> bool:
         """Return whether the files of these dead large values have been deleted from the disk."""
-        still_in_table = [value for value in values if value in self._table.ended]
-        return not (still_in_table or self._table.unlinked or self._files.unlinking)
+        still_in_table = [value for value in values if value in self._table.dead_values]
+        return not (
+            still_in_table or self._table.files_to_unlink or self._files.running_unlink_count
+        )
 
-    def _are_moving(self) -> bool:
+    def _may_have_parts_to_send(self) -> bool:
         """Return whether some parts may still have to be sent to other members."""
         return self.replicator.missing > 0 or not self._files.takes_parts
 
@@ -260,16 +268,18 @@ class PartService(Job):
                     return self._handle_find(args, parts, origin, now)
                 case MovePart():
                     part = self._validate(args, body)
-                    return self._handle_move(_MoveRequest(args, part, body, sender, origin), now)
+                    return self._handle_transfer_request(
+                        _TransferRequest(args, part, body, sender, origin), now
+                    )
         except SerializationError as error:
             return Status.BAD_REQUEST, Refusal(str(error)), b""
 
         # The remaining kind of request is DropValues.
         for value_id in args.ids:
-            self._note_evicted(value_id, args)
+            self._handle_peer_eviction(value_id, args)
         return ACK
 
-    def _note_evicted(self, value_id: bytes, drop: DropValues) -> None:
+    def _handle_peer_eviction(self, value_id: bytes, drop: DropValues) -> None:
         """Handle another member's eviction: drop the value here too, or recheck its copies."""
         value = self._table.values.get(value_id)
         if value is None:
@@ -282,10 +292,12 @@ class PartService(Job):
         if not wants_new_copy:
             value.note_evicted_elsewhere()
 
-        if drop.is_final or self._store.budget.follows(value.band, drop.limit_bytes, drop.is_short):
+        if drop.is_final or self._store.budget.should_also_evict(
+            value.band, drop.limit_bytes, drop.is_short
+        ):
             self._table.end(value_id)
         elif wants_new_copy:
-            self._table.doubt(value.parts)
+            self._table.mark_unverified(value.parts)
         else:
             self.replicator.recheck(value)
 
@@ -301,9 +313,9 @@ class PartService(Job):
             if value is not None and value.key == part.key:
                 table.note_hits(value, hits)
 
-        if args.ends_lease:
+        if args.ends_lease:  # the requester has finished its upload
             for part in parts:
-                if part in table.held:
+                if part in table.held_parts:
                     table.end_lease(table.values[part.id])
 
         if args.use:  # the requester is about to read the parts
@@ -315,7 +327,7 @@ class PartService(Job):
 
     def _note_reader(self, parts: list[Part], now: float, *, is_hit: bool) -> None:
         """Record that a client is reading these parts, once for each value that this node has."""
-        value_ids = dict.fromkeys(part.id for part in parts if part in self._table.held)
+        value_ids = dict.fromkeys(part.id for part in parts if part in self._table.held_parts)
         for value_id in value_ids:
             self._table.values[value_id].note_use(now)
             if is_hit:
@@ -330,8 +342,8 @@ class PartService(Job):
         value = self._table.values[part.id]
         compute_time_s = value.cost * value.size_bytes
         patience_s = until_of(origin, now) - now
-        silent_state = self._files.if_silent(compute_time_s, patience_s, now)
-        return state if silent_state is None else silent_state
+        unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
+        return state if unresponsive_state is None else unresponsive_state
 
     def _note_hit(self, value_id: bytes, now: float) -> None:
         """Count a read of a large value, and have the new count sent to its other holders."""
@@ -361,24 +373,27 @@ class PartService(Job):
             raise SerializationError(f"a part has at most {bytes_of(PART_PIECES)} bytes")
 
         value = self._table.values.get(part.id)
-        is_new_part = args.is_write and part not in self._table.held
+        is_new_part = args.is_write and part not in self._table.held_parts
         if is_new_part and value and (value.key != part.key or value.has_part(part.number)):
             raise SerializationError("the part contradicts another of the same value")
         return part
 
-    def _handle_move(self, request: _MoveRequest, now: float) -> Answer | None:
+    def _handle_transfer_request(self, request: _TransferRequest, now: float) -> Answer | None:
         """Serve a request to read or write a part. Return None if the answer is sent later."""
         args = request.args
 
-        # A client repeats a request if this node pauses, and uses whichever answer it reads first.
-        # Told BUSY, it would wait for its own first transfer, which in turn waits for the client.
-        if args.channel and args in self._begun_tickets:
-            return _ticket_answer(self._begun_tickets[args])
+        # If this is a retry of a transfer that has already begun, repeat the first answer. A
+        # refusal would deadlock: the client would wait for that transfer, which waits for it.
+        if args.channel and args in self._tickets_in_use:
+            return _ticket_answer(self._tickets_in_use[args])
 
-        if not args.is_copy:
+        is_from_client = not args.is_copy  # as opposed to a member that replicates the part
+        if is_from_client:
             self._background.note_request(now, work_of(args.end - args.start))
 
-        held = self._table.held.get(request.part)
+        held_part = self._table.held_parts.get(
+            request.part
+        )  # None if this node does not have the part
         if args.is_write:
             state = self._state_for_writer(args, request.part, request.origin, now)
             can_transfer = state in (PartState.ABSENT, PartState.ARRIVING)
@@ -386,20 +401,30 @@ class PartService(Job):
             state = self._state_for_reader(request.part, request.origin, now)
             can_transfer = state == PartState.STORED
         if not can_transfer:
-            return _move_answer(state, held)
+            return _state_answer(state, held_part)
 
         if not self._may_start_transfer(request.sender, now):
-            self._table.counts["transfers_deferred"] += 1
-            return _move_answer(PartState.QUEUED if self._files.is_loaded(now) else PartState.BUSY)
-
-        if held is None:
+            return self._defer_transfer(now)
+        if held_part is None:
             return self._reserve_and_transfer(request, now)
-        return self._transfer(request, held, now)
+        return self._transfer(request, held_part, now)
+
+    def _defer_transfer(self, now: float) -> Answer:
+        """Tell a requester to ask again, because too many transfers are running.
+
+        The answer is QUEUED if the disk itself has a backlog of work, and BUSY otherwise.
+        """
+        self._table.counts["transfers_deferred"] += 1
+        return _state_answer(PartState.QUEUED if self._files.is_disk_busy(now) else PartState.BUSY)
 
     def _state_for_writer(
         self, args: MovePart, part: Part, origin: Origin, now: float
     ) -> PartState:
-        """Return a part's state for a writer. It may write only if that is ABSENT or ARRIVING."""
+        """Return the state of a part as it is reported to somebody who wants to write it.
+
+        The write may go ahead only if that is ABSENT or ARRIVING. NO_DISK sends the writer to
+        another member, and BUSY makes it ask again.
+        """
         state = self._files.state_of(part)
         is_absent = state is PartState.ABSENT
         if state is PartState.OUT or (is_absent and not self._files.takes_parts):
@@ -409,22 +434,24 @@ class PartService(Job):
 
         compute_time_s = args.cost * args.value_bytes
         patience_s = until_of(origin, now) - now
-        silent_state = self._files.if_silent(compute_time_s, patience_s, now)
-        if silent_state is not None and state in (PartState.ABSENT, PartState.ARRIVING):
-            should_wait = silent_state is PartState.BUSY and args.is_patient
+        unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
+        if unresponsive_state is not None and state in (PartState.ABSENT, PartState.ARRIVING):
+            should_wait = unresponsive_state is PartState.BUSY and args.is_patient
             return PartState.BUSY if should_wait else PartState.NO_DISK
 
-        held = self._table.held.get(part)
-        if held is None or state is not PartState.ARRIVING:
+        held_part = self._table.held_parts.get(part)
+        if held_part is None or state is not PartState.ARRIVING:
             return state
 
         # Two writers of one part do each other no harm, but a replica need not race the first.
         is_redundant_copy = args.evicts <= Evicts.LESSER
-        is_first_request = args.via == Via.CHANNEL or args.end == 0
-        would_race = is_redundant_copy and is_first_request and held.is_active(now, WRITER_S)
-        return PartState.BUSY if would_race or held.is_being_created else state
+        is_first_request = args.via == Via.CHANNEL or args.end == 0  # relays begin with no bytes
+        would_race = (
+            is_redundant_copy and is_first_request and held_part.is_active(now, WRITER_HEAD_START_S)
+        )
+        return PartState.BUSY if would_race or held_part.is_being_created else state
 
-    def _reserve_and_transfer(self, request: _MoveRequest, now: float) -> Answer | None:
+    def _reserve_and_transfer(self, request: _TransferRequest, now: float) -> Answer | None:
         """Make room for a new part, and begin to write it. None means a later answer."""
         args = request.args
         part = request.part
@@ -436,54 +463,58 @@ class PartService(Job):
         is_extra_copy = self.extras.includes(part) and not is_last_copy
         refusal = self._check_admission(request, value, is_extra_copy=is_extra_copy)
         if refusal is not None:
-            return _move_answer(refusal)
+            return _state_answer(refusal)
 
         evictions_before = self._table.counts["large_values_evicted"]
         if args.is_copy and self._rule.is_repair(args.evicts):
             self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
-        state = self.room.make(value, part, args.evicts, now)
+        state = self.room.make_room(value, part, args.evicts, now)
         evicted_count = self._table.counts["large_values_evicted"] - evictions_before
         if state is not PartState.READY:
-            return _with_costs(_move_answer(state), evicted_count)
+            return _add_evictions_and_pause(_state_answer(state), evicted_count)
 
-        held = self._table.reserve(value, part, now)
+        held_part = self._table.reserve(value, part, now)
         if is_extra_copy:
-            self._table.extra[held] = None
-        rest_ms = self._throttle.spend_for_peer(work_of_part(part), now) if args.is_copy else 0
+            self._table.extra_copies[held_part] = None
 
-        answer = self._transfer(request, held, now)
+        # Replication is background work, so its sender may be asked to pause.
+        pause_ms = self._throttle.spend_for_peer(work_of_part(part), now) if args.is_copy else 0
+
+        answer = self._transfer(request, held_part, now)
         if answer is None:
             return None
-        return _with_costs(answer, evicted_count, rest_ms)
+        return _add_evictions_and_pause(answer, evicted_count, pause_ms)
 
     def _check_admission(
-        self, request: _MoveRequest, value: LargeValue, *, is_extra_copy: bool
+        self, request: _TransferRequest, value: LargeValue, *, is_extra_copy: bool
     ) -> PartState | None:
         """Return why a new part is refused without any eviction, or None if it is not."""
-        if self.room.exceeds_limit(value, request.args.value_bytes):
+        if self.room.refuse_if_over_quota(value, request.args.value_bytes):
             return PartState.OVER_QUOTA
 
         budget = self._store.budget
-        needed_bytes = room_for(request.part)
+        needed_bytes = disk_bytes_of(request.part)
         if is_extra_copy and not budget.admits_extra(needed_bytes, value.band):
             return PartState.NO_ROOM
         if budget.crowds_newcomers(needed_bytes, value.band, request.args.evicts):
             return PartState.NO_ROOM
         return None
 
-    def _transfer(self, request: _MoveRequest, held: HeldPart, now: float) -> Answer | None:
+    def _transfer(
+        self, request: _TransferRequest, held_part: HeldPart, now: float
+    ) -> Answer | None:
         """Start to read or write the requested bytes. Return None if the answer is sent later."""
         args = request.args
-        value = self._table.values[held.part.id]
+        value = self._table.values[held_part.part.id]
         if args.is_write:
-            held.note_writer(now)
+            held_part.note_writer(now)
             value.note_writer(request.sender.application)
         else:
             value.note_use(now)
 
         # For an empty range, or one beyond the file's end, only say where to continue.
-        if args.start == args.end or args.start > held.written:
-            return _progress_answer(args, held)
+        if args.start == args.end or args.start > held_part.written:
+            return _progress_answer(args, held_part)
 
         command = ColdMovePart(
             request_id=0,
@@ -495,16 +526,16 @@ class PartService(Job):
         )
         if args.via == Via.CHANNEL:
             command = replace(command, channel=args.channel, is_patient=args.is_patient)
-            return _ticket_answer(self._issue_ticket(args, held, command, request.sender, now))
+            return _ticket_answer(self._issue_ticket(args, held_part, command, request.sender, now))
 
         def on_done(outcome: ColdPartDone | None, now: float) -> None:
             if outcome:
-                self._answer_late(request.origin, _progress_answer(args, held, outcome.data))
+                self._answer_late(request.origin, _progress_answer(args, held_part, outcome.data))
             else:
-                self._answer_late(request.origin, _move_answer(PartState.FAILED))
+                self._answer_late(request.origin, _state_answer(PartState.FAILED))
 
-        has_begun = self._files.move(held, command, on_done, now, request.sender)
-        return None if has_begun else _move_answer(PartState.FAILED)
+        has_begun = self._files.start_transfer(held_part, command, on_done, now, request.sender)
+        return None if has_begun else _state_answer(PartState.FAILED)
 
     def _answer_late(self, origin: Origin, answer: Answer) -> None:
         """Send the answer to a request that has waited for the disk, without awaiting replicas.
@@ -520,61 +551,72 @@ class PartService(Job):
 
         A transfer that is authorized but not yet connected counts until its ticket expires.
         """
-        expired_numbers = [
-            number for number, ticket in self._tickets.items() if ticket.expires <= now
-        ]
-        for number in expired_numbers:
-            del self._tickets[number]
+        self._drop_expired_tickets(now)
 
         transfers_by_application = Counter(
-            [ticket.sender.application for ticket in self._tickets.values()]
+            [ticket.sender.application for ticket in self._unused_tickets.values()]
         )
         transfers_by_application.update(
-            [transfer.sender.application for transfer in self._files.moving.values()]
+            [transfer.sender.application for transfer in self._files.running_transfers.values()]
         )
+
+        # The limit depends on the node's memory, and applications get fair shares of it.
         max_transfers = self._store.memory.transfers(MAX_TRANSFERS)
         return may_take(transfers_by_application, sender.application, max_transfers)
 
+    def _drop_expired_tickets(self, now: float) -> None:
+        """Forget the authorized transfers whose requesters have not connected in time."""
+        expired_numbers = [
+            number for number, ticket in self._unused_tickets.items() if ticket.expires <= now
+        ]
+        for number in expired_numbers:
+            del self._unused_tickets[number]
+
     def _issue_ticket(
-        self, args: MovePart, held: HeldPart, order: ColdMovePart, sender: Sender, now: float
+        self, args: MovePart, held_part: HeldPart, command: ColdMovePart, sender: Sender, now: float
     ) -> bytes:
         """Authorize a transfer over a direct connection, and return the ticket for the requester.
 
         The result is empty if this node offers no direct connections.
         """
-        offer = self._offer
+        settings = self._channel_settings
         self._issued_count += 1
-        if not offer.port:
+        if not settings.port:
             return b""
 
-        random_bytes = hmac.digest(offer.secret, b"%d" % self._issued_count, "sha256")
+        # Each ticket gets its own unguessable number and secret.
+        random_bytes = hmac.digest(settings.secret, b"%d" % self._issued_count, "sha256")
         number = random_bytes[:NUMBER_BYTES]
         secret = random_bytes[NUMBER_BYTES:]
-        packed_ticket = ChannelTicket(offer.port, number, secret, offer.fingerprint).pack()
-        order = replace(order, ticket=packed_ticket, identity=offer.identity)
+        packed_ticket = ChannelTicket(settings.port, number, secret, settings.fingerprint).pack()
+        command = replace(command, ticket=packed_ticket, identity=settings.identity)
 
-        if not order.channel:  # the transfer begins when the requester connects
-            self._tickets[number] = _Ticket(now + TICKET_S, held, order, sender)
+        if not command.channel:  # the transfer begins when the requester connects
+            self._unused_tickets[number] = _Ticket(
+                now + TICKET_LIFETIME_S, held_part, command, sender
+            )
             return packed_ticket
 
         # The requester has a connection open already, so the transfer begins at once.
         def forget_ticket(outcome: ColdPartDone | None, now: float) -> None:
-            self._begun_tickets.pop(args, None)
+            self._tickets_in_use.pop(args, None)
 
-        self._begun_tickets[args] = packed_ticket
-        has_begun = self._files.move(held, order, forget_ticket, now, sender)
+        self._tickets_in_use[args] = packed_ticket
+        has_begun = self._files.start_transfer(held_part, command, forget_ticket, now, sender)
         if not has_begun:
-            self._begun_tickets.pop(args, None)
+            self._tickets_in_use.pop(args, None)
         return packed_ticket
 
     def connected(self, number: bytes, descriptor: int, now: float) -> None:
         """Begin the transfer on a new connection, if it has presented a valid ticket's number."""
-        ticket = self._tickets.pop(number, None)
+        ticket = self._unused_tickets.pop(number, None)
         if ticket is None or now >= ticket.expires:
             return
 
-        order = replace(ticket.order, descriptor=descriptor)
-        self._files.move(ticket.held, order, lambda outcome, now: None, now, ticket.sender)
+        command = replace(ticket.command, descriptor=descriptor)
+        self._files.start_transfer(
+            ticket.held_part, command, lambda outcome, now: None, now, ticket.sender
+        )
 
 
 def _ticket_answer(ticket: bytes) -> Answer:
@@ -582,20 +624,20 @@ def _ticket_answer(ticket: bytes) -> Answer:
     return Status.OK, PartMoved(PartState.READY, written=0, ticket=ticket), b""
 
 
-def _progress_answer(args: MovePart, held: HeldPart, data: bytes | memoryview = b"") -> Answer:
+def _progress_answer(args: MovePart, held_part: HeldPart, data: bytes | memoryview = b"") -> Answer:
     """Build the answer to a successful read or write, with the ``data`` that was read."""
-    is_write_complete = args.is_write and held.is_stored
+    is_write_complete = args.is_write and held_part.is_stored
     state = PartState.STORED if is_write_complete else PartState.READY
-    return _move_answer(state, held, bytes(data))
+    return _state_answer(state, held_part, bytes(data))
 
 
-def _with_costs(answer: Answer, evicted: int, rest_ms: int = 0) -> Answer:
+def _add_evictions_and_pause(answer: Answer, evicted: int, rest_ms: int = 0) -> Answer:
     """Add to an answer how many values were evicted, and how long the sender should pause."""
     status, fields, body = answer
     assert isinstance(fields, PartMoved)
     return status, replace(fields, evicted=evicted, rest_ms=rest_ms), body
 
 
-def _move_answer(state: PartState, held: HeldPart | None = None, data: bytes = b"") -> Answer:
+def _state_answer(state: PartState, held_part: HeldPart | None = None, data: bytes = b"") -> Answer:
     """Build the answer to a `MovePart`, which says how many bytes of the part are written."""
-    return Status.OK, PartMoved(state, held.written if held else 0), data
+    return Status.OK, PartMoved(state, held_part.written if held_part else 0), data

@@ -1,4 +1,6 @@
-"""The hot tier, which keeps entries in memory, uncompressed and as they were received.
+"""The hot tier, which keeps each entry uncompressed in memory, at one position of a few arrays.
+
+A slot with very many keys is *crowded*: scans divide its keys into *buckets* by hash.
 
 An entry is one position in a few arrays, not an object. That saves 60 to 90 bytes each, and leaves
 the garbage collector nothing to track. `Directory` finds the position of a key.
@@ -28,7 +30,8 @@ _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
 CROWDED_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
 BUCKET_KEYS = 1024  # a larger bucket is split
-DEALT_KEYS = 1000  # hashed in one step, also for splits: buckets fill up at about the same time
+# Hashed in one step, also for splits: buckets fill up at about the same time.
+KEYS_SORTED_PER_STEP = 1000
 KEPT_S = 30.0  # how long the buckets are kept after their last use
 
 
@@ -46,6 +49,7 @@ class HotTier:
     """
 
     def __init__(self, settings: TierSettings) -> None:
+        """Create the tier's parallel arrays, with only position 0, which means no entry."""
         self.capacity = settings.capacity_bytes
         self.largest = settings.capacity_bytes // LARGEST_SHARE
         self.policy = S3Fifo()
@@ -100,17 +104,18 @@ class HotTier:
         expires: float,
         value: bytes,
         stamp: Stamp,
-        proven: bool = False,
+        skips_probation: bool = False,
     ) -> int:
         """Store an entry at this position, or at a new one if it is 0. Return the position.
 
         ``stamp`` has the current epoch and generation, by which outdated entries are recognized.
-        ``proven`` says that a new entry was read often enough in a lower tier to go straight to the
-        eviction policy's main queue.
+        ``skips_probation`` says that a new entry was read often enough in a lower tier to go
+        straight to the eviction policy's main queue.
         """
         values = self.values
         if not position:
-            position = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, proven)
+            # The eviction policy allocates positions. If it has added some, the arrays must follow.
+            position = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, skips_probation)
             if position >= len(values):
                 self._grow(len(self.policy.keys) - len(values))
         else:
@@ -200,9 +205,9 @@ class CrowdedSlot(dict[bytes, int]):
         return self._buckets[index], range(key_hashes.start, stop)
 
     def _sort_some_keys(self) -> None:
-        """Put the next unsorted keys into their buckets, hashing about DEALT_KEYS keys."""
+        """Put the next unsorted keys into buckets, hashing about KEYS_SORTED_PER_STEP keys."""
         hashed_count = 0
-        while self._unsorted_keys and hashed_count < DEALT_KEYS:
+        while self._unsorted_keys and hashed_count < KEYS_SORTED_PER_STEP:
             key = self._unsorted_keys.pop()
             if key in self:
                 hashed_count += self._add_to_bucket(key)
@@ -253,9 +258,8 @@ def tidy_crowded(
     is still cheap.
     """
     # Most nodes have no crowded slot, and `map` finds that out much faster than the loop below.
-    if max(map(len, positions_by_slot)) <= CROWDED_KEYS and CrowdedSlot not in map(
-        type, positions_by_slot
-    ):
+    are_all_small = max(map(len, positions_by_slot)) <= CROWDED_KEYS
+    if are_all_small and CrowdedSlot not in map(type, positions_by_slot):
         return
     for slot, positions in enumerate(positions_by_slot):
         if type(positions) is CrowdedSlot:
