@@ -163,10 +163,8 @@ def clear_at_owners(selector: bytes) -> Procedure[list[DeletePrefixOp]]:
             answered.append(operation)
 
         if not _has_same_owners(newest_router, router):
-            # Start again with all members, including those that are done:
-            # 1. n1 deletes the prefix in the slots that it owns.
-            # 2. n2 dies before it has done so. n1 takes over its slots, with their replicas.
-            # 3. If we only asked the remaining members, those keys would survive at n1.
+            # Slots have moved, so start again with all members. A member that is already done may
+            # have taken over the slots of one that was not, and those keys would survive.
             router = newest_router
             remaining_nodes = _owners_of_prefix(router, prefix)
     return answered

@@ -359,6 +359,7 @@ def packed(code: str, most: int) -> Form:
         return struct.pack(f"<{len(numbers)}{code}", *numbers)
 
     def unpack(plain: Any) -> tuple[int, ...]:
+        """Decode a byte string of fixed-size integers; ValueError if its length is invalid."""
         if type(plain) is bytes and len(plain) == number_bytes:
             return one_number.unpack(plain)
         if (

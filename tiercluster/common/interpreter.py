@@ -72,9 +72,10 @@ def _implicit_directories(added_paths: list[str], pythonpath: str) -> set[str]:
         added_paths: The entries before the standard library, except PYTHONPATH's absolute entries.
         pythonpath: The value of PYTHONPATH.
     """
-    # The program may have changed its working directory, and Python does not record the original
-    # one. But Python searched the entries that it derived from that directory before the program
-    # could add any, so they come first in its cache of finders.
+    # Find the entries that came from the directory in which the program started. Python does not
+    # record that directory, and the program may have left it since. But `sys.path_importer_cache`
+    # lists directories in the order in which they were first searched, and these entries were
+    # searched before the program could add its own. So they are the first few candidates.
     search_order = dict.fromkeys([*sys.path_importer_cache, *reversed(added_paths)])
     candidates = [
         path for path in search_order if path in added_paths and not path.endswith(".zip")

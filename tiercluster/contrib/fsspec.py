@@ -243,10 +243,8 @@ class TierclusterFileSystem(ChainedFileSystem):
         end = min((numbers[-1] + 1) * BLOCK_BYTES, version.size)
         data = self.fs.cat_file(path, start=start, end=end)
 
-        # Check the version again after the read. Otherwise:
-        # 1. We open the file, and somebody overwrites it.
-        # 2. We fetch a new block, and store it under the old version.
-        # 3. Everyone who has opened the old file reads a mix of both versions.
+        # If the file was overwritten since we opened it, these are blocks of the new file. Caching
+        # them under the old version would give its readers a mix of both files.
         if self.version(path) != version:
             raise OSError(errno.ESTALE, "the file changed while it was being read", path)
 

@@ -48,7 +48,8 @@ class TierclusterCache(BaseCache):
         client_options, backend_options = split(options)
         super().__init__(cache_name=cache_name, **backend_options)
         settings = {"nodes": nodes, **client_options, **(client or {})}
-        # This client makes no calls. It keeps the unconfirmed invalidations across a `close`.
+        # This client makes no calls. The working clients are derived from it, so that invalidations
+        # which the cluster has not confirmed yet are still remembered after a `close`.
         self._template_client = connect(client_arguments(settings, str(cache_name), "cbor"))
 
         responses, redirects = self._create_clients()

@@ -78,31 +78,45 @@ def client_arguments(
     if unknown := sorted(options.keys() - OURS):
         raise TypeError(f"unknown option {unknown[0]!r}; valid options: {', '.join(sorted(OURS))}")
     given = _without_blanks(options)
+
+    # Either option may hold either kind of location. Move a directory to "nodes", a URL to "url".
     if is_directory(given.get("url")):
         given.setdefault("nodes", given.pop("url"))
-    if isinstance(nodes := given.get("nodes"), str) and "://" in nodes:
+    nodes = given.get("nodes")
+    if isinstance(nodes, str) and "://" in nodes:
         if "url" in given:
             raise ValueError("got two URLs: pass either `url` or a URL in place of nodes, not both")
         given["url"] = given.pop("nodes")
+
+    # Merge the adapter's defaults, the URL and the options.
     from_url = arguments_of_url(given.pop("url")) if "url" in given else {}
     if not from_url.get("namespace"):  # a URL without a path keeps the adapter's default
         from_url.pop("namespace", None)
     arguments = {"namespace": namespace, "serializer": serializer, **from_url, **given}
+
+    # A directory selects a local cache instead of a cluster.
     directory = None
     if is_directory(given.get("nodes")):
         directory = EmbeddedStore.of(arguments.pop("nodes")).directory
         arguments["directory"] = directory.parent
     elif "size" in given:
         raise ValueError("`size` is only for a directory: a cluster's size is set on its nodes")
-    of_line = b""
+
+    # Find the secret that signs the values: in the options, the environment or the credentials.
+    secret_in_credentials = b""
     if directory is None:
-        of_line = hmac_key_in(credentials_or_default(arguments.get("credentials")))
+        credentials = credentials_or_default(arguments.get("credentials"))
+        secret_in_credentials = hmac_key_in(credentials)
     secret = arguments.pop("hmac_key", None)
-    is_safe = arguments["serializer"] in SAFE_SERIALIZERS
     if secret is None:
-        secret = find_secret(None, os.environ, of_line)
-        if secret is None and directory is not None and (unpickles or not is_safe):
-            secret = framework_keys or _usable_secret(directory)
+        secret = find_secret(None, os.environ, secret_in_credentials)
+
+    # A local cache whose values may be unpickled always needs a secret.
+    has_safe_serializer = arguments["serializer"] in SAFE_SERIALIZERS
+    may_unpickle = unpickles or not has_safe_serializer
+    if secret is None and directory is not None and may_unpickle:
+        secret = framework_keys or _usable_secret(directory)
+
     if secret is not None:
         arguments["serializer"] = SignedCodec(secret, arguments["serializer"])
     return arguments
@@ -144,17 +158,24 @@ def client_for_bytes(
     if not isinstance(nodes, Client):
         settings = {"nodes": nodes, **options}
         arguments = client_arguments(settings, namespace, "bytes", unpickles=False)
-        nodes = connect({"timeout": BULK_TIMEOUT_S, **arguments})
+        client = connect({"timeout": BULK_TIMEOUT_S, **arguments})
     elif options:
         raise TypeError(
             f"{min(options)!r} cannot be combined with an existing client: set it on the client"
         )
-    given = api_of(nodes).options
-    is_safe = not unpickles and given.serializer in SAFE_SERIALIZERS
-    is_needless = is_safe and isinstance(given.secret, LocalSecret)
-    if given.secret is None or given.values.signs or is_needless:
-        return nodes
-    return with_codec(nodes, SignedCodec(given.secret, given.serializer))
+    else:
+        client = nodes
+
+    client_options = api_of(client).options
+    secret = client_options.secret
+    if secret is None or client_options.values.signs:  # It cannot sign, or does so already.
+        return client
+
+    # The user's local secret only guards against foreign pickles.
+    never_unpickles = not unpickles and client_options.serializer in SAFE_SERIALIZERS
+    if never_unpickles and isinstance(secret, LocalSecret):
+        return client
+    return with_codec(client, SignedCodec(secret, client_options.serializer))
 
 
 def split(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -31,7 +31,11 @@ class Budget:
         self._released = asyncio.Event()
 
     def try_grow(self, connection: object, size_bytes: int) -> bool:
-        """Let a connection use this many bytes in total, or return False if there is no room."""
+        """Let a connection use this many bytes in total, or return False if there is no room.
+
+        Each connection's first ALLOWANCE_BYTES are free, and the rest is charged to a shared
+        budget. One connection at a time, ``_overdrawn_by``, may exceed that budget.
+        """
         charge_bytes = size_bytes - ALLOWANCE_BYTES
         extra_bytes = charge_bytes - self._charged_bytes.get(connection, 0)
         if extra_bytes <= 0:

@@ -165,8 +165,9 @@ class _Connection(asyncio.Protocol):
     async def _answer(self, request: list[bytes]) -> Reply:
         """Run a command and return its reply. If memory is short, wait for some and start over.
 
-        The command must not pause halfway instead. It would keep the values that do not fit, and
-        would block its key's queue, in which the connection that has the memory may be waiting.
+        Starting over avoids a deadlock. A command that paused halfway would keep the values that do
+        not fit, and would block other commands on its key. One of those may belong to the
+        connection that holds the memory.
         """
         # A client that has given up may have reconnected, so its old writes must not be applied.
         # Over a real network, `_check_connected` would notice too late that the client has left.
@@ -183,6 +184,7 @@ class _Connection(asyncio.Protocol):
                 break  # The client may have given up, and a retry could undo its newer writes.
             reply = await execute(self._session, request)
 
+        # A client that has hung up during a slow command has probably timed out.
         if self._has_input_ended and loop.time() > started_at + PATIENT_S:
             self._has_given_up = True
         return reply

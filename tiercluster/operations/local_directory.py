@@ -235,7 +235,8 @@ class LocalDirectory:
     def _pin_to_descriptor(self, descriptor: int, status: os.stat_result) -> LocalDirectory:
         """Return a copy of this directory whose path is the descriptor's link in /proc.
 
-        Where there are no such links, as on macOS, the copy has the ordinary path.
+        That path leads to the open directory even if another user renames or replaces one of its
+        ancestors. Where there are no such links, as on macOS, the copy has the ordinary path.
 
         Args:
             descriptor: The open directory.

@@ -89,15 +89,21 @@ def opened_table(path: str) -> int | None:
         )
     except OSError:
         return None
+
     status = system.fstat(table)
-    if stat.S_ISREG(status.st_mode) and status.st_nlink == 1 and _make_private(table, status):
+    is_plain_file = stat.S_ISREG(status.st_mode) and status.st_nlink == 1  # without hard links
+    if is_plain_file and _make_private(table, status):
         return table
     os.close(table)
     return None
 
 
 def _make_private(table: int, status: os.stat_result) -> bool:
-    """Apply the rule of `permissions.revoke_group_access`, which this module cannot import."""
+    """Remove the group's access to the open file ``table``, and return whether it is now private.
+
+    A file that belongs to another user, or that all users can access, is left as it is. This
+    repeats `permissions.revoke_group_access`, which this module cannot import.
+    """
     if sys.platform == "win32":
         return True
     if status.st_uid != system.geteuid() or status.st_mode & stat.S_IRWXO:
@@ -108,6 +114,8 @@ def _make_private(table: int, status: os.stat_result) -> bool:
             system.fchmod(table, 0o600)
         except OSError:
             return False
+
+    # Check again, because some file systems ignore the change.
     return not system.fstat(table).st_mode & stat.S_IRWXG
 
 
@@ -136,13 +144,19 @@ def _entry(stamp: tuple[int, ...], digest: bytes) -> bytes:
 def answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket | None) -> Answer:
     """Return a file's device, inode and content hash, or an errno if it cannot be read.
 
-    The hash comes from the shared ``table`` of known hashes, if possible. Hashing stops with
-    EOFError if ``link``, the socket to the requesting program, becomes readable: the program has
-    then ended or was interrupted.
+    Args:
+        path: The file to hash.
+        stamp: The file's metadata as the program saw it. The table is used only if it still
+            matches.
+        table: The descriptor of the shared table of known hashes, if there is one.
+        link: The socket to the requesting program, if there is one.
+
+    Raises:
+        EOFError: ``link`` became readable, so the program has ended or was interrupted.
     """
     flags = os.O_RDONLY | system.O_NONBLOCK | system.O_NOCTTY
     try:
-        with open(system.open(path, flags), "rb", 0) as file:
+        with open(system.open(path, flags), "rb", buffering=0) as file:
             status = system.fstat(file.fileno())
             if table is not None and stamp == _stamp(file.fileno()):
                 digest = _hash_with_table(file.fileno(), stamp, table, link)

@@ -75,14 +75,15 @@ def return_holes(max_heap_bytes: int) -> Iterator[None]:
     thread does not allocate from the heap of brk(2), or if that heap exceeds ``max_heap_bytes``.
     """
     heap = _heap_addresses()
-    # While we occupy the holes, new entries go on top of the heap. If we did this all the time,
-    # there might always be an entry at the top that keeps the heap from shrinking.
+    # While we occupy the holes, other allocations go on top of the heap, where they keep it from
+    # shrinking. So this must not run all the time.
     if heap is None or len(heap) > max_heap_bytes:
         return
 
     malloc = ctypes.PYFUNCTYPE(c_void_p, c_size_t)(("malloc", ctypes.pythonapi))
     free = ctypes.PYFUNCTYPE(None, c_void_p)(("free", ctypes.pythonapi))
 
+    # Keep each hole allocated until the end, or `malloc` would return the same one again.
     occupied_holes = []
     for size_bytes in HOLE_BYTES:
         address = malloc(size_bytes)

@@ -43,11 +43,21 @@ class Hasher:
     """
 
     def __init__(self, find_python: Callable[[], str], table_path: str) -> None:
+        """Start the helper process, and connect to it.
+
+        Args:
+            find_python: Returns the path of the interpreter that runs the helper.
+            table_path: The file in which the helpers share the hashes that they have computed.
+        """
+        # The helper detaches from this process if an init process will collect it when it exits.
         is_orphan = are_orphans_collected()
         self._parent_pid = None if is_orphan else os.getpid()
+
+        # Otherwise it stays our child. We then end it after one request, so that it cannot be left
+        # behind as a zombie, unless we have started so many helpers that restarts cost too much.
         _children_started[os.getpid()] += 1
-        is_busy = _children_started[os.getpid()] > MAX_SINGLE_USE_HELPERS
-        self._is_single_use = not is_orphan and not is_busy
+        has_started_many = _children_started[os.getpid()] > MAX_SINGLE_USE_HELPERS
+        self._is_single_use = not is_orphan and not has_started_many
 
         self._link, helper_socket = _socket.socketpair()
         self._identity = self._identity_now()
@@ -66,7 +76,7 @@ class Hasher:
             helper_socket.close()
 
         if is_orphan:
-            self._collect_child()  # which has only forked the helper
+            self._collect_child()  # Our child forks the real helper, and exits at once.
         elif not self._is_single_use and "multiprocessing.util" in sys.modules:
             # The workers of multiprocessing do not run the handlers of `atexit`.
             sys.modules["multiprocessing.util"].Finalize(None, self.close, exitpriority=0)
@@ -91,15 +101,21 @@ class Hasher:
             return -1
 
     def close(self) -> None:
+        """Close the socket to the helper. If the helper is our child, wait for it to exit."""
         is_parent = self._parent_pid == os.getpid()
         self._parent_pid = None
 
-        if self._inode_now() == self._identity[-1]:
-            if is_parent:  # a fork of the program may have a copy of our end
+        _user, _group, original_inode = self._identity
+        is_still_our_socket = self._inode_now() == original_inode
+        if is_still_our_socket:
+            if is_parent:
+                # Closing would not end the connection if a fork of the program has a copy of it.
                 with suppress(OSError):
                     self._link.shutdown(_socket.SHUT_RDWR)
             self._link.close()
-        else:  # a daemon has closed all its descriptors, and the number may be in use again
+        else:
+            # The program has closed our descriptor, as daemons do. Its number may belong to another
+            # file by now, so we must not close it.
             self._link.detach()
 
         if is_parent:
@@ -113,10 +129,16 @@ class Hasher:
 def _spawn(python: str, table_path: str, descriptor: int, *, is_orphan: bool) -> int:
     """Start the process that hashes files, with the socket ``descriptor`` as stdin; return its id.
 
-    ``table_path`` names the shared table of known hashes. The process gets a group of its own,
-    which ctrl-c does not reach. This neither copies the program's memory, nor runs its fork
-    handlers.
+    The process gets a group of its own, which Ctrl-C does not reach. Unlike a fork, `posix_spawn`
+    neither copies the program's memory nor runs its fork handlers.
+
+    Args:
+        python: The path of the interpreter.
+        table_path: The file in which the helpers share the hashes that they have computed.
+        descriptor: The helper's end of the socket pair.
+        is_orphan: The process forks and exits, so that the helper is not our child.
     """
+    # The helper skips site-packages (-S), and imports only `hashing_process` and `blake3`.
     search_path = os.path.dirname(__file__), os.path.dirname(blake3.__path__[0])
     environment = {
         name: value
@@ -128,9 +150,9 @@ def _spawn(python: str, table_path: str, descriptor: int, *, is_orphan: bool) ->
         [python, "-S", "-P", "-B", "-c", _BOOT.format(is_orphan), table_path, *search_path],
         environment,
         file_actions=[
-            (os.POSIX_SPAWN_DUP2, descriptor, 0),
-            (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
-            (os.POSIX_SPAWN_DUP2, 1, 2),
+            (os.POSIX_SPAWN_DUP2, descriptor, 0),  # stdin is the socket
+            (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),  # stdout is discarded
+            (os.POSIX_SPAWN_DUP2, 1, 2),  # and so is stderr
         ],
         setpgroup=0,
     )

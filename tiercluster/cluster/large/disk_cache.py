@@ -321,7 +321,8 @@ class _LocalCopy:
             with folder_lock.taken(file_locks.EXCLUSIVE) as has_lock:
                 if not has_lock:
                     return _mtime(folder)
-                # In this order, or a download that is renamed between the two would be missed.
+                # Look again, now that we hold the lock. Check for the download before the finished
+                # copy, or we would miss a download that is renamed between the two checks.
                 if _is_being_written(partial_path) or (folder / self._name).exists():
                     return _mtime(folder)
 
@@ -443,7 +444,8 @@ def _remove_obsolete_files(folder: Path, key_hash: str) -> dict[str, int]:
 
     obsolete_names = [name for name in sizes if _is_obsolete(folder, name, key_hash)]
     for name in obsolete_names:
-        # A download that has just been completed still counts, as does a mapped file on Windows.
+        # If deleting fails, the file's size stays in the result. That happens to a download that
+        # has just been completed and renamed, and to a mapped file on Windows.
         with suppress(FileNotFoundError, PermissionError):
             (folder / name).unlink()
             del sizes[name]

@@ -173,7 +173,8 @@ class Download:
                 yield from fill_new_buffer(size_bytes, read_from_start, is_writable=is_writable)
             )
         except Stalled:
-            # Check whether the key's only holder is an owner that already failed to send the value.
+            # `_owner_without_value` is the key's owner, if its reply should have included the value
+            # but did not. The value cannot be read elsewhere if no other node holds the key.
             is_only_on_stalled_owner = self._key_holders == (self._owner_without_value,)
             if is_only_on_stalled_owner:
                 # The value's only disk hangs. Report a miss, as for an ordinary entry on that disk.
@@ -308,9 +309,11 @@ class Download:
                 min_observed_s += path.slack_s
 
             speed = self._measure(node, node_downloads, now)
-            if node in self._abandoned_as_slow or speed.seconds < min_observed_s:
+            is_too_early_to_judge = speed.seconds < min_observed_s
+            if node in self._abandoned_as_slow or is_too_early_to_judge:
                 continue
 
+            # A job is slow only in comparison with the other members that have the same part.
             slow_jobs = [
                 job
                 for job, pending in node_downloads
@@ -356,7 +359,9 @@ class Download:
         via = self._choose_via(node)
         size_bytes = len(pending.into)
         if via is Via.RELAY:
-            max_pieces = RELAYED_PIECES if path.slack_s else 1
+            # The bytes come in the reply itself. Ask a distant node for more, to save round trips.
+            is_distant = path.slack_s > 0
+            max_pieces = RELAYED_PIECES if is_distant else 1
             size_bytes = min(size_bytes, bytes_of(max_pieces))
 
         fields = MovePart(pending.part.pack(), pending.start, pending.start + size_bytes, via)

@@ -468,7 +468,12 @@ class Transfer:
     # --- requests ---------------------------------------------------------------------------------
 
     def _send_request(self, request: PartOp) -> Procedure[bool]:
-        """Send a request to one member, and return whether the member has answered in time."""
+        """Send a request to one member, and return whether the member has answered in time.
+
+        Waiting in vain uses up the transfer's timeout, and the next answer gives that time back.
+        This raises if the whole call has expired, or if the member has failed before and the
+        transfer's timeout is used up.
+        """
         node = request.node
         assert node is not None
         sent_at = monotonic()
@@ -484,7 +489,8 @@ class Transfer:
             if has_call_expired:
                 raise
 
-            # Any wait beyond the answer timeout was for a slow link or a working disk, and is free.
+            # Charge at most the answer timeout. A longer wait was an extension that the request was
+            # granted because of a slow link or a working disk.
             waited_s = min(monotonic() - sent_at, answer_timeout_s)
             self._unanswered_s += waited_s
             self._timeout_left_s -= waited_s
@@ -689,7 +695,8 @@ class Transfer:
             interval_s = self.slow_after_s / SPEED_CHECKS
         else:
             interval_s = SLICE_S
-        # A thread that runs a job could not enforce the allowance meanwhile.
+
+        # If the caller prefers a miss to a long wait, this thread must stay free to stop slow jobs.
         inline_count = 1 if is_brief and not self._prefers_miss else 0
         yield from self._supervise(jobs, while_waiting, inline_count, interval_s)
 
@@ -709,8 +716,10 @@ class Transfer:
     ) -> Procedure[None]:
         """Start the jobs, and check on them every ``interval_s`` until all have ended.
 
-        The first ``inline_count`` jobs run without a thread of their own. All jobs are abandoned if
-        the transfer's allowance of time runs out.
+        The first ``inline_count`` jobs run without a thread of their own.
+
+        A caller that prefers a miss to a long wait has an allowance of time, which waiting uses up
+        and moving bytes refills. If the allowance runs out, all jobs are abandoned.
         """
         meter = _AllowanceMeter(jobs)
         start_jobs = partial(_run_together, jobs, inline_count=inline_count, seconds=interval_s)
@@ -728,7 +737,8 @@ class Transfer:
             wait_for_jobs = partial(_wait_for, running_threads, seconds=interval_s)
             running_threads = yield ChannelWork(wait_for_jobs)
 
-        # The last bytes of abandoned jobs must not earn the time for another round.
+        # Account for the last interval. Skip that if the jobs were abandoned, or their last bytes
+        # would refill the allowance and the transfer would go on.
         if not self._is_out_of_allowance:
             meter.charge(self._hurried_allowance, monotonic())
 
@@ -771,7 +781,8 @@ class Transfer:
         had_sign_of_life = job.channel is not None and job.channel.has_had_notice
 
         # One broken job is not an outage, so leave time to ask the member what has happened.
-        if not self.has_failed(job.node) or had_sign_of_life:
+        is_first_failure = not self.has_failed(job.node)
+        if is_first_failure or had_sign_of_life:
             self._timeout_left_s = self._context.timeout
         elif has_timed_out:
             self._extend_timeout()
@@ -839,6 +850,7 @@ class Transfer:
             for node, batch in _pop_next_batches(nodes_to_ask).items():
                 states = None
                 if node not in silent_nodes:
+                    # Only a member's first answer may count a hit, so lower HIT to KEEP after that.
                     node_use = min(use, Use.KEEP) if node in answered_nodes else use
                     states = yield from self.fetch_states(node, batch, node_use)
 

@@ -211,16 +211,19 @@ class Upload:
         self._key = encoded_key
         self._metadata = metadata
         self._id = value_id(encoded_key, os.urandom(ID_BYTES))
+
+        # The lease stops the nodes from removing the parts before the manifest is stored.
         self._lease_key = lease_key(self._id, encoded_key)
         self._lease_s = LEASE_S + LEASE_TIMEOUTS * context.timeout
         self._pause_s = pause_s
         self._renewed_at = 0.0
         self._has_lease_entry = False
         self._parts_with_own_lease: list[_OutgoingPart] = []
+
         self._disks: _DiskCapacity | None = None  # None until the upload has begun
-        self.size_bytes = 0
+        self.size_bytes = 0  # of all bytes passed to `send` so far
         self._part_bytes: int | None = None  # chosen when the first bytes are sent
-        self._is_far = False
+        self._is_far = False  # the link is slow, so the nodes should make the copies
 
     def expect(self, size_bytes: int) -> Procedure[None]:
         """Begin the upload if necessary, and check that the disks could hold this many bytes."""
@@ -248,7 +251,9 @@ class Upload:
     def finish(self, flags: int, commit: Commit) -> Procedure[int]:
         """Make the uploaded value visible by committing its manifest, and return its version."""
         part_bytes = 0 if self._part_bytes is None else self._part_bytes
-        manifest = Manifest(flags, self.size_bytes, part_bytes, self._id)
+        manifest = Manifest(
+            flags=flags, size_bytes=self.size_bytes, part_bytes=part_bytes, id=self._id
+        )
         yield from self._abandon_on_error(self._verify_parts(manifest))
 
         # If this fails the lease is left to expire, because the manifest may still arrive.
@@ -326,7 +331,10 @@ class Upload:
         yield from self._disks.require(size_bytes)
 
     def _verify_parts(self, manifest: Manifest) -> Procedure[None]:
-        """Raise `NotKept` unless all parts still exist, and renew their lease for the commit."""
+        """Raise `NotKept` unless all parts still exist, and renew their lease for the commit.
+
+        The lease is what stops the nodes from removing parts that have no manifest yet.
+        """
         was_quick = not self._has_lease_entry and monotonic() < self._renewed_at + RENEW_S
         if was_quick:  # the holders have only just confirmed the parts
             return
@@ -336,11 +344,9 @@ class Upload:
         if not is_complete:
             raise NotKept(LOST)
 
-        # Renewing also checks that the lease has not expired.
-        # It must have lasted until now, and must outlast the commit. Otherwise:
-        # 1. This process is paused, and its lease expires. A node finds no manifest either.
-        # 2. We go on, and find all parts there.
-        # 3. That node removes its parts, and we acknowledge a value that nobody can read.
+        # Finding the parts is not enough. If the lease expired while this process was paused, a
+        # node may already have decided to remove them, and we would acknowledge an unreadable
+        # value. Renewing raises in that case, and otherwise makes the lease outlast the commit.
         yield from self._renew_lease(self._lease_s)
 
     def _renew_lease(self, lease_s: float) -> Procedure[None]:
@@ -386,13 +392,15 @@ class Upload:
         if self._part_bytes is None:
             self._part_bytes = self._choose_part_bytes(content.end, is_whole_value)
 
-        layout = Manifest(0, content.end, self._part_bytes, self._id)
+        # This manifest is never stored. It only computes the numbers and the ranges of the parts.
+        layout = Manifest(flags=0, size_bytes=content.end, part_bytes=self._part_bytes, id=self._id)
         parts_already_sent = self.size_bytes // self._part_bytes
         new_numbers = layout.numbers[parts_already_sent:]
         parts = [_OutgoingPart(layout.part(self._key, number), content) for number in new_numbers]
         self.size_bytes = content.end
 
-        # Until the manifest exists, only a lease stops the nodes from removing the parts.
+        # Until the manifest exists, only a lease stops the nodes from removing the parts. A short
+        # upload sends a lease with each part, and a long one stores a single lease as an entry.
         if is_whole_value and len(parts) <= MAX_SHORT_PARTS:
             self._parts_with_own_lease = parts
         elif not self._has_lease_entry:
@@ -498,6 +506,9 @@ class Upload:
         stored_on = outgoing.copies
         candidates = self._find_candidates(outgoing, stored_on)
 
+        # Count the copies still to send. The configured number of copies is required. More are
+        # wanted if the map assigns the part to more members (holders) than that, as during a
+        # rebalance.
         usable_holders = {*stored_on, *candidates}.intersection(placement.holders(outgoing.part))
         required_count = max(placement.map.copies - len(stored_on), 0)
         wanted_count = max(len(usable_holders) - len(stored_on), required_count)
@@ -524,7 +535,11 @@ class Upload:
             has_refused = outgoing.refused_in_version.get(node) == placement.map.version
             if not has_refused and node not in stored_on:
                 candidates.append(node)
-        if candidates or stored_on or not self._transfer.knows_all_members:
+
+        has_nowhere_to_go = not candidates and not stored_on
+        # With an outdated map, there may be members that we have not asked yet.
+        have_all_refused = has_nowhere_to_go and self._transfer.knows_all_members
+        if not have_all_refused:
             return candidates
 
         if not outgoing.may_ask_again:
@@ -587,6 +602,9 @@ class Upload:
             start = end = 0
 
         fields = self._build_write_request(outgoing.part, start, end, via)
+        # Unless it is our last resort, a node refuses rather than waits for a slow disk. Such a
+        # node is worth asking again if all others refuse too, and the value cannot be stored
+        # inline.
         could_wait_next_time = not self._transfer.is_last_resort and not self._can_store_inline
         answer, _ = yield from self._transfer.request_move(node, fields, body)
         if answer.state == PartState.NO_DISK and could_wait_next_time:
@@ -673,11 +691,11 @@ class _DiskCapacity:
 
         self._cached_sizes = cache.for_map(router.tier_map)
         known_sizes = self._cached_sizes.copy()  # other threads may add to the cache
-        self._sizes = list(
-            known_sizes.values()
-        )  # in bytes; 0 for a disk that is too small to count
+        # The sizes are in bytes. A disk that is too small to count has the size 0.
+        self._sizes = list(known_sizes.values())
 
-        # A stack, with the member that has just answered on top.
+        # The members still to ask. `require` takes them from the end, so the member that has just
+        # answered is sorted to the front, and the list is then reversed.
         members = sorted(router.members, key=lambda member: member.id != map_request.answered_by)
         running_nodes = [member.id for member in members if member.state is NodeState.UP]
         self._unasked = [node for node in reversed(running_nodes) if node not in known_sizes]

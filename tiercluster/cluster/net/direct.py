@@ -130,8 +130,11 @@ class Direct:
     def greet(self, now: float, slack_s: float = 0.0) -> None:
         """Advance the handshake without blocking.
 
-        The timeout counts from the last step, because a client takes steps only during its calls.
+        The connection is marked as broken if no step succeeds for GREETING_S, plus ``slack_s`` for
+        a distant node. There is no limit on the whole handshake, because a client advances it only
+        during its calls.
         """
+        # The handshake has advanced if either of these changes.
         state_before = self._unsent_greeting, self.is_writing
         try:
             self._advance_handshake()

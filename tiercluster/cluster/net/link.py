@@ -370,9 +370,10 @@ class Link:
             self._handle_event(event, value, now)
         self._check_keys([event for event, _ in events])
 
+        has_just_failed = self.failed_at == now  # set by one of the events above
         if self.endpoint is None:
             self._connect_if_resolved(now)
-        elif self.failed_at == now and self.refusal is None:  # an attempt has just failed
+        elif has_just_failed and self.refusal is None:
             has_switched = self._try_other_address(now)
             if has_switched:
                 self.failed_at = None
@@ -443,11 +444,12 @@ class Link:
             self.failed_at = now
 
     def _retry_if_due(self, now: float) -> None:
-        """Reconnect every RETRY_S while the connection is down.
+        """Reconnect every RETRY_S while the connection is down and the client is in use.
 
-        ZeroMQ's own retries are set to back off, because its monitor queues the events of every
-        attempt until they are read, perhaps days later.
+        We cannot leave this to ZeroMQ, which is configured to retry less and less often. Otherwise
+        each attempt would queue events in its monitor, which an idle client may not read for days.
         """
+        # The events are stale if nobody has read the monitor lately, as in an idle client.
         are_events_stale = now - self._monitor_read_at > RETRY_S
         self._monitor_read_at = now
         if self.is_up or self.failed_at is None:
@@ -617,6 +619,8 @@ class Link:
             self.pulse.note_progress(now)
             self.quick_bytes = LARGE_BYTES
         elif previous_offset_ms is not None and now < self.pulse.progress_at + QUICK_S:
+            # A long message was in transit just now, and may have delayed this reply. A delayed
+            # reply makes the member's clock seem further behind than it is.
             self._keep_higher_clock_offset(previous_offset_ms)
         return reply
 

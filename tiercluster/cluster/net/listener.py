@@ -177,6 +177,7 @@ class Connections:
             elif event == zmq.EVENT_DISCONNECTED:
                 self._table.discard(fd)
             else:
+                # A new connection. `add` returns those that must be closed to enforce the limit.
                 for excess_fd in self._table.add(fd):
                     self._table.discard(excess_fd)
                     self.hung_up += 1

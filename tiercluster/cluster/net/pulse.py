@@ -96,7 +96,7 @@ class Pulse:
         self.heard_at = -math.inf
         self.progress_at = -math.inf
         self.loaded_at = -math.inf
-        self.served = 0, -math.inf
+        self.served = 0, -math.inf  # a call's number, and when it was answered
         self.read_bytes = 0
         self._received_bytes = 0
         self._unread_bytes = 0.0
@@ -240,8 +240,16 @@ class Pulse:
     def _count_unread(self, now: float, elapsed_s: float, has_message: bool) -> None:
         """Update the count of received but unread bytes, to detect a long incoming message.
 
-        A message counts as progress once its bytes have arrived in two intervals between checks.
+        ZeroMQ delivers only whole messages. So if the kernel has received many more bytes than the
+        link has read, a long message is arriving. It counts as progress once it has grown in two
+        intervals between checks.
+
+        Args:
+            now: The monotonic time.
+            elapsed_s: The time since the previous check.
+            has_message: A complete message is waiting to be read, which explains the unread bytes.
         """
+        # Heartbeats arrive as bytes too, but are never read as messages.
         heartbeat_bytes = HEARTBEAT_BYTES_PER_S * elapsed_s
         message_bytes = self._count_new_bytes(now) - heartbeat_bytes
 

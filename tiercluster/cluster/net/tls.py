@@ -67,7 +67,13 @@ class TlsStream(TcpStream):
         return bool(self._unsent)
 
     def receive(self, body: Body | None, flags: int = AT_ONCE, most: int = READ_BYTES) -> bytes:
-        """Read from the socket once, and return the plaintext that did not go into ``body``."""
+        """Read from the socket once, and return the plaintext that did not go into ``body``.
+
+        Args:
+            body: The buffer of a large message that is partly received, if any. It is filled first.
+            flags: The flags for `socket.recv`. By default the call does not block.
+            most: The maximum number of encrypted bytes to read.
+        """
         ciphertext = self.socket.recv(most, flags)
         if not ciphertext:
             self.is_over = True

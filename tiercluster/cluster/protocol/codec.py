@@ -81,7 +81,9 @@ def encode_request(request: Request) -> list[bytes]:
     """Encode a request as a header frame, followed by a body frame if it has a body."""
     fields = _PACK[type(request.fields)](request.fields)
 
-    # The retry field has three forms, and the shortest that holds everything is used.
+    # The retry field has three forms, and the shortest that holds everything is used. `slow` has
+    # the extra fields of a write that may take long, and `prior` is the id of an earlier request
+    # that may have been applied.
     retry: Any
     if request.slow:
         retry = (int(request.retry), request.prior, request.began_ms, *request.slow)
@@ -159,7 +161,11 @@ def _described_body_bytes(kind: Kind, slow: Slow, body: bytes) -> int:
 
 
 def _decode_retry_field(retry: Any) -> _RetryField:
-    """Decode the array in which a request's header describes its earlier attempts."""
+    """Decode the array in which a request's header describes its earlier attempts.
+
+    The array is ``(prior, began_ms)``, or ``(retry flag, prior, began_ms, *fields of Slow)``.
+    ``prior`` is the id of an earlier request that may have been applied, or 0 if there is none.
+    """
     is_valid = type(retry) is tuple and all(
         type(item) is int and 0 <= item < 2**63 for item in retry
     )

@@ -37,13 +37,14 @@ class Domains:
     """Spreads the copies of each slot over the zones and hosts of the cluster's nodes."""
 
     def __init__(self, entries: RingEntries) -> None:
+        # Each entry is a node's (id, weight, zone, host). The lists are indexed like the entries.
         self._index = {node: index for index, (node, _, _, _) in enumerate(entries)}
         self._weights = [weight for _, weight, _, _ in entries]
         self._zones = [zone for _, _, zone, _ in entries]
         self._hosts = [host for _, _, _, host in entries]
 
-        self._zone_of = dict(zip(self._hosts, self._zones, strict=True))
-        self._zone_sizes = Counter(self._zones)
+        self._zone_of = dict(zip(self._hosts, self._zones, strict=True))  # by host
+        self._zone_sizes = Counter(self._zones)  # a size is a number of nodes
         self._host_sizes = Counter(self._hosts)
         self._host_counts_by_zone = Counter(self._zone_of.values())
         self._zone_weights = _weights_by_domain(self._zones, self._weights)
@@ -84,13 +85,18 @@ class Domains:
     ) -> None:
         """Choose each slot's node at position ``rank``, keeping each node within its ``room``.
 
-        ``slots`` has, for each slot, the domains to avoid and the list of nodes to reorder.
+        Args:
+            slots: For each slot, the zones and hosts to avoid, and its nodes, best first.
+                The chosen node is moved to the position ``rank`` of that list.
+            rank: The position to fill. Earlier positions are final.
+            room: How many more slots each node may take, by node index. It is counted down.
         """
-        # Slots with the least choice go first. Otherwise, with a large zone and two small ones:
-        # 1. Slots of one small zone use up the room of the other, though the large one has plenty.
-        # 2. The slots of the large zone must go to the small ones all the same, and overload them.
-        # The others keep their order, or a slight change of the weights would move many slots.
         remaining_slots = Counter(crowded for crowded, _ in slots)
+
+        # Slots that must avoid a large share of the cluster choose first. Otherwise slots that
+        # could go elsewhere would fill the few nodes open to them, and those nodes would be
+        # overloaded. All shares below TIGHT count as equal, so that those slots keep their order.
+        # Otherwise a slight change of the weights would move many slots.
         total_weight = fsum(self._weights)
         excluded_share = {
             crowded: max(TIGHT, self._weight_of(crowded) / total_weight)

@@ -145,6 +145,7 @@ class FrameReader:
         if len(data) > _PREFIX_BYTES:
             header_bytes, body_bytes = _SIZES.unpack_from(data)
             body_start = _PREFIX_BYTES + header_bytes
+            # A message this small cannot exceed the limit for a header or for a body.
             if header_bytes and body_start + body_bytes == len(data) <= MAX_HEADER_BYTES:
                 if body_bytes:
                     return [[data[_PREFIX_BYTES:body_start], data[body_start:]]]

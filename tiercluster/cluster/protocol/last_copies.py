@@ -154,6 +154,11 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
 
     A drain moves last copies to other disks, whatever they evict there. So it is safe only if those
     disks have enough space that is free or taken by cheap values.
+
+    Args:
+        leaving: The members whose disks would be drained.
+        after: The tier map as it would be after the drain command.
+        count: Returns the named counter from a member's status.
     """
     warning = _describe_last_copies(leaving, count)
     if not warning:
@@ -163,7 +168,8 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
     if any(disk.suspect or not disk.is_readable for disk in disks):
         return f"{warning}, on a disk that cannot be read now: bring the disk back first"
 
-    # The values move only if other disks stand in for these, or if the nodes give up their keys.
+    # The values move to other disks in two cases: the map assigns substitutes (stand-ins) for the
+    # drained disks, or the leaving nodes have no usable tier left and so give up their keys.
     leaving_ids = {member.id for member in leaving}
     has_stand_ins = leaving_ids <= after.unplaced
     still_serve = any(member.has_usable for member in after.members if member.id in leaving_ids)
@@ -172,7 +178,8 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
         for member in after.serving
         if member.id not in leaving_ids and has_working_disk(member)
     ]
-    if not receivers or (still_serve and not has_stand_ins):
+    will_values_move = has_stand_ins or not still_serve
+    if not receivers or not will_values_move:
         return f"{warning}, and no other disk can take over: add a node, or repair a disk, first"
 
     size_bytes = sum(count(member, "last_copy_bytes") for member in leaving)

@@ -1188,7 +1188,8 @@ class Replicate(Fields):
     def check(self, body_bytes: int) -> None:
         """Raise WireError unless the lists match each other and the size of the body."""
         count = len(self.keys)
-        if set(map(len, (self.kinds, self.versions, self.sizes, self.flags, self.ttls))) != {count}:
+        lists_with_item_per_key = (self.kinds, self.versions, self.sizes, self.flags, self.ttls)
+        if set(map(len, lists_with_item_per_key)) != {count}:
             raise WireError("a replicate whose lists differ in length")
         if not _add_up(self.sizes, body_bytes):
             raise WireError("a replicate whose sizes do not match its body")

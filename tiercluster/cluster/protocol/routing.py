@@ -148,7 +148,9 @@ def _preference_lists(nodes: RingEntries) -> Choices:
     indices = range(len(nodes))
     ranked = [sorted(indices, key=scores.__getitem__, reverse=True) for scores in scores_by_slot]
 
-    # Settle the first choice of all slots, then the second choice, and so on.
+    # Settle the first choice of all slots, then the second choice, and so on. In each of the first
+    # LEVELLED ranks, a node may take only its quota of slots: slightly more than its fair share.
+    # If nodes share zones or hosts, the first SPREAD ranks also alternate between those domains.
     total_weight = sum(weights)
     quotas = [ceil(SLOTS * SPARE * weight / total_weight) for weight in weights]
     domains = _domains(nodes)
@@ -253,8 +255,14 @@ def _with_stand_ins(
 ) -> Choices:
     """Return each slot's nodes, adding substitutes for those whose disk is out of service.
 
-    Those ``unplaced`` nodes stay listed. A list with one continues in order of preference until it
-    has ``count`` other nodes, or to its end if there are too few.
+    A node without a disk stays in a slot's list, but does not count. The list is extended in order
+    of preference until it has ``count`` nodes with a disk, or until no node is left.
+
+    Args:
+        nodes: All nodes of the ring.
+        among: The ids of the nodes that may be chosen.
+        count: How many nodes with a disk each slot needs.
+        unplaced: The ids of the nodes whose disk is out of service.
     """
     preferences = _preference_lists(nodes)
     usual_table = _best_nodes(nodes, among, count)
@@ -373,19 +381,34 @@ class _ClusterState(NamedTuple):
 
 
 def _future_holders(cluster: _ClusterState) -> list[Choices]:
-    """Return tables of the nodes that need each slot's entries because they may hold it soon."""
+    """Return tables of the nodes that need each slot's entries because they may hold it soon.
+
+    Each table lists some nodes for every slot. There are two tables for the current placement
+    (ring), and two for the placement after a rebalance: the holders once all backfilling nodes
+    have copied their entries, and the nodes that could become the owner before then.
+    """
     ring = cluster.ring
     next_ring = cluster.next_ring
     unplaced = cluster.unplaced
     candidates = cluster.serving | cluster.backfilling
 
-    # New members all begin to serve in one step. Only returning members finish in any order.
+    # Members that return to the current ring may finish their backfills in any order, so each
+    # could become the owner. New members cannot, because they all begin to serve in one step.
     returning = cluster.backfilling & {node for node, *_ in ring.nodes}
+
+    holders_after_backfills = ring.best(candidates, cluster.copies, unplaced)
+    possible_owners = _next_owners(
+        ring, candidates, unsettled=cluster.backfilling | cluster.leaving | unplaced
+    )
+    holders_after_rebalance = next_ring.best(candidates, cluster.copies, unplaced)
+    possible_owners_after_rebalance = _next_owners(
+        next_ring, candidates, unsettled=returning | unplaced
+    )
     return [
-        ring.best(candidates, cluster.copies, unplaced),
-        _next_owners(ring, candidates, cluster.backfilling | cluster.leaving | unplaced),
-        next_ring.best(candidates, cluster.copies, unplaced),
-        _next_owners(next_ring, candidates, returning | unplaced),
+        holders_after_backfills,
+        possible_owners,
+        holders_after_rebalance,
+        possible_owners_after_rebalance,
     ]
 
 
@@ -407,7 +430,13 @@ def _holders_in_transition(cluster: _ClusterState) -> Choices:
 def _holders_with_lagging_replicas(
     cluster: _ClusterState, out_of_sync: OutOfSync, catching_up: OutOfSync
 ) -> Choices:
-    """Return each slot's holders, with temporary replicas for those that have missed writes."""
+    """Return each slot's holders, with temporary replicas for those that have missed writes.
+
+    Args:
+        cluster: The members' states, and the placement of the slots.
+        out_of_sync: Pairs of a replica and the owners that cannot reach it.
+        catching_up: Pairs of a replica and the owners from which it is fetching missed writes.
+    """
     future_tables = _future_holders(cluster)
     unreachable_by_owner = _replicas_by_owner(out_of_sync)
     lagging_by_owner = _replicas_by_owner(out_of_sync + catching_up)
@@ -422,15 +451,16 @@ def _holders_with_lagging_replicas(
             continue
         owner = usual_holders[0]
 
-        # Lagging behind an earlier owner counts, too:
-        # 1. A is cut off from B and C, the next on the list. D, a temporary replica, has the copy.
-        # 2. A dies. B owns the slot and C replicates it, both without entries.
-        # 3. D would drop its entries before B and C have backfilled from D.
+        # Find the nodes that lag behind this owner or an earlier one. Earlier owners matter because
+        # an owner may die while its usual replicas lag. Its temporary replica then has the only
+        # copy, and must remain a holder until the others have fetched the entries from it.
         owners_so_far = preference[: preference.index(owner) + 1]
         lagging = {node for source in owners_so_far for node in lagging_by_owner.get(source, ())}
         if lagging.isdisjoint(usual_holders):
             continue
 
+        # Nodes that lag or have no disk do not count as copies. More copies than usual may be
+        # needed to reach another zone or host.
         uncounted = lagging | cluster.unplaced
         copies = cluster.copies
         if domains:
@@ -439,6 +469,7 @@ def _holders_with_lagging_replicas(
             )
             copies = domains.needed(list(islice(counted, copies + EXTRA_HOLDERS)), copies)
 
+        # List the holders and then the future holders, without those that the owner cannot reach.
         unreachable = unreachable_by_owner.get(owner, ())
         reachable = (
             node for node in preference if node in cluster.serving and node not in unreachable

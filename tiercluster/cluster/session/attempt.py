@@ -241,6 +241,11 @@ class Attempt:
         """Advance the call, and return the groups of keys whose requests must be sent now.
 
         A group with ``rid`` 0 needs a new request id. The others repeat their earlier request.
+
+        Args:
+            now: The monotonic time.
+            router: The newest routing table; None if the client has no map yet.
+            epoch_of: Returns the number of the current connection to a node; None if not ready.
         """
         if self.is_done:
             return []
@@ -420,6 +425,7 @@ class Attempt:
         """Return whether to resend an unanswered request now, and charge the retry budget if so.
 
         The first retry on a new connection is free, because the original request was lost.
+        ``link_epoch`` identifies the current connection to the node.
         """
         is_same_connection = link_epoch == subcall.link_epoch
         if is_same_connection:
@@ -450,7 +456,8 @@ class Attempt:
 
         If it could apply a write a second time, fail the call instead.
         """
-        # The nodes remember the id of an earlier request only for a limited time.
+        # `prior` is the id of an earlier request that may have been applied. The nodes recognize
+        # that id only for a limited time, which ends at `horizon` at the latest.
         is_too_old = not self.operation.is_repeatable and now - self.began > PRIOR_S
         is_forgotten = now >= subcall.horizon or is_too_old
         if subcall.prior and is_forgotten:
@@ -460,10 +467,8 @@ class Attempt:
             )
             return False
 
-        # A node that restarts forgets the ids of requests, but keeps their effects:
-        # 1. The node applies our INCR, and its reply is lost.
-        # 2. It stops cleanly, with the counter on its disk, and joins again.
-        # 3. It owns the key again, and would count a new request a second time.
+        # A node that restarts with its data keeps the effects of requests, but forgets their ids.
+        # If it applied our INCR and the reply was lost, it would now increment the counter again.
         if not self.operation.is_repeatable and subcall.is_in_doubt(node, member):
             self._fail_as_unknown(f"{node} restarted with its data")
             return False
@@ -486,6 +491,7 @@ class Attempt:
             self._note_waiting(subcall, now)
             return
         if subcall.is_asking and status in (Status.PROCEED, Status.SHED):
+            # The request only asked the node to reserve memory for a large body.
             self._note_room(subcall, now, is_reserved=status is Status.PROCEED)
             return
 
@@ -600,7 +606,8 @@ class Attempt:
     def _handle_late_request(self, subcall: Subcall, now: float, *, is_unapplied: bool) -> None:
         """Retry or fail after a node has received a request later than its deadline.
 
-        ``is_unapplied`` says that the node has certainly not applied an earlier copy of it.
+        The node has not applied the late request. But if that was a resend, the node may have
+        applied an earlier copy, unless ``is_unapplied`` rules that out.
         """
         reason = (
             f"{subcall.node} got the request after its deadline (overloaded node or slow network)"
@@ -611,14 +618,18 @@ class Attempt:
             reason = subcall.reason
 
         was_reply_prompt = now < subcall.sent_at + SILENCE_S
-        if subcall.repeats and self.operation.is_write and not is_unapplied:
+        may_have_been_applied = subcall.repeats > 0 and self.operation.is_write and not is_unapplied
+        # A call is costly if its failure means recomputing a value, so it waits for a busy node.
+        deserves_longer_timeout = self._is_costly and self._timeout_s < MAX_STARVED_S
+
+        if may_have_been_applied:
             reason = "the retry reached the node after its deadline"
             self._handle_unknown_outcome(subcall, now, reason, is_last_try=True)
-        elif self._is_costly and self._timeout_s < MAX_STARVED_S and not was_reply_prompt:
+        elif deserves_longer_timeout and not was_reply_prompt:
             # The node is alive, but with the same timeout the next request would be late again.
             self._timeout_s = MAX_STARVED_S
-            self._note_progress(now, now)
-            self._replan(subcall, reason, now)
+            self._note_progress(progress_at=now, now=now)
+            self._replan(subcall, reason, not_before=now)
         elif subcall.tries < 2 or now < self._quiet_at:
             # This retry costs no budget. Either we had misjudged the node's clock and now know it,
             # or the request was queued behind a large message.
@@ -845,7 +856,13 @@ class Subcall:
         self._cold_generation = member.tier(Tier.COLD).generation if member else 0
 
     def note_sent(self, sent: Sent, at: float, repeat_at: float) -> None:
-        """Record a sent request. It counts as a resend if it has the previous request's id."""
+        """Record a sent request. It counts as a resend if it has the previous request's id.
+
+        Args:
+            sent: The request's id, node and deadline.
+            at: When the request was sent.
+            repeat_at: When to resend the request if no answer has come.
+        """
         is_resend = sent.rid == self.rid
         if is_resend:
             self.repeats += 1
@@ -855,9 +872,11 @@ class Subcall:
             self.repeats = 0
             self.has_changed_connection = False
             self.is_reserved = self.room_at is not None
-            if not self.prior:
+            if not self.prior:  # No earlier request may have been applied.
                 self.began = at
 
+        # Count how often the transfer starts over. A large body is sent again if the previous
+        # request had one, unless this node has kept it or that request only asked for room.
         is_body_resent = (
             self.large_bytes and self.body_at.node != sent.node and not self.has_asked_for_room
         )
@@ -888,6 +907,8 @@ class Subcall:
 
         ``lacks_body`` says that the node no longer has a body that the request referred to.
         """
+        # A node keeps the large body of a request that it refuses, so a retry need not send it
+        # again.
         node_has_body = self.large_bytes and not self.is_asking and not lacks_body
         if node_has_body:
             self.body_at = RequestRef(self.node, self.rid)
@@ -899,7 +920,7 @@ class Subcall:
         if status is Status.SHED:
             self.shed += 1
         elif status in TRY_AGAIN:
-            self.polls = True
+            self.polls = True  # The node is not ready, so keep asking.
         elif status is Status.UNKNOWN_OUTCOME:
             self.unknown_at += (self.node,)
 

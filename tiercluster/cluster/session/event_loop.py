@@ -217,7 +217,7 @@ class LoopSession:
         queued, self._queued_calls = self._queued_calls, []
         calls = [call for call in queued if not call.done.done()]  # Skip cancelled calls.
 
-        # Start the timeouts only now, because other tasks may have removed long to encode values.
+        # Start the timeouts only now, because other tasks may have taken long to encode values.
         for call in calls:
             call.operation.until = min(now + call.timeout, call.operation.until)
 
@@ -347,6 +347,7 @@ class Loops:
 
         session = self._current
         loop = asyncio.get_running_loop()
+        # The session of the previous call will do, unless the loop or the process has changed.
         if session is None or session.loop is not loop or session.pid != os.getpid():
             session = self._session_of(loop, MAX_SESSIONS) if watches_descriptors(loop) else None
             self._current = session

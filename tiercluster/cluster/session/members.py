@@ -193,6 +193,7 @@ class Members:
         if self._subscribed is None and not link.is_up and link.is_searching:
             self.renew_by(now + SEARCH_S)  # Check soon whether the host name has resolved.
 
+        # The answer to a greeting tells us the member's clock offset and its cluster.
         is_identified = link.offset_ms is not None and link.cluster != NO_CLUSTER
         needs_greeting = link.is_up and not is_identified
         if needs_greeting and not _was_greeted_within(link, GREETING_S + link.path.slack_s, now):
@@ -762,6 +763,10 @@ class Members:
 
         If the call is waiting for a connection, every handshake counts as progress, because it is
         not known beforehand which member answers at a seed.
+
+        Returns:
+            The time of the latest progress, from which the call's timeout counts; the time until
+            which a silence is no reason to resend; and the extra time to allow for distant members.
         """
         # None stands for a node to which there is no link yet.
         needed: list[Link | None]
@@ -788,10 +793,12 @@ class Members:
             progress_times += [link.pulse.progress_at for link in ready_links]
 
         if attempt.operation.patience is Patience.COSTLY:
-            # A node that is short of CPU time also answers the greeting on a new connection late.
+            # Failing this call means recomputing a value, so wait for a node that is short of CPU
+            # time. For up to MAX_STARVED_S, any byte from it counts as progress, even a heartbeat.
+            # That includes links that are not ready, since such a node answers greetings late, too.
             latest_allowed = attempt.told_at + MAX_STARVED_S
             for link in needed:
-                if link is not None and link.epoch:
+                if link is not None and link.epoch:  # The link has connected at least once.
                     progress_times.append(min(link.pulse.heard_at, latest_allowed))
 
         # A reply to an earlier call means that the queue in front of this call has become shorter.
@@ -888,10 +895,8 @@ class Members:
 
         If all addresses tried so far have failed but others remain, this connects to more.
         """
-        if (
-            since < self._failures_count_from
-        ):  # The failures may be due to keys that we have replaced.
-            return False
+        if since < self._failures_count_from:
+            return False  # The failures may be due to keys that we have replaced since.
         if not all(_has_failed(link, since) for link in self.links.values()):
             return False
         if all(address in self.links for address in self._addresses()):
@@ -997,8 +1002,9 @@ def _is_other_history(welcome: Welcome, their_map: TierMap, our_map: TierMap) ->
     if their_map.identity != our_map.identity:
         return True
 
-    # A lower version alone only means that the member lags, or is still reading its log. But a
-    # process that our map does not know can have joined only in a later version than ours.
+    # The cluster is the same, so check whether it was reset. An old version alone does not show
+    # that, because the node may just lag. But if its map lists its current process and ours does
+    # not, it joined after our map was made. Without a reset, its version would then be higher.
     their_record = their_map.member(welcome.node)
     our_record = our_map.member(welcome.node)
     has_joined = their_record is not None and their_record.incarnation == welcome.incarnation
@@ -1162,8 +1168,16 @@ class Outages:
     def should_fail_fast(self, node: str, call: int, began: float, now: float) -> bool:
         """Return whether a call should fail at once, because ``node`` is known to be unreachable.
 
-        Now and then one call, identified by the number ``call``, may wait briefly as a probe.
+        Now and then one call is chosen as a probe, and waits briefly to see whether the node is
+        back. This method makes that choice, and records it.
+
+        Args:
+            node: A member's id, or ANYBODY for the whole cluster.
+            call: A number that identifies the call.
+            began: When the call began.
+            now: The monotonic time.
         """
+        # Early in the outage of one node, calls still wait, because others may take over its keys.
         outage = self.current.get(node)
         timeout_s = 0.0 if node == ANYBODY else NODE_TIMEOUT_S
         if outage is None or began < outage.began + timeout_s:

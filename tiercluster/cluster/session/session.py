@@ -835,6 +835,7 @@ class Session:
             link.window.note_answer(size_bytes, queueing_delay_s)
 
         if reply.status is OK:
+            # Later calls may be queued behind this one, and count its answer as their progress.
             link.pulse.served = attempt.number, now
 
     def _handle_push(self, link: Link, reply: Reply) -> None:
@@ -903,9 +904,8 @@ class Session:
         for attempt in attempts:
             is_overdue = now >= attempt.deadline
             if has_slow_link or (is_overdue and attempt.operation.patience is Patience.COSTLY):
-                attempt.allow(
-                    self.members.measure_pace(attempt), now
-                )  # This may extend the deadline.
+                # Extend the call's deadline if its connections are still making progress.
+                attempt.allow(self.members.measure_pace(attempt), now)
             if not attempt.is_done:
                 self._step_call(attempt, now)
             if attempt.is_done and self.keeps_finished:
@@ -920,6 +920,8 @@ class Session:
         """Send a call's due requests, or fail the call if it cannot succeed any more."""
         patience = attempt.operation.patience
         always_waits = patience >= Patience.ALWAYS
+
+        # Fail fast if earlier calls have found that a node which this call needs is unreachable.
         if self._outages.current and not always_waits and not attempt.has_progressed:
             error = self._outage_error(attempt, now)
             if error is not None:
@@ -929,9 +931,10 @@ class Session:
         members = self.members
         may_wait = always_waits or (patience is Patience.ONCE and now < attempt.deadline)
         error = None
-        if members.conflict is not None:
+        if members.conflict is not None:  # The given addresses belong to different clusters.
             error = members.conflict
         elif members.all_failed_since(attempt.began) and not (may_wait and members.may_return):
+            # No node is reachable. Only a patient call goes on, and only if they may be restarting.
             error = members.unreachable_error([ANYBODY])
         elif now >= attempt.deadline:
             error = members.explain_timeout(attempt)
@@ -980,6 +983,9 @@ class Session:
         is_new_large_write = large_bytes and not subcall.large_bytes
         if is_new_large_write and not self._reserve_large_window(node, large_bytes):
             return False
+
+        # The link is slow if the node is distant, or if this is a retry and a long message is in
+        # transit.
         is_slow = link.path.slack_s or (subcall.tries and link.pulse.is_loaded(now))
         if is_slow and not is_resend and not self._reserve_small_window(link, operation, subcall):
             return False
@@ -1007,7 +1013,10 @@ class Session:
     def _must_ask_for_room(
         self, operation: Operation, subcall: Subcall, node: str, link: Link
     ) -> bool:
-        """Return whether the node must reserve memory before a new request may bring its body."""
+        """Return whether the node must reserve memory before a new request may bring its body.
+
+        ``link.unreserved_bytes`` is how much the node accepts from us without a reservation.
+        """
         if link.unreserved_bytes == math.inf:  # The node has set no limit.
             return False
 
@@ -1149,7 +1158,10 @@ def _reservation_id(subcall: Subcall, node: str) -> int | None:
 def _prepare_new_request(
     attempt: Attempt, subcall: Subcall, node: str, link: Link, rid: int, large_bytes: int
 ) -> Sent:
-    """Choose the deadline of a new request, and for how long the node must remember its id."""
+    """Choose the deadline of a new request, and for how long the node must remember its id.
+
+    ``rid`` is the request's id, and ``large_bytes`` is the size of its body if that is large, or 0.
+    """
     is_write = attempt.operation.is_write
     is_distant = link.path.slack_s > 0
 
@@ -1158,6 +1170,7 @@ def _prepare_new_request(
     if is_write and (is_distant or large_bytes >= link.quick_bytes):
         remember_s = KEPT_S + large_bytes / SLOWEST_BYTES_PER_S
     deadline = attempt.deadline_for(subcall, remember_s)
+    # The node may forget the id at `horizon`. The request gives that time relative to its deadline.
     kept_ms = int((subcall.horizon - deadline) * 1000)
 
     if is_distant and not is_write:
@@ -1176,11 +1189,9 @@ def _prepare_resend(
     If the call's deadline was extended, so is the request's, but never past the time at which the
     node forgets the id. After that time, the node could apply the request a second time.
     """
-    # The limit holds even if our estimate of the node's clock has changed since the first send:
-    # 1. We read a reply two seconds late, and take the node's clock to be that far behind.
-    # 2. We send an INCR, whose deadline is therefore two seconds early.
-    # 3. The node applies it, and forgets its id at that deadline. The reply is lost.
-    # 4. We repeat it. With the true deadline it would be in time, and be counted again.
+    # A stamp is a deadline in ms on the node's clock. The node remembers the id for `kept_ms` after
+    # the stamp that we sent, so that is the most that we can add. A freshly computed stamp would
+    # not be safe: if our estimate of the node's clock has changed, it could be past that time.
     wanted_extension_ms = max(link.stamp(attempt.deadline) - subcall.stamp, 0)
     extension_ms = min(wanted_extension_ms, subcall.kept_ms)
 
@@ -1219,8 +1230,8 @@ def _subsets_by_link(
         node = operation.node or router.owner_of(keys[0]) or ""
         link = links.get(node)
         if link is None or link.offset_ms is None or type(operation) is MapOp:
-            return ()
-        if link.path.slack_s or size_bytes >= link.quick_bytes:
+            return ()  # not connected, not greeted yet, or a request for the map
+        if link.path.slack_s or size_bytes >= link.quick_bytes:  # a distant node or a long message
             return ()
         return ((node, link, _ONLY_KEY),)
 
