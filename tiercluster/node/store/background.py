@@ -135,10 +135,10 @@ class BackgroundBudget:
         if self._is_stop_waiting or not self.has_clients(now):
             return 1.0
 
-        # Rests grow with the square of the load, so the share is flat near BUSY_LOAD. With a share
-        # that fell in a straight line, copies would crowd out a client:
-        # 1. They slow the client a little, so it sends fewer requests.
-        # 2. The lower load multiplies the share, which slows the client further.
+        # Background work rests between its steps. The rests grow with the square of the load, so
+        # the share hardly changes near BUSY_LOAD. A share that fell linearly would cause a feedback
+        # loop: background work slows a client, the client sends fewer requests, and the lower load
+        # raises the share, which slows the client further.
         load = max(self._load.at(now), self._lasting_load.at(now))
         relative_load = min(load / BUSY_LOAD, 1.0)
         max_rest_per_work = 1 / MIN_SHARE - 1

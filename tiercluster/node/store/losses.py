@@ -249,9 +249,8 @@ class Losses(Job):
         Returns:
             The keys for which no owner gave a definite answer.
         """
-        # While slots are moving, a copy on another member proves nothing:
-        # 1. This node joins, and evicts x for a later copy. The old owner still has x.
-        # 2. The move ends, and the old owner gives up the slot.
+        # Postpone the check while slots are moving. A copy on another member proves nothing then,
+        # because that member may give up the slot when the move ends.
         tier_map = self.view.map
         is_rebalancing = bool(tier_map.old_ring)
         is_any_member_moving = any(

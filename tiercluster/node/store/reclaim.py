@@ -65,7 +65,8 @@ class Reclaimer(Job):
         if awaited_round <= self._last_ended_round:
             return Count(0, 0)
 
-        # If the task is idle, the awaited round was given up, and a new one must replace it.
+        # Request a round if the client awaits a new one. Also do so if nothing is running, because
+        # the awaited round was then given up.
         if awaited_round == next_round or self._task.is_idle:
             self._last_requested_round = next_round
         return Count(0, awaited_round)
@@ -105,7 +106,7 @@ class Reclaimer(Job):
         yield from wait_until(lambda: not store.packed.leaves_to_release)
         yield from self._compact_log()
 
-        # Shrink the database of persistent entries.
+        # Shrink the ledger, which has the persistent entries.
         self.ledger_writer.shrink()
         yield from wait_until(lambda: not self.ledger_writer.is_shrinking)
         self._last_ended_round = number

@@ -72,14 +72,14 @@ class BlockReads(Job):
         self._store = store
         self._queue = queue
         # The addresses that the disk is reading, each with the other requests that wait for the
-        # same batch. The tuple is indexed by `Reading.metadata_only`, because reads of heads omit
-        # the
-        # values.
+        # same batch. The first dict is for full reads, and the second for metadata-only reads,
+        # whose results lack the values. So the tuple is indexed by `Reading.metadata_only`.
         self._reads_in_flight: tuple[dict[int, _Readers], ...] = {}, {}
+
         self.ready: deque[Reading] = deque()  # the requests whose next portion waits for a turn
         self._waiting = 0  # the number of entries that all unfinished requests want
         self._held_bytes = 0  # the size of the values that those requests have read so far
-        self.shed = 0
+        self.shed = 0  # the number of entries that were skipped for lack of memory or time
 
     def start(self, reading: Reading, now: float) -> None:
         """Begin to read the wanted entries. ``reading.then`` may be called before this returns."""
@@ -127,9 +127,8 @@ class BlockReads(Job):
 
         # Count the loop itself as a pending read, so that the request cannot finish during it.
         reading.waiting += 1
-        for location in reading.locations[
-            reading.started_count : reading.started_count + PORTION_ENTRIES
-        ]:
+        start = reading.started_count
+        for location in reading.locations[start : start + PORTION_ENTRIES]:
             reading.started_count += 1
             tier_index, serial, size_bytes = store.locate(location.address)
             size_bytes = read_bytes(size_bytes, reading.metadata_only)
@@ -246,7 +245,8 @@ class BlockReads(Job):
             or reading.is_failed
             or now >= reading.until
         )
-        if is_finished or not (has_room or reading.metadata_only):
+        may_read_more = has_room or reading.metadata_only
+        if is_finished or not may_read_more:
             self._finish(reading, now)
         elif may_continue:
             self._read_portion(reading, now)

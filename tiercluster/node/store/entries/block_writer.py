@@ -97,10 +97,9 @@ class BlockWriter(Job):
         first_serial = self._log.reserve(len(batch))
         data_with_serials = tuple(enumerate([block.data for block in batch], first_serial))
 
-        # The log's limit may be less than this one write, if it was lowered when a nearly empty
-        # disk was full. Only a successful write lets the limit rise again, so the write must not be
-        # refused for it. Instead it may evict everything else, and the disk decides whether it
-        # fits.
+        # Always allow the log at least the size of this write, and let the disk decide whether it
+        # fits. The log's limit may have been lowered below that when the disk was full, and only a
+        # successful write lets the limit rise again.
         capacity = max(self._budget.log_room, size_bytes + HEADER_BYTES * len(batch))
         on_answer = partial(self._finish_write, batch, first_serial, capacity)
         self._queue.write(data_with_serials, capacity, on_answer, now)
@@ -197,10 +196,9 @@ class BlockWriter(Job):
         if first_serial < self._log.oldest:
             return  # the store has been emptied since
 
-        # A write that has timed out may still take up space. If that were not counted:
-        # 1. The host is busy. A write misses its deadline, is carried out, and is sent again.
-        # 2. The store has these blocks twice, so it is full sooner than the clock hand expects.
-        # 3. It evicts blocks that the clock hand has not reached, with all their live entries.
+        # A write that has timed out may still be carried out, and is then on the disk twice after
+        # the retry. So count its space too. Otherwise the disk would fill up sooner than expected,
+        # and evict old blocks before their live entries have been rescued.
         has_timed_out = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
         if has_timed_out or isinstance(answer, ColdWritten):
             for serial, block in enumerate(batch, first_serial):

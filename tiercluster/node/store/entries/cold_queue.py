@@ -114,10 +114,9 @@ class _QueuedRead:
 
     def is_out_of_patience(self, silent_s: float, now: float) -> bool:
         """Return whether to give this read up, after the disk has been silent for so long."""
-        # Only SILENT_S of an earlier silence count, so a caller with a long timeout always waits:
-        # 1. A disk is stuck for 8 s, and recovers. Its next sign of life is a moment away.
-        # 2. A caller that would wait for 15 s asks for some entries.
-        # 3. If all 8 s counted, it would get misses at once, just before the disk answers.
+        # Silence from before the read was requested counts for at most SILENT_S. Otherwise, after a
+        # long stall, even a patient caller would get misses at once, although the disk may be about
+        # to answer.
         return self.patience_s <= min(silent_s, SILENT_S + (now - self.asked_at))
 
     def finish(self, read: Excerpts | Failure, now: float) -> None:
@@ -324,7 +323,11 @@ class ColdQueue(Job):
 
         self.waiting -= len(numbers)
         request_id = self._register_command(
-            partial(_deliver_batch, batch), now, inf, _CommandKind.READ, size_bytes
+            finish=partial(_deliver_batch, batch),
+            now=now,
+            patience_s=inf,  # each read in the batch has its own timeout
+            kind=_CommandKind.READ,
+            size_bytes=size_bytes,
         )
         self._in_flight[request_id].reads = batch
         self.outbox.cold(
@@ -503,7 +506,8 @@ class ColdQueue(Job):
             # An overdue command may go on waiting while the disk is active, but not for ever.
             has_exceeded_max_wait = age_s >= self.disk.longest_s
             has_disk_been_silent = now >= self.disk.heard_at + patience_s
-            if not (has_exceeded_max_wait or has_disk_been_silent):
+            should_give_up = has_exceeded_max_wait or has_disk_been_silent
+            if not should_give_up:
                 continue
 
             finish = sent.finish

@@ -47,6 +47,7 @@ class Completeness:
 
     def __init__(self) -> None:
         """Start with all slots complete. The class docstring describes the public attributes."""
+        # Whether this node knows which persistent entries each slot should have.
         self.with_known_rows: set[int] = set()
         self.unaccounted: set[int] = set()
 
@@ -55,10 +56,11 @@ class Completeness:
         # The number of each slot's last loss, whether or not it has been repaired.
         self._newest_losses: dict[int, int] = {}
 
+        # The slots that are missing entries, here or on other nodes.
         self.incomplete: set[int] = set()
-        self.postponed: dict[int, float] = {}
-        self.backfillable: dict[int, int] = {}
-        self.partly_stored: dict[int, int] = {}
+        self.postponed: dict[int, float] = {}  # the time until which a backfill is delayed
+        self.backfillable: dict[int, int] = {}  # the number of the loss that a backfill can repair
+        self.partly_stored: dict[int, int] = {}  # the number of the loss caused by a small disk
         self.with_unshared_entries: set[int] = set()
         self.kept_by_larger_disk: set[int] = set()
         self.guest_slots: set[int] = set()
@@ -183,11 +185,9 @@ class Completeness:
 
         for slot in self.incomplete & slots:
             newest_loss = max(losses.get(slot, 0) for losses in self._losses.values())
-            # A slot with a later loss stays incomplete:
-            # 1. A backfill of this slot begins, and brings x.
-            # 2. A tier fails, and x is lost again.
-            # 3. The backfill ends. If that completed the slot, reads of x would miss without asking
-            #    the replica that has it.
+            # A slot with a later loss stays incomplete, because a tier may have failed during the
+            # backfill and lost entries that were already copied. In a complete slot, reads of those
+            # entries would miss without asking the replicas.
             if newest_loss <= repaired_up_to:
                 self.incomplete.remove(slot)
                 self.postponed.pop(slot, None)

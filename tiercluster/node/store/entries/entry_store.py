@@ -135,6 +135,8 @@ class EntryStore(Job):
         self.tier_health = tier_health
         self._hot_breaker = tier_health.tiers[HOT].breaker
         self.memory = settings.memory
+
+        # The tiers, and the indexes that locate their entries.
         self.hot = HotTier(settings.hot)
         self.hashes = KeyHashes()
         self.budget = DiskBudget(settings.cold.capacity_bytes)
@@ -145,6 +147,8 @@ class EntryStore(Job):
         self.packed = PackedEntries(settings, self.log, self.hashes)
         self.warm = self.packed.warm
         self.directory = Directory(self.hot, self.ledger_index)
+
+        # Which slots this node stores, and which of their entries may be read.
         self.min_epochs: list[int] = [0] * SLOTS
         self.kept_slots: list[int] = []
         self.epoch = 0
@@ -154,7 +158,9 @@ class EntryStore(Job):
         # Whether a namespace's entries may be deleted by its 39-bit hash alone. That is unsafe with
         # restricted clients, which could try names until one collides with another namespace.
         self.trusts_hashes = True
-        self.clears = Clears()
+        self.clears = Clears()  # the prefix deletes that are still being carried out
+
+        # Bookkeeping: changed keys, quotas, lost entries and statistics.
         self.change_log = ChangeLog(self.hashes)
         self.accounts = Accounts(self.forget)
         self.completeness = Completeness()
@@ -162,11 +168,14 @@ class EntryStore(Job):
         self.unpacked_bytes = 0
         self.is_sealed = False
         self.is_redundant = False
-        # At the last `_track_disk_shortage`, which acts when a shortage ends.
-        self._was_short = False
-        self._live = [NOT_LIVE] * 3
-        self._generations = [0] * 3  # by tier index; see `watch_tiers`
-        tier_health.watch_trips(self.watch_tiers)  # or its slots would seem complete until a tick
+
+        # The state of the tiers when `watch_tiers` last ran, by which it notices changes.
+        self._was_short = False  # whether the disk was short of space
+        self._live = [NOT_LIVE] * 3  # by tier index
+        self._generations = [0] * 3  # by tier index
+
+        # Notice a failed tier at once. Otherwise its slots would seem complete until the next tick.
+        tier_health.watch_trips(self.watch_tiers)
 
     # --- what may be read -------------------------------------------------------------------------
 
@@ -189,11 +198,9 @@ class EntryStore(Job):
         for key, slot in zip(keys, slots):  # noqa: B905 - the keyword costs as much as a lookup
             position = positions_by_slot[slot].get(key, 0)
             stored_epoch, stored_generation = stamps[position]
-            # The epoch check prevents stale reads (invariant I3). Without it:
-            # 1. This node holds x = 1, is frozen, and is voted out.
-            # 2. The next owner acknowledges x = 2.
-            # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
-            #    has told it of the write, so it would serve x = 1.
+            # The epoch check prevents stale reads (invariant I3). While this node was out of the
+            # cluster, another owner may have overwritten the key without telling it. The old entry
+            # has not expired, so only its epoch shows that it may be outdated.
             if (
                 stored_epoch >= min_epochs[slot]
                 and stored_generation == generation
@@ -244,8 +251,9 @@ class EntryStore(Job):
         """Read keys from the hot tier, and count the hits.
 
         Returns:
-            The sizes, the flags and the values. They are MISS, 0 and b"" for a key that needs
-            `find`: a key that is not visible in hot, or any key while a fault is injected.
+            Three lists with one item for each key: the sizes, the flags and the values. A key that
+            is not visible in the hot tier gets MISS, 0 and b"", and must be looked up with `find`.
+            While a fault is injected, that applies to all keys.
         """
         hot = self.hot
         read_counts = hot.policy.read_counts
@@ -787,9 +795,8 @@ class EntryStore(Job):
         if index_entry is None:
             return
 
-        # An entry that is hidden as possibly outdated (UNCHECKED) must stay hidden:
-        # 1. We have x = 1 from before a gap, in which x = 2 was written.
-        # 2. A client touches x. With that time in its index entry, x = 1 would be visible again.
+        # The special expiry UNCHECKED hides an entry that may have been overwritten while this node
+        # was away. Replacing it with a real expiry would make the outdated value visible again.
         address, old_expiry = index_entry
         if old_expiry != UNCHECKED:
             self.packed.index.put(key, slot, address, expires)

@@ -217,8 +217,7 @@ class Lookup(Job):
             until=query.until,
             metadata_only=query.metadata_only,
             max_bytes=query.max_bytes,
-            # Unlike a read, a write is refused after its deadline, so it must not wait behind
-            # reads.
+            # A write is refused after its deadline, so it must not wait behind reads.
             is_urgent=_is_write(origin),
         )
         self.block_reads.start(reading, now)
@@ -250,20 +249,18 @@ class Lookup(Job):
                 self.outbox.answer(origin, refusal)
                 return
 
-        # Each round starts from the key again, not from what was fetched:
-        # 1. A GET finds x = 1 on disk, and waits.
-        # 2. A SET of x = 2 is acknowledged.
-        # 3. The disk answers. Taken as it is, x = 1 would be promoted, and be read from then on.
+        # Look the keys up again, instead of using the fetched entries directly. A key may have been
+        # overwritten during the wait. Its old value would then be promoted to the hot tier, and be
+        # served in place of the new one.
         answer = self.run(query, now)
         if answer and origin:
             self.outbox.answer(origin, answer)
 
     def _refusal_after_wait(self, query: Query, origin: Origin, now: float) -> Answer | None:
         """Return the refusal for a request that is no longer safe to run, or None if it is safe."""
-        # Ownership was checked before the wait, but may have changed since:
-        # 1. A CAS on x waits for the disk. Meanwhile the slot moves, and this node is its replica.
-        # 2. The new owner accepts another CAS on the same version.
-        # 3. The disk answers. Applied now, the first CAS would change only a replica's copy.
+        # Check ownership again, because a slot may have moved to another node during the wait. A
+        # write applied here would then change only a replica. For example, this node and the new
+        # owner could both accept a CAS on the same version.
         owned = self.store.owned
         if origin.client and not all(owned[slot] for _, slot in query.keys):
             return _NOT_OWNED
@@ -273,7 +270,8 @@ class Lookup(Job):
         if _is_write(origin) and 0 < origin.deadline < now:
             return NOT_NOW
 
-        # An entry from a replica may be the earlier attempt of this very write (`Retries`).
+        # An earlier attempt of this write may have been applied on another node, and be the very
+        # entry that was fetched from a replica. If the slots are new here, this node cannot tell.
         if origin.is_in_doubt and self.replicas.is_new([slot for _, slot in query.keys], now):
             return _MAY_BE_APPLIED
         return None

@@ -41,8 +41,9 @@ class PackedEntries:
     """
 
     def __init__(self, settings: NodeSettings, log: LogTable, hashes: KeyHashes) -> None:
+        """Create the empty warm tier, the queue of blocks for the disk, and their shared index."""
         self.packer = Packer()
-        self.numbers = Numbers()
+        self.numbers = Numbers()  # gives out the block numbers
 
         # A small tier gets smaller blocks, so that it still has room for many of them.
         warm_block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // MIN_WARM_BLOCKS)
@@ -50,9 +51,11 @@ class PackedEntries:
         cold_block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // MIN_COLD_BLOCKS)
         self.disk_bound = Blocks(self.packer, self.numbers, cold_block_bytes)
         self._log = log
+
         self.index = PackedIndex(self.numbers, hashes)
+        # Sections that were cut out of the index, and whose entries have yet to be freed.
         self.leaves_to_release: deque[Leaf] = deque()
-        self.dropped_from = NO_BLOCK
+        self.dropped_from = NO_BLOCK  # the lowest block number recently dropped from memory
 
     def restore(self, last_block: int, dead: Iterable[Leaf]) -> None:
         """Continue an earlier process's block numbers, and queue its dead entries for release."""
@@ -102,10 +105,9 @@ class PackedEntries:
 
     def forget(self, key: bytes, slot: int) -> None:
         """Remove the key from the index, and mark its entry as dead in its block."""
-        # This keeps invariant I2. A block cannot be changed, so its index entry must go:
-        # 1. x = 1 is demoted into a block. Then x = 2 is written to hot.
-        # 2. x = 2 expires, or is lost with hot.
-        # 3. A read finds no x in hot. An index entry that had stayed would lead it to x = 1.
+        # A block cannot be changed, so the old value stays in it and the index entry must go
+        # (invariant I2). Otherwise, once a newer value in the hot tier had expired or been lost, a
+        # read would follow the index to the old value.
         address = self.index.remove(key, slot)
         if address:
             self.release(address)

@@ -200,11 +200,10 @@ class HotKeys:
         ``reads_until_sample``.
         """
         while self.reads_until_sample < 0:
-            key = keys[
-                self.reads_until_sample
-            ]  # a negative index, counted from the end of the batch
+            # The countdown is negative now, so it is an index from the end of the batch.
+            key = keys[self.reads_until_sample]
             if sizes[self.reads_until_sample] != LEFT_OUT and not is_internal(key):
-                self._window[key] += self._gap
+                self._window[key] += self._gap  # a sample stands for all reads since the last one
             if len(self._window) > MAX_SAMPLED:
                 most_read_half = self._window.most_common()[: MAX_SAMPLED // 2]
                 self._window = Counter(dict(most_read_half))

@@ -105,7 +105,8 @@ class ExpirySweep(Job):
         generation = store.tier_health.generation(HOT)
         valid_positions = store.current_positions(keys, [slot] * len(keys), now, generation)
         for key, position in zip(keys, valid_positions, strict=True):
-            is_invalid = not position and key in positions  # the key may have gone since
+            # Position 0 means that the entry is invalid, or was removed after the keys were listed.
+            is_invalid = not position and key in positions
             if is_invalid:
                 was_removed = store.remove_if_invalid(key, slot, now)
                 if was_removed:
@@ -268,10 +269,11 @@ class Purge(Job):
         return self._store.is_redundant and self._store.clears.weight >= MAX_TOMBSTONES // 2
 
     def _start_due_tasks(self, now: float) -> None:
-        """Start a walk for the tombstones that are due, unless their scope already has one.
+        """Start background scans that remove the entries of the prefix deletes that are due.
 
-        A scope is a namespace together with the number of slots that the prefix can occur in.
-        Tombstones with the same scope share one walk.
+        Each prefix delete is represented by a tombstone. Tombstones share one scan if they have the
+        same *scope*: the same namespace, and the same number of slots in which the prefix can
+        occur. A scope whose scan is still running is skipped.
         """
         due_by_scope: dict[_Scope, list[Tombstone]] = {}
         are_all_due = self._should_discard_unreadable
@@ -289,7 +291,7 @@ class Purge(Job):
             self._tasks[scope] = _PurgeTask(tombstones, slots)
 
     def tick(self, now: float) -> None:
-        """Purge one page of entries in the next namespace."""
+        """Do one step of removing the entries that prefix deletes (tombstones) have hidden."""
         if not self._tasks:
             self._start_due_tasks(now)
         if self._store.is_loading:

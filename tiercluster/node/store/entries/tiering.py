@@ -118,7 +118,7 @@ class Tiering(Job):
         self._packed = self.store.packed
         self._tier_health = self.store.tier_health
         self._queue_bytes = self.store.memory.disk_queue_bytes
-        self.held_writers: list[_HeldWriter] = []
+        self.held_writers: list[_HeldWriter] = []  # writes whose answers wait for the disks
         self.retention = Retention(self.store)
 
         # The index's memory: what is charged to each tier, and what fits in neither, in bytes.
@@ -126,9 +126,9 @@ class Tiering(Job):
         self._index_in_warm = 0
         self._index_excess_bytes = 0
 
-        self.demoted = 0
-        self.promoted = 0
-        self.was_full = False
+        self.demoted = 0  # the number of entries moved down from the hot tier
+        self.promoted = 0  # the number of entries moved up to the hot tier
+        self.was_full = False  # the last result of `make_room`
         self.is_disk_silent = False  # if so, a writer gains nothing by waiting for the disk
         self._demotions_left = MAX_DEMOTED
 
@@ -250,6 +250,7 @@ class Tiering(Job):
         if tier_index != GONE or store.is_disk_writable:
             return tier_index
 
+        # No tier here took the entry. The write still succeeds if a replica can store it.
         if not self.sender.can_keep(slot, needs_disk):
             return GONE
         store.drop(slot, now)
@@ -389,8 +390,10 @@ class Tiering(Job):
         """
         store = self.store
         is_disk_short = self.sender.has_replicas and store.budget.is_short
-        may_evict = store.owned[slot] and not (is_disk_short or entry.flags & PERSISTENT)
-        if not (may_evict and store.is_visible(entry.key, slot, now)):
+        must_keep = is_disk_short or entry.flags & PERSISTENT
+        may_evict = store.owned[slot] and not must_keep
+        should_evict = may_evict and store.is_visible(entry.key, slot, now)
+        if not should_evict:
             self.demote(entry, slot, now)
             return
 
@@ -541,10 +544,9 @@ class Tiering(Job):
         """Whether to fetch missing entries from other nodes although the disk takes no writes."""
         store = self.store
         health = self._tier_health
-        # A failed disk that has entries either returns, or other nodes stand in for it. Until then,
-        # a backfill would be wasted:
-        # 1. A backfill brings x, which replaces the row of x on the disk.
-        # 2. Memory drops x. When the disk returns, x has to be sent once more.
+        # Wait until a failed disk with entries returns, or other nodes stand in for it. A backfill
+        # into memory would be wasted: the fetched entries would replace those on the disk, be
+        # evicted from memory, and have to be fetched again when the disk returns.
         if health.are_copies_kept and health.live[COLD] == NOT_LIVE and store.count(COLD):
             return False
 
@@ -634,14 +636,17 @@ class SecondChance(Job):
         self._tiering = tiering
         self._queue = queue
         self._writer = writer
-        self.is_reading = False
-        self.is_stopped = False
-        self._credit = 0.0  # how many more entries a crowded disk may rewrite
-        # The writer's count of entries when the credit was last raised.
-        self._written_when_credited = 0
-        self._compacts_until = 0
-        self.kept = 0
-        self.compacted = 0
+
+        self.is_reading = False  # whether the disk is reading entries that are to be rewritten
+        self.is_stopped = False  # set during a shutdown
+        self._compacts_until = 0  # the block serial at which a compaction ends; 0 without one
+
+        # A crowded disk (one with mostly live entries) earns credit for rewrites by its writes.
+        self._credit = 0.0  # how many more entries it may rewrite
+        self._written_when_credited = 0  # the writer's entry count when credit was last added
+
+        self.kept = 0  # the number of entries rewritten while the disk was crowded
+        self.compacted = 0  # the number of entries rewritten at other times
 
     @property
     def is_busy(self) -> bool:
@@ -686,6 +691,7 @@ class SecondChance(Job):
         newly_written = self._writer.written - self._written_when_credited
         self._written_when_credited = self._writer.written
         self._credit = min(self._credit + CREDIT_PER_WRITTEN_ENTRY * newly_written, MAX_CREDIT)
+
         # A crowded disk (one with mostly live entries) rescues entries only if it can afford to.
         if self._log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
@@ -773,10 +779,8 @@ class SecondChance(Job):
 
         is_crowded = log.is_crowded
         for (serial, ordinal), record in zip(locations, map(record_of, excerpts), strict=True):
-            # 1. The clock hand reaches the block of x = 1, and the block is read.
-            # 2. Meanwhile a client deletes x, or writes x = 2. That clears the entry's live bit.
-            # 3. The block arrives. Repacked regardless, x = 1 would be found again. So the bit is
-            #    checked here, and the index in `_repack`.
+            # Skip an entry that was deleted or overwritten while the disk was reading it, which has
+            # cleared its live bit. Rewriting the entry would bring the old value back.
             entry_bit = 1 << ordinal
             is_alive = serial >= log.oldest and log.live[serial - log.first] & entry_bit
             if not is_alive:

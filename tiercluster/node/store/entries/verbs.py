@@ -245,10 +245,12 @@ class Verbs:
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             """Add the looked-up entries to those from the hot tier, and build the answer."""
+            # The outcome LATER means that there was no memory or time to read the key's entry.
             is_nothing_readable = outcomes.count(LATER) == len(slots) > 0
             if is_nothing_readable and not args.at_once:
                 return NOT_NOW
 
+            # Fill in the entries that were found. Only a limited number may move to the hot tier.
             max_promoted = self.tiering.promoted + MAX_PROMOTED
             for index, (key, slot), outcome in zip(
                 missed_indexes, missed_keys, outcomes, strict=True
@@ -260,11 +262,13 @@ class Verbs:
                     gathering.fill(index, outcome)
                 self._note_read(key, slot, outcome, max_promoted, now)
 
+            # A large value is stored as a manifest, which lists its files. If the client wants such
+            # values inside the answer, choose the manifests to replace, and allow a larger answer
+            # so that they are not left out.
             if args.inline_bytes:
                 origin.manifests = gathering.make_room_for_files(args, MAX_READ_BYTES)
-            # The manifests that will be replaced by their large values must stay in the answer.
             max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
-            reply = gathering.answer(now, max_bytes)  # which may leave out more
+            reply = gathering.answer(now, max_bytes)  # leaves out the values beyond this size
 
             if self.store.parts.change_count and self.store.is_disk_writable:
                 self._count_evicted_files(gathering, args)
@@ -353,10 +357,11 @@ class Verbs:
             flags = bytes(entry.flags for entry in entries)
             ttls = tuple(seconds_left(entry.expires, now) for entry in entries)
 
+            # An entry's head is its leading metadata, such as its tags.
             heads: tuple[bytes, ...] = ()
             if args.with_heads:
                 heads = tuple(head_of(entry.value, entry.flags) for entry in entries)
-            # A value's size is sent only if its head (the leading bytes) is not the whole value.
+            # Report the size 0 if only the head was read. Without heads, no sizes are sent either.
             sizes = tuple(
                 0 if entry.value == head else len(entry.value)
                 for entry, head in zip(entries, heads, strict=False)
@@ -376,8 +381,9 @@ class Verbs:
         An entry in a tier that is out of service may come back, so it is left out instead of being
         reported as a miss.
 
-        Large values depend on the entries whose values are asked for. So those entries return to
-        hot, or are marked as read, which delays their eviction.
+        The garbage collector sends this request to find out whether a large value is still in use.
+        With ``args.heads`` no values are returned. Otherwise the entries are ones on which large
+        values depend, so their eviction is delayed.
         """
         store = self.store
         keys = list(zip(args.keys, slots, strict=True))
@@ -390,7 +396,7 @@ class Verbs:
             max_promoted = self.tiering.promoted + MAX_PROMOTED
             for index, outcome in enumerate(outcomes):
                 key, slot = keys[index]
-                if isinstance(outcome, Found) and args.heads:
+                if isinstance(outcome, Found) and args.heads:  # only the metadata was requested
                     gathering.fill(index, outcome._replace(value=b""))
                 elif isinstance(outcome, Found):
                     is_small = len(outcome.value) <= MAX_INSPECTED_BYTES
@@ -453,6 +459,7 @@ class Verbs:
         may_promote = is_claim_request and len(slots) == 1
 
         def store_if_allowed(old_entries: list[Found | None], now: float) -> Answer | None:
+            """Write the values whose conditions hold, given the keys' current entries."""
             if is_claim_request:
                 for index, entry in enumerate(old_entries):
                     # An existing entry serves as the claim, so protect it from eviction.
@@ -524,10 +531,13 @@ class Verbs:
         for index, old_entry in enumerate(old_entries):
             key = batch.keys[index]
             slot = batch.slots[index]
+            # A token is the entry that holds a tag's version. Do not create one while the old token
+            # may be on an unavailable node or tier, as that would invalidate all tagged values.
             is_missing_token = old_entry is None and has_fallback_token(key)
             if is_missing_token and self._is_token_away(key, slot, now):
                 continue
 
+            # A fill (a recomputed value) must not replace an entry that is on a failing disk.
             if args.is_fill and (old_entry is _UNREADABLE or self.declines_fill(key, slot)):
                 versions_by_key[index] = UNSTORED
             elif _is_allowed(args, index, old_entry):
@@ -662,6 +672,7 @@ class Verbs:
         newest_block = store.packed.numbers.last
 
         def is_blocked() -> bool:
+            """Return whether this node's disk, or that of a replica, has yet to catch up."""
             if tiering.is_full and not tiering.is_disk_silent:
                 return True
             is_still_in_memory = cold_indexes and store.packed.disk_bound.first <= newest_block
@@ -741,11 +752,9 @@ class Verbs:
         ``was_there`` and ``idempotency_key`` are passed on to the replicas, so that they can answer
         a retry of the same delete.
         """
-        # A key that seems absent must be removed too:
-        # 1. The owner evicts x, or x is in a tier that is out of service. A replica still has it.
-        # 2. A client deletes x. The owner finds nothing, and acknowledges.
-        # 3. The replica becomes the owner, or the tier returns. Had nothing been removed in step 2,
-        #    x would be read again.
+        # A key that seems absent may still be on a replica, or in a tier that is out of service.
+        # Unless it is removed there too, the deleted value would reappear when that replica becomes
+        # the owner, or that tier returns.
         self.store.forget(key, slot)
         if self._change_log.slots:
             self._change_log.note_keys((key,), (slot,))
@@ -767,8 +776,9 @@ class Verbs:
             """Remove the entries whose version matches, and answer which keys existed."""
             existed_by_key: dict[bytes, bool] = {}
             for (key, slot), entry in zip(keys, entries, strict=True):
-                is_match = entry is None or args.version in (None, entry.version)
-                if is_match and key not in existed_by_key:
+                # A key that seems absent is removed too, because a replica may still have it.
+                should_remove = entry is None or args.version in (None, entry.version)
+                if should_remove and key not in existed_by_key:
                     existed_by_key[key] = entry is not None
                     self._remove(key, slot, entry is not None, idempotency_key)
 
@@ -932,12 +942,14 @@ class Verbs:
 
         store = self.store
         slots = self._owned_slots_for(prefix_of(args.selector))
+        # Refuse the delete if too many earlier ones are unfinished, here or on a replica.
         has_room = store.clears.has_room(application, args.selector) and (
             store.is_redundant or store.change_log.has_room(args.selector, slots)
         )
         if not has_room or self.sender.pressure(slots) & Pressure.MARKS:
             return _MANY_TOMBSTONES
 
+        # Keep the delete's tombstone for counting. Its version serves as the cursor.
         version = store.next_version()
         self._counting[version] = self.purge.clear(args.selector, slots, version, now, application)
         if len(self._counting) > 2 * MAX_TOMBSTONES:

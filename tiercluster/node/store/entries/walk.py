@@ -85,7 +85,8 @@ class Walk:
 
         def on_read(now: float) -> None:
             """Call ``then``, unless an entry could not be read and another attempt is allowed."""
-            # An entry that could not be read may have moved, so the page is chosen again.
+            # An entry that could not be read may have moved, so the page is chosen again. A retry
+            # does not help an entry whose tier is out of service (OUT).
             retry_addresses = []
             for _, address in listing.lower_tiers:
                 result = listing.fetched[address]
@@ -219,15 +220,15 @@ class Walk:
             then: Called with the keys and the page's end, or with None if they cannot be known now.
             now: The monotonic time.
         """
-        # A slot counts as incomplete if it was so at any moment from now on. Otherwise:
-        # 1. The page is chosen while its slot is missing x. Some of it must be read from disk.
-        # 2. Meanwhile a backfill brings x, and completes the slot.
-        # 3. By the state of the slot then, no replica would be asked, and x would be on no page.
+        # Note now which slots are incomplete. A backfill may complete one during the disk read, but
+        # the page was chosen before that and lacks the new keys, so the replicas must still be
+        # asked.
         completeness = self._store.completeness
         incomplete_slots = set(completeness.incomplete)
         loss_number_at_start = completeness.loss_number
 
         def on_read(now: float) -> None:
+            """Collect this node's keys, and add those of the replicas if any may be missing."""
             own_keys = self._own_keys(listing, now)
             incomplete_slots.update(completeness.lost_since(loss_number_at_start))
             slots_to_ask = self._slots_to_ask_replicas_for(listing, incomplete_slots)
@@ -240,17 +241,16 @@ class Walk:
 
         def finish(page: _Page | None, now: float) -> None:
             """Pass the page to ``then``, or list it again if a backfill has ended meanwhile."""
-            is_backfill = not listing.prefix
+            is_backfill = not listing.prefix  # only a backfill lists keys without a prefix
             if page is not None and is_backfill:
                 # Remember the slots whose entries in a failed tier this page has skipped.
                 completeness.note_unshared_entries(
                     slot for slot in listing.hidden if not self._replicas.have_all(slot)
                 )
 
-            # If this node has become complete meanwhile, the page is chosen again. Otherwise:
-            # 1. The page is chosen while its slot is missing x. Then a backfill brings x.
-            # 2. This node says that it is missing nothing, so the replica's drain leaves x behind.
-            # 3. The replica is asked, and x is on neither list.
+            # List the page again if this node's backfill has ended since the page was chosen. The
+            # keys that arrived meanwhile are not on this node's list. They may not be on the
+            # replica's either, since a draining replica drops them once this node is complete.
             has_become_complete = incomplete_slots and not completeness.incomplete
             if page is None or not has_become_complete:
                 then(page, now)

@@ -167,6 +167,7 @@ class LedgerTable:
     """
 
     def __init__(self, budget: DiskBudget, hashes: KeyHashes) -> None:
+        """Start without a ledger. The class docstring describes the public attributes."""
         self._budget = budget
         self._hashes = hashes
 
@@ -187,11 +188,15 @@ class LedgerTable:
         self.last_hiding_commit = 0
         self.last_unsuspend_commit = 0
 
+        # Changed keys and prefix deletes, each with the commit that will make it durable.
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
-        self.displaced: dict[bytes, int] = {}
-        self.too_large: dict[bytes, int] = {}
-        self.discarded_rows: Rows | None = None
+
+        # The keys of persistent entries that have no row.
+        self.displaced: dict[bytes, int] = {}  # waiting for a row; each with its hit count
+        self.too_large: dict[bytes, int] = {}  # each with its slot
+
+        self.discarded_rows: Rows | None = None  # what a discarded ledger may still have on disk
         self.missing = Missing(budget, hashes)
         self.counts = Counter[str]()
         self._reset()
@@ -206,11 +211,11 @@ class LedgerTable:
         self._copy_count = 0
 
         # Changes that wait for the next commit.
-        self.pending: dict[int, Put] = {}
-        self.expiries: dict[int, tuple[int, float | None]] = {}
-        self.gaps: dict[int, int] = {}
-        self.rows_to_evict_first: dict[int, int] = {}
-        self.read: dict[int, tuple[int, float]] = {}
+        self.pending: dict[int, Put] = {}  # new rows, by id
+        self.expiries: dict[int, tuple[int, float | None]] = {}  # row id -> (commit, new expiry)
+        self.gaps: dict[int, int] = {}  # slot to mark as possibly outdated -> commit
+        self.rows_to_evict_first: dict[int, int] = {}  # row id -> commit
+        self.read: dict[int, tuple[int, float]] = {}  # row id -> (usage, eviction priority)
 
         # The progress of loading the index after a restart.
         self.unloaded = self._rows.unloaded
@@ -242,7 +247,7 @@ class LedgerTable:
         """Take over the ledger of an earlier process. Its index is loaded later, slot by slot.
 
         Args:
-            found_ledger: What the cold store has found_ledger on the disk.
+            found_ledger: What the disk process has found on the disk.
             row_count: The approximate number of rows.
             shift_s: Added to the ledger's times, it gives this process's monotonic times.
         """
@@ -461,7 +466,7 @@ class LedgerTable:
             self.pending[row_id] = put._replace(worth=new_worth, priority=priority)
 
         # Have the next commit update the row on the disk, unless too many updates are queued.
-        may_be_on_disk = row_id & ROW_MASK <= self.last_sent
+        may_be_on_disk = (row_id & ROW_MASK) <= self.last_sent
         if may_be_on_disk and (row_id in self.read or len(self.read) < MAX_READ_ROWS):
             self.read[row_id] = new_worth, priority
 
@@ -514,12 +519,14 @@ class LedgerTable:
         key, version, flags, value = record
         size_bytes = len(key) + len(value)
 
-        # The low bits of a row's number give its size class, and say whether it is a manifest.
+        # A row's number consists of a serial number, followed by a bit that marks the manifest of a
+        # large value, and then a size class (at most 512 B, 2 KiB, 8 KiB, and so on).
         size_class = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
         manifest_bit = MANIFEST_BIT if is_manifest(value, flags) else 0
         next_serial = (self.last_row | MANIFEST_BIT | _SIZE_MASK) + 1
-        self.last_row = number = next_serial | manifest_bit | size_class
-        row_id = slot << ROW_BITS | number
+        number = next_serial | manifest_bit | size_class
+        self.last_row = number
+        row_id = (slot << ROW_BITS) | number
 
         worth = worth_of(record)
         self.index.put(key, slot, number, expires, size_bytes)
@@ -881,11 +888,12 @@ class LedgerTable:
         ``baseline`` is the point in the slot's history up to which the rows are current. The keys
         in ``changed`` are already known to have changed, and are never restored.
         """
-        # The rows of a cleared namespace leave the index before they leave the disk.
+        # After a prefix delete, the disk may still have rows that have already left the index.
         may_have_rows = slot in self.index.leaves or slot in self.unloaded or changed.prefixes
         # Even an empty slot is suspended, because restoring it shows that it has lost nothing.
         is_ledger_active = self.is_used and self.is_open
-        if not (may_have_rows or is_ledger_active):
+        should_suspend = may_have_rows or is_ledger_active
+        if not should_suspend:
             return
 
         suspension = self.suspended.setdefault(slot, Suspension(baseline))

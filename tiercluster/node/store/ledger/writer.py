@@ -210,7 +210,7 @@ class LedgerWriter(Job):
 
         # What is on the disk.
         self.commits = 0
-        self._found_commits = 0, 0  # see `note_found`
+        self._found_commits = 0, 0  # the range for the last commit of a ledger found at startup
         self._committed_lifetime: int | None = None  # the table's ``lifetime`` at the last commit
         self._last_result = _NO_COMMIT
         self._shrink_commit = 0  # the first commit that has to shrink the files
@@ -229,7 +229,7 @@ class LedgerWriter(Job):
         # Failures of the disk.
         self._failure_count = 0  # since the last successful commit
         self._pause_until = -inf
-        self._is_bypassed = False  # see `_should_bypass`
+        self._is_bypassed = False  # the disk is so late that the ledger is treated as failing
         self._commits_at_last_outage: int | None = None
 
         # Answers that wait for a commit.
@@ -362,10 +362,9 @@ class LedgerWriter(Job):
 
         Voiding its ledger would risk all of those values to let one change through.
         """
-        # It is not enough that this node has taken the disk out, as Raft's log may be on it too:
-        # 1. The disk hangs, and the node proposes TierFailed and VoidLedger. Neither is committed.
-        # 2. The change times out, and the operator kills the node.
-        # 3. The disk returns, and both commands take effect. All its values are lost for nothing.
+        # Go by the tier map's record of the disk, not by this node's own view. Raft's log may be on
+        # the same hung disk, and a proposal to void the ledger would then take effect only once the
+        # disk has recovered. All its values would be lost for nothing.
         record = self.store.tier_health.tiers[COLD].record
         if record is None or not self.cold_queue.disk.has_last_copies:
             return False
@@ -470,10 +469,8 @@ class LedgerWriter(Job):
 
     def _needed_commit(self, origin: Origin) -> int:
         """Return the commit that makes the changes of the request's keys durable; 0 if they are."""
-        # Reads wait, too:
-        # 1. Client A deletes x. The commit is under way, and A's answer is held.
-        # 2. Client B reads x, and misses at once.
-        # 3. The power fails. After the start B reads the value that it has seen gone.
+        # Reads must wait too. Otherwise a client could see a key as deleted before the delete is
+        # durable, and read the old value again after a power failure.
         table = self._table
         if origin.kind not in _REQUESTS_ABOUT_ALL_KEYS:
             return table.commit_needed_for(origin.keys)
@@ -510,7 +507,7 @@ class LedgerWriter(Job):
 
         for held_answer in held_answers:
             is_committed = held_answer.commit <= self._table.durable_commit
-            if held_answer.is_for_safety:
+            if held_answer.is_for_safety:  # it reveals a change that a crash could still undo
                 may_send = is_committed or not rules.is_trusted
                 is_out_of_time = now > held_answer.until and now > held_answer.origin.waits_until
             else:  # the answer is held only to slow its writer down
@@ -608,7 +605,7 @@ class LedgerWriter(Job):
         """Keep the ledger's bookkeeping within bounds.
 
         This discards rows if too many changes are waiting for the index to load, or if row numbers
-        run out. It also stops waiting for the commits of a ledger that is void.
+        run out. It also stops waiting for commits once the cluster no longer trusts this ledger.
         """
         table = self._table
         if table.has_too_many_deferred_changes:
@@ -749,7 +746,10 @@ class LedgerWriter(Job):
         self._send(command, now, commit_number=commit.number, extra_time_s=extra_time_s)
 
     def _build_commit(self, now: float) -> Commit:
-        """Gather the queued changes, and the limits within which the disk must evict."""
+        """Build the next commit from the queued changes, with the limits for the disk's evictions.
+
+        The docstring of `Commit` describes each field.
+        """
         table = self._table
         parts = self.store.parts
         ranking = self._budget.ranking
@@ -959,7 +959,7 @@ class LedgerWriter(Job):
             store.hot.policy.read_counts[hot_position] = 0
             self._table.displace(key_in_hot)  # it will be written to the ledger again
             return False
-        if not (is_live or hot_position):
+        if not (is_live or hot_position):  # the row was already dead, so nothing is lost
             return False
 
         store.directory.remove(key_in_hot, slot)
@@ -996,9 +996,10 @@ class LedgerWriter(Job):
         keys = [(key, slot_of(key)) for key in islice(table.displaced, limits.entries)]
         on_read = partial(self._persist_displaced, keys)
         self._is_fetching = True
-        self.lookup.run(
-            Query(keys, on_read, None, now + TIMEOUT_S, max_bytes=limits.size_bytes), now
+        query = Query(
+            keys, act=on_read, origin=None, until=now + TIMEOUT_S, max_bytes=limits.size_bytes
         )
+        self.lookup.run(query, now)
 
     def _prune_displaced(self, now: float) -> None:
         """Drop some keys from the queue of entries to persist, if their entries no longer exist.

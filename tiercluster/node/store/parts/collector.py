@@ -255,10 +255,9 @@ class Collector:
         A value is garbage if its upload is over and its key has no manifest of it, or if one of its
         tags has been invalidated. The result has the manifest of each live value.
         """
-        # The lease is asked for before the manifest. The other way round:
-        # 1. We find no manifest, because the writer is still at work.
-        # 2. It stores the manifest, and gives up its lease.
-        # 3. We find no lease, and remove a value that has just been acknowledged.
+        # Check the upload leases first, and the manifests second. In the other order, a writer
+        # could store its manifest and release its lease between the two checks. Neither would be
+        # found, and a value that was just acknowledged would be removed.
         finished_uploads = yield from self._find_finished_uploads(values)
         entries = yield from self.inspect(value.key for value in values)
 

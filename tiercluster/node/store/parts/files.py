@@ -209,6 +209,7 @@ class PartFiles:
         operation = self.recovery.operation(COLD, is_write=is_write, had_room=command.creates)
 
         def finish(outcome: ColdResult, now: float) -> None:
+            """Record the transfer's outcome, and pass it to ``done`` if it was a success."""
             del self.running_transfers[request_id]
             if is_write:
                 held_part.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))

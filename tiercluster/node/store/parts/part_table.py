@@ -283,9 +283,18 @@ class SavedParts:
     """
 
     def __init__(self, pages: PartPages | None, recorded: PartPages = ()) -> None:
+        """Rebuild the table of parts from the records that an earlier process has saved.
+
+        Args:
+            pages: The saved records of the parts, or None if there are none.
+            recorded: The ledger's records of the parts, which may differ from ``pages``.
+        """
         self.had_parts = pages is not None
+
+        # The counters of the eviction order, which `_add_part` works out from the records.
         self.clock = 0.0
         self.written = 0
+
         self.values: dict[bytes, LargeValue] = {}
         self.held_parts: dict[Part, HeldPart] = {}
         self.totals = PartTotals()

@@ -331,9 +331,8 @@ class Replicator:
             return
 
         batch = list(islice(self._parts_to_queue, PARTS_QUEUED_PER_TURN))
-        parts = [
-            held_part for held_part in batch if held_part is not None
-        ]  # None stands for time spent sorting
+        # The batch also has None items, which stand for time spent sorting.
+        parts = [held_part for held_part in batch if held_part is not None]
         may_have_more = len(batch) == PARTS_QUEUED_PER_TURN
         if may_have_more:
             self._unqueued_count = max(self._unqueued_count - len(parts), 1)
@@ -385,10 +384,9 @@ class Replicator:
 
     def _take_next_batch(self, now: float) -> list[HeldPart]:
         """Choose the parts to verify next: some from each queue, so that no queue starves."""
-        # Parts whose receivers were busy are retried first. Otherwise:
-        # 1. A full member says BUSY, and looks for dead values before it evicts or refuses.
-        # 2. We offer it all our other parts, and it forgets that this one has waited (`POLL_S`).
-        # 3. It says BUSY again, for ever.
+        # Retry the parts whose receivers were busy first. A full member answers BUSY while it looks
+        # for garbage, and forgets that a part has waited unless it is offered again soon
+        # (`POLL_S`). If all other parts came first, the wait would start over every time.
         retries = self._parts_with_busy_receiver
         self._parts_with_busy_receiver = {}
 
@@ -566,7 +564,8 @@ class Replicator:
         if is_done:
             self._mark_verified(held_part, was_refused=bool(retry_state.full_members))
         elif not is_retry:
-            # A retry does not count as unverified, or others would wait for a declined copy.
+            # Check the part again later, unless this was already the retry of a declined copy. Such
+            # a part does not count as unverified, so that nobody waits for it.
             table.unverified[held_part] = None
 
     def _mark_verified(self, held_part: HeldPart, *, was_refused: bool) -> None:
@@ -578,9 +577,8 @@ class Replicator:
 
         # Start the next round at once only for real repair work. A few new parts and rechecks wait
         # for the regular round, or writes and hits would keep the shard ticking.
-        is_repair = held_part in unverified and not held_part.is_active(
-            self._task.now, NEW_PART_AGE_S
-        )
+        now = self._task.now
+        is_repair = held_part in unverified and not held_part.is_active(now, NEW_PART_AGE_S)
         has_backlog = max(len(unverified), len(self._rechecks)) >= ROUND_PARTS
         if is_repair or has_backlog:
             self._next_round_at = 0.0
@@ -633,9 +631,8 @@ class Replicator:
             states[node, part] for node in self._target_members(held_part, placement, states)
         }
         # The writer of a new part is probably still sending its other copies.
-        is_new = PartState.ABSENT in reported_states and held_part.is_active(
-            self._task.now, NEW_PART_AGE_S
-        )
+        now = self._task.now
+        is_new = PartState.ABSENT in reported_states and held_part.is_active(now, NEW_PART_AGE_S)
         may_be_arriving = PartState.ARRIVING in reported_states or PartState.BUSY in reported_states
         if not (is_new or may_be_arriving):
             self.table.note_copies(held_part, is_short=True)
@@ -769,16 +766,17 @@ class Replicator:
 
     def _copy_queued_parts(self, task: Task) -> Steps[None]:
         """Send queued copies one after the other, until none is left or a pause is due."""
-        while self._queued_copies and task.now >= max(
-            self._throttle.next_batch_at, self._paused_until
-        ):
+        while self._queued_copies:
+            resume_at = max(self._throttle.next_batch_at, self._paused_until)
+            if task.now < resume_at:
+                return
             node, held_part = next(iter(self._queued_copies))
 
             # Only a few tasks may copy at once, except for small parts on a node without clients.
-            may_all_tasks_copy = _is_small(held_part.part) and not self.background.has_clients(
-                task.now
-            )
-            if not (may_all_tasks_copy or task in self._copiers[:MAX_COPIES]):
+            is_small = _is_small(held_part.part)
+            may_all_tasks_copy = is_small and not self.background.has_clients(task.now)
+            may_this_task_copy = may_all_tasks_copy or task in self._copiers[:MAX_COPIES]
+            if not may_this_task_copy:
                 return
 
             evicts = self._queued_copies.pop((node, held_part))
@@ -801,11 +799,10 @@ class Replicator:
             if not self._waits_for_all_replicas and map_version == self.view.version:
                 self.table.unverified.pop(held_part, None)
 
-        if (
-            held_part in self._retry_states
-        ):  # an earlier copy found no room, so count its copies again
+        # If an earlier copy found no room, count the part's copies again.
+        if held_part in self._retry_states:
             self._rechecks[held_part] = None
-        self._next_round_at = 0.0  # at once
+        self._next_round_at = 0.0  # start the next round of verification at once
 
     def _handle_not_copied(self, node: str, held_part: HeldPart, state: int, now: float) -> None:
         """Plan what to do after a member has answered a copy with a state other than STORED."""
@@ -854,7 +851,11 @@ class Replicator:
         if member and is_worth_a_channel and not self._detours.is_needed(node, task.now):
             idle_channel = self._channels.take(member, task.now) or b""
             answer = yield from self._request_write(
-                upload, 0, held_part.part.size_bytes, Via.CHANNEL, channel=idle_channel
+                upload,
+                start=0,
+                end=held_part.part.size_bytes,
+                via=Via.CHANNEL,
+                channel=idle_channel,
             )
             if answer.state != PartState.READY:
                 return answer.state
@@ -875,7 +876,7 @@ class Replicator:
         # If a refusal would waste much work, or is likely, first ask with an empty write.
         answer = PartMoved(PartState.READY)
         if not _is_small(held_part.part) or held_part in self._retry_states:
-            answer = yield from self._request_write(upload, 0, 0, Via.RELAY)
+            answer = yield from self._request_write(upload, start=0, end=0, via=Via.RELAY)
 
         # The receiver says where to continue. Stop if it has less than was already sent.
         sent_bytes = 0

@@ -274,9 +274,9 @@ class Room:
             waiting_since = min(waiting_since, now - self.collector.urgent_round_duration_s(now))
 
         # Time spent waiting for the ledger to load does not count, up to MAX_LOADING_WAIT_S.
-        waiting_since = min(
-            max(waiting_since, self._last_loading_wait_at), waiting_since + MAX_LOADING_WAIT_S
-        )
+        latest_start = waiting_since + MAX_LOADING_WAIT_S
+        waiting_since = min(max(waiting_since, self._last_loading_wait_at), latest_start)
+
         is_garbage_gone = self.collector.collect_until_clean(waiting_since, now)
         return is_garbage_gone or now >= waiting_since + MAX_COLLECTION_WAIT_S
 
@@ -402,7 +402,8 @@ class Room:
             if may_be_a_loss:
                 self.store.note_missing(victim, Loss.EVICTED)
 
-        # Values held only in place of an absent node must stay on the other members.
+        # This node may hold some values only in place of an absent node. The other members must
+        # keep those, so their eviction is not announced like that of this node's own values.
         own_ids = [victim.id for victim in victims if not self._is_extra(victim)]
         extra_ids = [victim.id for victim in victims if self._is_extra(victim)]
         self.request_new_copies(extra_ids)

@@ -288,13 +288,15 @@ class PartService(Job):
             return
 
         # A member that has only lost its copy, or is still joining, wants to get the value again.
+        # It says so by sending NOT_TO_FOLLOW in place of its disk's size and state.
         wants_new_copy = (drop.limit_bytes, drop.is_short) == NOT_TO_FOLLOW
         if not wants_new_copy:
             value.note_evicted_elsewhere()
 
-        if drop.is_final or self._store.budget.should_also_evict(
-            value.band, drop.limit_bytes, drop.is_short
-        ):
+        should_drop = drop.is_final or self._store.budget.should_also_evict(
+            value.band, their_limit=drop.limit_bytes, is_short=drop.is_short
+        )
+        if should_drop:
             self._table.end(value_id)
         elif wants_new_copy:
             self._table.mark_unverified(value.parts)
@@ -391,9 +393,7 @@ class PartService(Job):
         if is_from_client:
             self._background.note_request(now, work_of(args.end - args.start))
 
-        held_part = self._table.held_parts.get(
-            request.part
-        )  # None if this node does not have the part
+        held_part = self._table.held_parts.get(request.part)  # None if this node lacks the part
         if args.is_write:
             state = self._state_for_writer(args, request.part, request.origin, now)
             can_transfer = state in (PartState.ABSENT, PartState.ARRIVING)
@@ -432,6 +432,7 @@ class PartService(Job):
         if is_absent and args.is_cheap and self._files.has_long_queue(now):
             return PartState.NO_DISK  # recomputing the value is quicker than waiting
 
+        # If the disk is not responding, only a writer that is willing to wait may ask again.
         compute_time_s = args.cost * args.value_bytes
         patience_s = until_of(origin, now) - now
         unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
@@ -443,7 +444,8 @@ class PartService(Job):
         if held_part is None or state is not PartState.ARRIVING:
             return state
 
-        # Two writers of one part do each other no harm, but a replica need not race the first.
+        # Somebody is already writing the part. A second writer does no harm, but a member that only
+        # sends a redundant copy should wait for the first writer.
         is_redundant_copy = args.evicts <= Evicts.LESSER
         is_first_request = args.via == Via.CHANNEL or args.end == 0  # relays begin with no bytes
         would_race = (

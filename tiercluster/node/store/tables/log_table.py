@@ -65,14 +65,15 @@ class LogTable:
         self.count = 0
         self.has_leftovers = False
 
-        self.live = array("Q")
-        self.read = array("Q")
+        # These arrays have one item for each block. A mask has one bit for each entry of the block.
+        self.live = array("Q")  # the mask of live entries
+        self.read = array("Q")  # the mask of entries that have been read
         self.disk_bytes = array("I")
         self.unpacked_kib = array("H")
-        self.counts = array("B")
-        self.large = array("Q")  # see `Block`
-        self.large_shares = array("B")
-        self.versions = array("Q")  # of each block's first entry
+        self.counts = array("B")  # the number of entries
+        self.large = array("Q")  # the mask of unusually large entries
+        self.large_shares = array("B")  # their share of the block's bytes, in 256ths
+        self.versions = array("Q")  # the version of the first entry
 
         # One array for each group of GROUP_BLOCKS blocks. It starts with the offset at which each
         # block's versions begin (0 if they are unknown), and the versions follow.
@@ -351,10 +352,9 @@ class LogTable:
     @property
     def due_bytes(self) -> int:
         """The bytes of old blocks to scan for entries worth saving, before writes evict them."""
-        # A segment keeps the size that it was given:
-        # 1. A disk of 4 GiB is written in segments of 64 MiB, and then divided among 16 shards.
-        # 2. The clock hand keeps ahead by two segments of the new size, 8 MiB.
-        # 3. A write needs one byte, and the store evicts 64 MiB, with all their live entries.
+        # The scan must stay ahead by one write and one segment, because the disk evicts a whole
+        # segment at a time. Old segments keep their size when the log's limit is lowered, so they
+        # may be much larger than new ones.
         budget = self._budget
         margin = self._margin_bytes
         lead_bytes = max(margin, budget.next_write_bytes) + max(margin, budget.old_segment_bytes)
@@ -375,10 +375,8 @@ class LogTable:
 
         That is so if too little of the log is dead, or if the log is above its limit.
         """
-        # A write above the margin needs room of its own. Otherwise:
-        # 1. Half of the disk is alive, and warm's next block is as large as the other half.
-        # 2. The write waits for the clock hand, which only moves live entries and frees nothing.
-        # 3. The disk is rewritten for ever. Warm stays full, and a clean stop never ends.
+        # A large write that does not fit beside the live data must evict. Otherwise it would wait
+        # for ever for a compaction that only moves live entries around and frees nothing.
         budget = self._budget
         margin_bytes = self._margin_bytes
         if budget.next_write_bytes > margin_bytes and not self.has_room(budget.next_write_bytes):

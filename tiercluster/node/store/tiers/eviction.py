@@ -58,9 +58,8 @@ class Ghosts:
 
         key_hash = xxh3_64_intdigest(key) >> 32
         table = self._table
-        bucket_start = (key_hash * BUCKET_SIZE) & (
-            len(table) - 1
-        )  # the table's length is a power of two
+        # The table's length is a power of two, so the mask acts as a modulo.
+        bucket_start = (key_hash * BUCKET_SIZE) & (len(table) - 1)
         for index in range(bucket_start, bucket_start + BUCKET_SIZE):
             ghost = table[index]  # the hash in the high 32 bits, the time in the low 32
             if ghost >> 32 == key_hash and self._age(ghost) < self._max_age:
@@ -74,7 +73,11 @@ class Ghosts:
         return (self._eviction_count - ghost) & _TIME_MASK
 
     def remember(self, key: bytes, max_keys: float) -> None:
-        """Remember a key, keeping about ``max_keys`` keys in total."""
+        """Remember an evicted key, keeping about ``max_keys`` keys in total.
+
+        Each key is stored as a *ghost*: 32 bits of its hash, and the eviction count as a timestamp.
+        The table is first doubled or halved if its size does not suit ``max_keys``.
+        """
         self._max_age = int(min(max_keys, MAX_GHOSTS))
         if 2 * self._max_age > len(self._table):
             # Rehashing would take up to a second. Repeating the table puts each ghost into both
@@ -93,9 +96,8 @@ class Ghosts:
         table = self._table
         now = self._eviction_count
         key_hash = ghost >> 32
-        bucket_start = (key_hash * BUCKET_SIZE) & (
-            len(table) - 1
-        )  # the table's length is a power of two
+        # The table's length is a power of two, so the mask acts as a modulo.
+        bucket_start = (key_hash * BUCKET_SIZE) & (len(table) - 1)
 
         oldest_index = bucket_start
         highest_age = -1
@@ -282,16 +284,19 @@ class S3Fifo:
             position = self._newer[queue]  # the list is circular, so this is the oldest entry
             is_new = self.is_new(position)
             if not read_counts[position]:
+                # The entry was not read, so evict it. Remember its key in case it returns soon.
                 if queue not in _PINNED:
                     ghosts = self._ghosts[_SMALL if is_new else _MAIN]
                     ghosts.remember(self.keys[position], (self.count - 1) * GHOST_SHARE)
                 return position
 
+            # The entry was read, so give it another turn, at the end of the main queue.
             read_counts[position] = 0 if is_new else read_counts[position] - 1
             self._unlink(position)
             self._push(position, _MAIN)
-            # Many bulky entries that were each read once may move to the main queue together. If
-            # that reset their age, the other size class would have to evict.
+            # Reset the entry's age, unless it is a bulky entry that leaves the small queue. Many of
+            # those may move together, and if they all looked young, small entries would be evicted
+            # in their place.
             if queue != _BULKY + _SMALL:
                 self._age_origins[position] = self._age_clock_bytes
         return 0

@@ -157,10 +157,12 @@ class CrowdedSlot(dict[bytes, int]):
     """
 
     def __init__(self, positions: dict[bytes, int], hash_of: Callable[[bytes], int]) -> None:
+        """Copy a slot's keys and positions. ``hash_of`` gives the order in which scans see them."""
         super().__init__(positions)
         self._hash_of = hash_of
-        # Empty while no scan uses them. They are dicts, because the garbage collector skips dicts
-        # of bytes, but not sets.
+
+        # The keys, grouped into buckets by ranges of their hashes; empty while no scan needs them.
+        # Each bucket is a dict, because the garbage collector skips dicts of bytes, but not sets.
         self._buckets: list[dict[bytes, None]] = []
         self._bucket_starts: list[int] = []  # the key hash at which each bucket begins
         self._unsorted_keys: list[bytes] = []

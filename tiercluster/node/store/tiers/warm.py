@@ -88,16 +88,21 @@ class Blocks:
     """
 
     def __init__(self, packer: Packer, numbers: Numbers, block_bytes: int = BLOCK_BYTES) -> None:
+        """Start without blocks. A block is compressed once its entries reach ``block_bytes``."""
         self._packer = packer
         self._block_bytes = block_bytes
-        self._numbers = numbers
+        self._numbers = numbers  # gives out the block numbers
         self.by_number: dict[int, Block] = {}
+
+        # The open block is the one that is still being filled, and is not compressed yet.
         self._open_records: list[Record] = []
         self._open_number = 0  # 0 if no block is open
+
         # The block that was unpacked last is kept, because neighbours are often read together.
         self._cached_number = 0
         self._cached_content = b""
-        self.live = 0
+
+        self.live = 0  # the number of live entries in all blocks
         self.size_bytes = 0
 
     def add(self, record: Record) -> int:
@@ -179,9 +184,8 @@ class Blocks:
         if isinstance(content, Failure):
             return content
 
-        is_only_preamble = metadata_only and preamble_bytes(
-            data
-        )  # a large block's metadata, no values
+        # Cache the content, unless only a large block's preamble (its metadata) was unpacked.
+        is_only_preamble = metadata_only and preamble_bytes(data)
         if not is_only_preamble:
             self._cached_number = number
             self._cached_content = content
