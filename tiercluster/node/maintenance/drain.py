@@ -119,7 +119,8 @@ class Drains(Job):
         if not has_draining_tier:
             self._reported_loss_count = None
         elif self._reported_loss_count is None:
-            # Losses from before the drain are not part of its report.
+            # A drain is starting. Count all earlier losses as reported, to keep them out of its
+            # report.
             self._reported_loss_count = self._loss_count
 
         may_drain = not self._are_entries_still_needed
@@ -306,10 +307,8 @@ class Drains(Job):
 
     def _is_next_in_line(self, drain: _Drain) -> bool:
         """Return whether it is this drain's turn: no other member is leaving or draining first."""
-        # Drains must finish one at a time:
-        # 1. A and B have the only two copies of x, on their disks. Both disks are drained.
-        # 2. Each node hears from the other that it has all its entries.
-        # 3. Each would close its disk and rely on the other, and x would be lost.
+        # Drains must finish one at a time. If two nodes had the only copies of a value, each would
+        # otherwise close its disk in reliance on the other, and the value would be lost.
         me = self.view.me
         assert me is not None
         # Drains are ordered by the map version in which they began, and then by the member's id.
@@ -381,6 +380,7 @@ class Drains(Job):
         if is_handed_over and now < drain.began_at + AFTER_HAND_OVER_S:
             return  # Closing a tier changes the map, which would slow down the slots' new owners.
 
+        # Entries that are still in the tier are not lost if other members have copies of them.
         is_replicated = (
             drain.tier_index == COLD
             and self.sender.has_replicas

@@ -441,6 +441,8 @@ class Shutdown(Job):
             log = self.store.log
             saved_count -= log.evict(min(outcome.oldest, log.end))
 
+        # The changes that did not reach the disk are saved elsewhere. If this process has none to
+        # collect, pass on those that it has inherited from the previous one.
         missed_changes = self._collect_missed_changes(now)
         if missed_changes is None:
             missed_changes = self.startup.missed_changes
@@ -992,11 +994,9 @@ class Startup(Job):
         if self.saved_entry_count == 0 and self._found_ledger is None:
             return False
 
-        # The index must be neither adopted nor saved again:
-        # 1. The cluster is stopped. A drain empties our disk, and an operator restores the tier.
-        # 2. The cluster resumes. We offer the versions in the index, so the owners do not send the
-        #    values.
-        # 3. The backfill ends, and we own keys whose values are nowhere.
+        # Forget the index, so that it is neither loaded nor saved again. Otherwise this node would
+        # claim to have the entries that it lists, and a backfill would skip them although their
+        # values are gone.
         self.found_on_disk = _EMPTY_DISK
         self.state = DiskState.BARE
         self.saved_entry_count = 0
@@ -1182,11 +1182,12 @@ class Startup(Job):
         node = self.view.node
         stopped_map = self.view.previous
 
-        # The disk is current until the cluster's stop only if this node was still serving then.
-        # The map's record of resets (`emptied_in`) is not enough to show that:
-        # 1. We are voted out before our next commit. The owner deletes the key x.
-        # 2. All crash, and no other disk survives. We serve at once, so no reset is recorded.
-        # 3. The new log of changes begins at the stop, so we would restore x.
+        # The disk is up to date until the cluster's stop only if this node was still serving then.
+        # `_held_slots_until_stop` alone does not prove that:
+        # 1. This node is voted out before its next disk commit, and the owner then deletes a key.
+        # 2. All nodes crash, and only our disk survives. We serve at once, so the map never records
+        #    that we had lost our slots.
+        # 3. With the stop as the baseline, the key would seem unchanged, and would be restored.
         has_served_until_stop = node in stopped_map.stop.served
         if has_served_until_stop and self._held_slots_until_stop(snapshot):
             current_until = stopped_map.version
@@ -1225,6 +1226,8 @@ class Startup(Job):
         """Load the entries of a disk that is still up to date, and resume replicating them.
 
         Slots whose entries could differ from another node's stay hidden until they are validated.
+        If any entries are missing, or the ledger (which keeps the persistent values) is, all slots
+        are marked as incomplete, so that they are refilled from other nodes.
         """
         store = self.store
         header = disk.header
@@ -1244,10 +1247,9 @@ class Startup(Job):
         owned_slots = self._still_owned_slots(snapshot)
         self._inherit_change_logs(disk, owned_slots)
 
-        # If a replica's values take precedence over ours, ours must be hidden on the disk, too:
-        # 1. x = 2 reaches the replica but not our ledger, which has x = 1. We crash, and resume.
-        # 2. A client reads x = 2, which we fetch from the replica.
-        # 3. All crash before our next commit. The ledger is still valid, and has x = 1.
+        # In these slots a replica may have newer values than our disk. Hold back all answers until
+        # a commit has recorded that our values are hidden. Otherwise a client could read the newer
+        # value, and after another crash get the older one from our disk.
         slots_taken_from_replicas = owned_slots - valid_slots
         if slots_taken_from_replicas:
             store.ledger_index.delay_all_answers()
@@ -1343,17 +1345,20 @@ class Startup(Job):
         saved_holders = holders_and_guests(snapshot.map)
         intact_members = self._intact_members()
 
-        # Two replicas may differ by their owner's last writes, so only the first one is trusted.
+        # Two replicas may differ in their owner's last writes. So a slot that this node does not
+        # own is trusted only if this node is the first of its holders that is intact.
         valid_slots = self._still_owned_slots(snapshot).union(
             slot
             for slot in snapshot.slots
             if _first_among(saved_holders[slot], intact_members) == self.view.node
         )
-        if not self._has_missed_no_write(snapshot):
+        may_have_missed_writes = not self._has_missed_no_write(snapshot)
+        if may_have_missed_writes:
             return valid_slots
 
-        # The other replicated slots are valid too, unless their owner has crashed. Such an owner
-        # does not know which writes its replicas are missing, except if it had reported none.
+        # This node has missed no acknowledged write, so its other slots are valid too, unless their
+        # owner has crashed. Such an owner no longer knows which writes its replicas are missing,
+        # unless it had reported before the stop that they had all of them.
         crashed_members = {
             member.id for member in self.view.map.members if member.disk_of and member.has_crashed
         }
@@ -1415,11 +1420,13 @@ class Startup(Job):
         min_epoch_by_slot = {slot: min_epochs[slot] for slot in self._valid_slots(snapshot)}
         valid_slots = min_epoch_by_slot.keys()
 
+        # Take the slots over, and set aside the persistent values of those that are not valid.
         incomplete_replica_slots = snapshot.incomplete - snapshot.owned
         store.completeness.mark_rows_known(valid_slots - incomplete_replica_slots)
         replica_state.resume(resumed_map, min_epoch_by_slot, snapshot.incomplete)
         self.peering.suspend()
 
+        # Hide the entries that may be stale.
         store.set_min_epochs(replica_state.min_epochs, replica_state.epoch)
         if not store.is_disk_readable:
             store.completeness.lose(store.kept_slots, COLD)

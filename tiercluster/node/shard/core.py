@@ -272,6 +272,8 @@ class ShardCore:
         if self._heartbeats.has_news:
             self._heartbeats.send_news(now, self._is_fully_synced(now))
         self._sender.flush(now)
+
+        # Commit the persistent values to disk, if that is due.
         ledger_writer = self.engine.ledger_writer
         has_ledger = self.engine.store.ledger_index.is_used
         if has_ledger and (now >= self.next_turn_at or ledger_writer.is_urgent):
@@ -285,6 +287,7 @@ class ShardCore:
         else:
             self.next_turn_at = min(self._heartbeat_schedule.due, work_due_at)
 
+        # Do not sleep at all if this turn was too long for its tick, or a job can continue at once.
         is_tick_postponed = is_tick_due and turn.is_long
         if is_tick_postponed or (self._was_working and self._jobs.is_ready(now)):
             self.next_turn_at = now
@@ -323,7 +326,8 @@ class ShardCore:
         self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
         self._report_turn(now)
 
-        if now >= self._ownership.agreed_at:
+        have_previous_owners_stopped = now >= self._ownership.agreed_at
+        if have_previous_owners_stopped:
             self.engine.replica_state.dedup_window.note_owners_agreed(now)
         self._report_serving(now)
 
@@ -537,6 +541,7 @@ class ShardCore:
             case Refusal() if reply.status is Status.WAITING:
                 self.engine.peers.note_waiting(reply.rid, now)
             case _:
+                # Data that is still flowing shows that the member is busy, and not unreachable.
                 if reply.body or reply.kind is Kind.RECEIVING:
                     self._sender.contact.note_transfer(node, now)
                 self._may_continue_work = True

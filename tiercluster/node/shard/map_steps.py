@@ -177,13 +177,13 @@ class MapSteps:
         if me is None or me.incarnation != self.ownership.incarnation:
             return
 
-        # A handover of the slots is final only if the map knows of the stop. Otherwise:
-        # 1. This node is drained, and gets a signal. Its NodeStopping proposal is delayed.
-        # 2. It is restored, and backfills. A sealed store holds no slots, so it seems fully synced.
-        # 3. It owns keys that it never serves, and applies no map, so it cannot hand them over.
+        # A handover counts only if the map also says that this node is stopping. Until then, the
+        # node could still be given slots again. With a frozen store it would seem fully synced, and
+        # would own keys that it can neither serve nor hand over.
         has_handed_over = me.stopping and me.handed_over
         is_out_during_handover = self.heartbeats.hands_over and me.state is not NodeState.UP
 
+        # When the whole cluster stops, `disk_of` names the incarnation whose disk it expects back.
         is_disk_awaited = me.disk_of != "" and me.disk_of == self.engine.replica_state.incarnation
         stops_with_cluster = change.new.is_stopped and (me.stopping or is_disk_awaited)
 

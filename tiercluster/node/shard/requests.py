@@ -140,7 +140,8 @@ class Requests:
         ``has_room`` is False if the request's connection is beyond the node's limit.
         """
         if request.kind in WRITES:
-            # A write that waits for a disk may outlast the record of its id, hence the second test.
+            # A write is a duplicate if its id is on record, or its first attempt still waits.
+            # A long wait for the disk can outlast the record.
             is_duplicate = self.retries.answers.knows(request.client, request.rid) or (
                 request.retry and self._replies.is_write_deferred(request.client, request.rid)
             )
@@ -198,10 +199,9 @@ class Requests:
                 return None
             write = complete_write
 
-        # This comes before the admission checks. Otherwise:
-        # 1. An INCR is applied, its answer is lost, and its record is dropped for lack of room.
-        # 2. Its retry arrives while the lease has lapsed, and is not admitted.
-        # 3. That refusal says that nothing was applied, so the client counts again under a new id.
+        # This check must come before the admission checks, whose refusals tell the client that
+        # nothing was applied. If a forgotten attempt had been applied, the client would then send
+        # the write again under a new id, and an INCR would count twice.
         if write.retry and self.retries.may_have_forgotten(write, origin.kept_until):
             self._refuse(
                 origin,
@@ -380,10 +380,8 @@ class Requests:
         if origin.done:  # a retried SET, of which earlier attempts may have stored some keys
             fields = with_earlier_versions(fields, origin.done)
 
-        # Reads wait for the replicas, too. Otherwise:
-        # 1. Client A writes x = 2. The change is on its way to the replica, and A's answer is held.
-        # 2. Client B reads x, and gets 2 at once.
-        # 3. This node dies before the change arrives. The replica takes over, and B reads x = 1.
+        # Reads wait for the replicas too. Otherwise a client could read a value that no replica has
+        # yet, and then, if this node died, read the older value from the replica.
         if self._sender.must_wait(origin):
             self._sender.hold(origin, (status, fields, body))
             self._replies.defer(origin, now)
@@ -434,17 +432,17 @@ class Requests:
         """
         epoch = self._engine.replica_state.epoch
         match effect:
-            case Release(origin, answer, True):  # the replicas have confirmed the changes
+            case Release(origin, answer, is_good=True):  # the replicas have confirmed the changes
                 self._send_final_answer(origin, *answer, now)
             case Release(origin, answer):
                 self._refuse_unconfirmed(origin, answer, now)
-            case Remembered():
+            case Remembered():  # the result of a replicated write
                 saved_answer = SavedAnswer(Status.OK, effect.fields, effect.slot, epoch)
                 deadline = now + effect.left_s
                 self.retries.answers.begin(
                     effect.client, effect.rid, deadline, now, saved_answer, REPLICATED
                 )
-            case SetKeys():
+            case SetKeys():  # the keys and versions of a replicated SET
                 self.retries.remember_set(effect, epoch, now)
             case ToItself():
                 self._serve_own_request(effect, now)
@@ -475,11 +473,9 @@ class Requests:
             withheld_result = with_earlier_versions(origin.withheld, origin.done)
             self._remember_unacknowledged_set(origin, withheld_result, now)
 
-        # The request was admitted before its wait, so ownership must be checked again:
-        # 1. A write is stored, and its answer waits for the disk.
-        # 2. The slot moves, before the next owner has confirmed the write. The stream
-        #    forgets the change, so nothing would hold the answer back.
-        # 3. The client would hear that its write is done, and read the older value there.
+        # The keys may have moved to another owner while the request was waiting. That owner may
+        # never have received the write, so acknowledging it could let the client read an older
+        # value.
         if late_answer.status is Status.OK and self._has_moved(origin):
             self._refuse_moved(origin, with_earlier_versions(late_answer.fields, origin.done), now)
             return
@@ -618,10 +614,8 @@ class RequestGate:
 
     def check(self, request: Request, slots: Sequence[int], now: float) -> Admission:
         """Return PASS if this node may serve a request for keys in these slots, or else why not."""
-        # A request must not be applied after its deadline:
-        # 1. A client sends x = 1. The message is stuck in a connection, and the call times out.
-        # 2. The client writes x = 2 over another connection, and that is acknowledged.
-        # 3. The first message arrives. Applied now, it would bring the older value back.
+        # Refuse a request whose deadline has passed. Its client has given up on it, and may have
+        # written a newer value since, which this late request would overwrite.
         if request.deadline_ms and now * 1000 > request.deadline_ms:
             return _PAST_DEADLINE
 
@@ -653,11 +647,10 @@ class RequestGate:
             if state_by_slot[slot] != _SERVED:
                 return _HANDOFF if state_by_slot[slot] == SlotState.HANDOFF else _STALE_MAP
 
-            # It is not enough that the slot is ours now:
-            # 1. A client sends x = 1 to this node, which is cut off and voted out.
-            # 2. The client tries the next owner, which applies it. Later x = 2 is acknowledged.
-            # 3. This node returns and owns the slot again. Now the first message arrives, within
-            #    its deadline and under an id that this node has never seen. It would undo x = 2.
+            # Refuse a request that was sent before this node last gained the slot. While the
+            # request was delayed, its client may have retried it at another owner. Applying it
+            # again here could undo later writes, and this node would not recognize it as a
+            # duplicate.
             if map_version < gained_in_version[slot]:
                 return _STALE_MAP
 

@@ -354,7 +354,8 @@ class Retries:
     def may_have_forgotten(self, request: Request, deadline: float) -> bool:
         """Return whether the record of this retry's earlier attempt may have been evicted.
 
-        If so, this node cannot tell whether the write was applied.
+        If so, this node cannot tell whether the write was applied. ``deadline`` is the time until
+        which that record should have been kept.
         """
         answers = self.answers
         may_have_lost_own_record = answers.may_have_forgotten(deadline, request.sender.application)
@@ -407,14 +408,15 @@ class Retries:
         return type(saved_answer.fields) is retry.kind.reply
 
     def _may_have_missed_attempt(self, retry: Request, slots: Sequence[int], now: float) -> bool:
-        """Return whether an earlier owner may have applied this write without this node knowing."""
-        # The time of the first attempt, by which a SET is decided, is not always enough here:
-        # 1. We are out of sync with the owner, which is removed by force. We become the owner.
-        # 2. It and its replica R lag behind that map. It applies an INCR, and sends it to R.
-        # 3. We fetch the counter from R, without the idempotency key. Then the retry comes: first
-        #    sent after we became the owner, and never seen here. It would count twice.
-        # That time is enough if we were the replica of the only node that could apply the write.
-        # Without this exception, every return of a member would fail the INCRs under way.
+        """Return whether an earlier owner may have applied this write without this node knowing.
+
+        It is not enough that the write was first sent after this node became the owner. An earlier
+        owner that lags behind the map may still have applied it. This node may then have fetched
+        the new value from a replica, without the write's id, and would apply an INCR twice.
+        """
+        # If this node was the replica of the only node that could have applied the write, it would
+        # have seen the write. Without this case, every return of a member would fail the INCRs
+        # under way.
         replica_state = self._replica_state
         first_sent_at = retry.began_ms / 1000
         if replica_state.dedup_window.would_have_seen(slots, first_sent_at):
@@ -492,10 +494,9 @@ class Retries:
             unknown.
         """
         if not epoch_by_version:
-            # Applying a SET twice is not harmless:
-            # 1. The last owner stores x = 1, a client reads it, and the writer's answer is lost.
-            # 2. Another client writes x = 2, and is answered. We get the slot, and x = 2 with it.
-            # 3. The retry of x = 1 comes. Stored again, it would bring the older value back.
+            # No earlier attempt is on record. That proves that none was applied only if this node
+            # has seen, and still remembers, every write since the first attempt. Otherwise the
+            # outcome is unknown, and storing the value again could overwrite a later write.
             watching_since = self._replica_state.dedup_window.since[slot]
             knows_all_writes_since = max(watching_since, self._newest_forgotten_at)
             return NOT_STORED if first_sent_at > knows_all_writes_since else None

@@ -91,13 +91,14 @@ class Grants:
     def use_map(self, now: float) -> None:
         """Update the records of the leases that this node has granted, for a new tier map.
 
-        To *confirm* a map is to tell its new slot owners that they may start serving. If slots may
-        have moved, this node withholds that until every process that may hold a lease has applied
-        the map, or has lost its lease.
+        A node that grants leases (a grantor) also *confirms* each map: it tells the new slot owners
+        that they may start serving. If slots may have moved, it first waits until every process
+        that may hold a lease has applied the map, or has lost its lease.
         """
         view = self._view
         if view.has_new_grantors:
             self._grantors_changed_at = now
+        # Only a process that has been a grantor keeps track of removed members.
         if self._incarnation is not None:
             self._note_removed_members(now)
 
@@ -116,7 +117,7 @@ class Grants:
 
         if is_starting_afresh:
             self._await_all(view.version)
-        elif view.map.ring_version != view.previous.ring_version:
+        elif view.map.ring_version != view.previous.ring_version:  # Slots may have moved.
             self._await_all(max(view.map.ring_version, self._granting_since_version))
         self._update_awaited(now)
 
@@ -140,17 +141,20 @@ class Grants:
     def _note_removed_members(self, now: float) -> None:
         """Remember the members that the new tier map has removed or replaced while they were UP.
 
-        Their leases may still be running, and a later `_begin_granting` must wait for them to end.
+        Such a member may still be serving, on leases from other lease-granting nodes (grantors). If
+        the set of grantors changes, `_begin_granting` uses this list to wait for those leases.
         """
         self._removed_while_up = [
             (member, lease_end) for member, lease_end in self._removed_while_up if now < lease_end
         ]
 
-        # No vote has ended their leases, which other nodes may have granted:
-        # 1. A stops receiving maps, has leases from B and C, and is removed by force.
-        # 2. A has no lease from us, so we confirm the map. That is one of three grantors, which is
-        #    too few for A's successor to serve.
-        # 3. C stops being a grantor. One of two is enough, and the successor would serve beside A.
+        # If we forgot these members, two nodes could serve the same keys:
+        # 1. Node A no longer receives maps, and is removed by force. It has leases from the
+        #    grantors B and C, but none from us.
+        # 2. We report that no previous owner is serving. A's successor needs such reports from half
+        #    of the three grantors, so it keeps waiting.
+        # 3. C stops being a grantor. Our report is now enough, and the successor serves while A
+        #    still does.
         for old_member in self._view.previous.up:
             member = self._view.members.get(old_member.id)
             if member is None or member.state is NodeState.LEFT:
@@ -171,12 +175,12 @@ class Grants:
         Each process is assumed to hold the longest possible lease, until it reports that it has
         applied the current map.
         """
-        # Until a member has applied this map, it may hold a lease of which we know nothing:
-        # 1. On a busy host our previous process grants A three seconds, and is restarted.
-        # 2. A is cut off. We do not hear from A, and would report it after half a second.
-        # 3. A is voted out, and its successor serves while A still relies on the old lease.
-        # The same holds for leases from earlier grantors. And on etcd, a node that is alone serves
-        # without any grants, until it notices that it no longer receives new maps.
+        # Without that assumption, two nodes could serve the same keys:
+        # 1. This node grants node A a long lease, and then restarts, which erases the record.
+        # 2. A is cut off. We report it as dead after the usual, much shorter, timeout.
+        # 3. A is voted out, and its successor serves while A's lease is still running.
+        # We know equally little about leases from nodes that no longer grant any. And with etcd, a
+        # lone node serves without a lease until it notices that it receives no new maps.
         view = self._view
         for member in self._possible_lease_holders():
             is_own_predecessor = member.id == view.node
@@ -209,7 +213,8 @@ class Grants:
     def _may_hold_unknown_lease(self, member: Member) -> bool:
         """Return whether a member may be serving on a lease that this process has not granted.
 
-        ``member`` comes from the current tier map or from an earlier one.
+        ``member`` comes from the current tier map or from an earlier one, so it may describe this
+        node's own previous process (its predecessor).
         """
         view = self._view
         if member.id == view.node:
@@ -222,7 +227,9 @@ class Grants:
         if member.state is NodeState.UP:
             return True
 
-        # A process that has never granted leases has not kept track of earlier removals.
+        # A member that was removed by force may still have its lease. If this process was granting
+        # leases then, it has recorded the removal (`_note_removed_members`). Otherwise it must
+        # assume that the lease is still running.
         has_granted_before = self._incarnation is not None
         return not has_granted_before and member.reason_code is ReasonCode.REMOVED_BY_FORCE
 
@@ -268,10 +275,12 @@ class Grants:
         if has_applied_map and not is_ahead_of_us:
             return False
 
-        # A member that is UP must report the map even if its lease is over:
-        # 1. Map 6 moves a slot from A to B, and A is late. B serves, and acknowledges a write.
+        # For a member that is UP, it is not enough that its lease has ended. If we did not wait for
+        # it to apply the map, it could later serve a stale value:
+        # 1. Map 6 moves a slot from node A to node B. A lags behind, and B accepts a write.
         # 2. B dies, and map 9 gives the slot back to A.
-        # 3. A skips to map 9 by a snapshot. It sees no change of owner, and serves its old value.
+        # 3. A jumps straight to map 9, never learns that the slot was away, and serves its old
+        #    value.
         if self._is_up(process):
             return True
 

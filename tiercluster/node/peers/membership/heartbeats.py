@@ -387,14 +387,16 @@ class Heartbeats:
         keep the estimates of the other members' clocks fresh. If this node needs to know whether
         the members have all their entries, it asks them to ping back.
         """
-        # A grantor need not ask, because all members ping it anyway.
+        # Ask members to ping back, since a ping says whether its sender has all its entries. A
+        # grantor need not ask, because all members ping it anyway.
         if self._needs_sync_reports and not self._grants.is_grantor:
             is_urgent = self.hands_over or self._is_leading_planned_work
             count = MAX_AWAITED_PER_BEAT if is_urgent else 1
             members = self._least_recently_pinged(count, wants_ping_back=True)
             return _Rotation(members, wants_ping_back=True)
 
-        # Without grants our list of grantors may be outdated, and any other member may know that.
+        # Otherwise, ping one extra member now and then. Do so at every heartbeat while grants are
+        # missing: our list of grantors may be outdated, and any member may have a newer map.
         if now >= self._next_rotation_at or self._lease.is_missing_grantors(now):
             self._next_rotation_at = now + ROTATION_INTERVAL_S
             members = self._least_recently_pinged(1, wants_ping_back=False)
@@ -574,9 +576,8 @@ class Heartbeats:
 
     def _record_ping(self, ping: Ping, now: float, *, leased_until: float) -> None:
         """Pass what a member's ping reports to the failure detector and to replication."""
-        # Only a node that hears from all members regularly may rely on `fully_synced`:
-        # 1. A rare ping from B says that it has all its entries. Then B loses some.
-        # 2. A minute later we are asked to stop, and would hand over before we hear from B again.
+        # Ignore the sender's claim to have all its entries, unless it pings us regularly. The claim
+        # could otherwise be long out of date by the time that we rely on it to hand over our slots.
         hears_regularly = self._grants.is_grantor or self._needs_sync_reports
         is_fully_synced = ping.fully_synced and hears_regularly
 
@@ -597,7 +598,8 @@ class Heartbeats:
         self._outbox.append(ToControl(report))
 
         contact = self._sender.contact
-        fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0
+        can_be_relied_on = is_fully_synced and not ping.leaving
+        fully_synced_in = ping.map_version if can_be_relied_on else 0  # a map version; 0 for none
         contact.ping_received(ping.node, fully_synced_in, ping.hands_over)
         contact.note_commit(ping.node, ping.commit)
         contact.has_suspended[ping.node] = ping.has_suspended
@@ -617,18 +619,25 @@ class Heartbeats:
         return lease_s
 
     def _note_peer_map(self, message: Ping | Pong, now: float) -> None:
-        """Act on the version of the tier map that a ping's or pong's sender has applied."""
+        """Record which version of the tier map the sender of a ping or pong has applied.
+
+        This can end three waits: for the sender to replicate its writes to this node, for it to
+        stop serving the slots that it has lost, and for permission to serve the slots that this
+        node has gained.
+        """
         # If the sender agrees with us on who holds which slot, it now replicates every write to us,
         # so we can recognize retries of those writes.
         is_known = self._known_sender(message) is not None
         if is_known and self._replica_state.has_same_holders_as(message.map_version):
             self._replica_state.dedup_window.note_message_from(message.node, now)
 
-        # If we grant leases, this may be the last member that we were waiting for.
+        # A node that grants leases lets new owners serve only once the previous owners have applied
+        # the map. The sender may be the last of those.
         self._grants.note_applied_map(message.node, message.incarnation, message.map_version, now)
         self._confirm_map_if_safe(now)
 
-        # If the sender grants leases, it may confirm that our slots' previous owners have stopped.
+        # Likewise, a sender that grants leases clears `awaits` once the previous owners of our
+        # slots have stopped serving.
         confirms_map = not message.awaits
         if confirms_map and message.node in self._view.members:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
@@ -701,11 +710,13 @@ class Heartbeats:
         view = self._view
         is_peer_reconfigured = pong.map_version >= view.version + FORCED_RECONFIGURATION_GAP
         if is_peer_reconfigured:
-            # Our id may have another address in the member's map, so nobody would tell us.
+            # Such a jump in the version shows that the voters were replaced. We must make contact,
+            # because the new map may list another address for this node.
             self._send_info(node, now)
             return
 
-        # Replaced voters may come back with their old log, elect a leader, and never contact us.
+        # Conversely, the voters that we have replaced may restart with their old log, and elect a
+        # leader of their own. They would never contact us, so we tell any member whose map differs.
         are_we_reconfigured = view.map.recovered_in > 0
         is_voter = view.me is not None and view.me.votes
         if are_we_reconfigured and is_voter and pong.digest != view.map.digest:
@@ -728,6 +739,8 @@ class Heartbeats:
         is_our_cluster = not is_foreign and self._may_belong_to(other)
         is_newer = (other.voters_since, other.version) > (our_map.voters_since, our_map.version)
 
+        # In a split brain, two parts of one cluster have competing histories of the map. The two
+        # histories determine which side resolves the conflict, and which side gives way.
         if is_our_cluster and our_history.must_resolve_split_brain(their_history):
             self._outbox.control(SplitBrainDetected(our_history.recovered_in, other.version))
         elif is_our_cluster and our_history.gives_way_to(their_history):

@@ -105,8 +105,9 @@ class ServingLease:
         self._grants_needed = needed
         self._is_on_etcd = is_on_etcd
 
-        # A member that just came UP counts only once it has granted the lease. This node may apply
-        # the map late, after a pause in which that member has already helped to vote it out.
+        # If other nodes must now grant the lease, restart the grace period in which this node waits
+        # for their answers. A new member's grant is never assumed: by the time that we apply this
+        # map, that member may already have helped to vote us out.
         other_grantors = frozenset(others)
         is_first_map = self._version == 0
         if is_first_map or other_grantors != self._other_grantors:
@@ -169,8 +170,8 @@ class ServingLease:
             now: Monotonic seconds.
             trusted: False if this node has itself reported the member. Its grant is then ignored.
         """
-        # Grantors wait only this long for leases that they do not know. The caller has already
-        # limited both ``sent_at`` and ``lease_s``, which come from the peer.
+        # Other nodes assume that no lease lasts longer than this. The check cannot fail on bad
+        # input from a peer, because the caller has capped ``sent_at`` and ``lease_s``.
         ends_at = sent_at + lease_s
         latest_allowed_end = now + MAX_MULTIPLIER * self._settings.lease_s
         require(ends_at <= latest_allowed_end, "no lease is held for longer than the maximum")
@@ -183,10 +184,9 @@ class ServingLease:
             return
         self._renewing_until[node] = now + lease_s
 
-        # How many grants are enough depends on the map, so a grant waits for its map:
-        # 1. Our map has three grantors, so B's grant is enough.
-        # 2. B's map has five. There the other three can vote us out without B.
-        # 3. If we counted B's grant under our map, we would serve beside our successor.
+        # A grant from a node with a newer map is set aside until we have that map too, because the
+        # new map may require more grants. Under our old map the grant might seem enough, and we
+        # would keep serving after the other nodes had voted us out.
         if version > self._version:
             self._early_grants[node] = _EarlyGrant(version, ends_at)
         else:

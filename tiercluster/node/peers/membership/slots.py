@@ -89,6 +89,7 @@ class SlotOwnership:
         self._process_id = process_id
         self.incarnation = ""
         self._map = TierMap()
+        # By slot: its `SlotState`, and the version of the ring in which this node last gained it.
         self.slots = bytearray(SLOTS)
         self.gained = [0] * SLOTS
 
@@ -140,6 +141,8 @@ class SlotOwnership:
 
         me = new.member(self._node)
         has_new_ring = new.ring_version != old.ring_version
+        # `agreed_at` is the time since which no previous owner can be serving. It is unknown
+        # (infinite) until the lease-granting nodes have confirmed this map.
         if has_new_ring or _begins_to_backfill(old.member(self._node), me):
             self._agreement_version = new.version
             self.agreed_at = math.inf
@@ -237,10 +240,11 @@ class SlotOwnership:
                 has_gained_slots = True
 
         if self._handoff_version is not None:
-            # Slots that are still in HANDOFF wait for this ring, too:
-            # 1. Map 5 gives us a slot of A. Map 6 gives it back to A, and map 7 to us again.
-            # 2. We get map 5 and then, by a snapshot, map 7. A has applied 6, and serves the slot.
-            # 3. A confirms map 6. That would be enough for map 5, and we would serve beside A.
+            # Slots that were already waiting must now wait for the newest ring. Otherwise two nodes
+            # could serve the same slot:
+            # 1. Map 5 moves a slot from node A to us, map 6 moves it back, and map 7 to us again.
+            # 2. We apply map 5, and skip to map 7. A is at map 6, and serves the slot.
+            # 3. A confirms map 6. If we were still waiting for map 5, we would start serving too.
             self._handoff_version = max(self._handoff_version, new.ring_version)
         elif has_gained_slots and new.ring_version > 0:
             self._handoff_version = new.ring_version
@@ -282,11 +286,9 @@ class SlotOwnership:
         if self._handoff_version is None and self._agreement_version is None:
             return
 
-        # We must wait, because nodes apply a map at different times:
-        # 1. A map moves a slot from A to us. We apply the map at once, and A a moment later.
-        # 2. A client with the new map writes a key here, and is answered.
-        # 3. A client with the old map reads that key at A, which has a lease and the old value.
-        # A stops when it applies the map, or when its lease ends. The grantors know of both.
+        # Nodes apply a map at different times. If we accepted writes at once, a previous owner that
+        # still has the old map would go on serving the old values. It stops when it applies the map
+        # or its lease ends, and a confirmation says that one of the two has happened.
         confirmed_by = [member for member in self._grantors_up if self._has_confirmed(member)]
         if len(confirmed_by) < half_of(len(self._grantors)):
             return

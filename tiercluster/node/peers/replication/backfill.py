@@ -130,6 +130,7 @@ class Backfill(Job):
     def __post_init__(self) -> None:
         self._completeness = self.store.completeness
         self._throttle = self.background.throttle()
+        # By receiving node. A repair copies single keys, and a backfill job copies whole slots.
         self._repairs: dict[str, _BackfillJob] = {}
         self._jobs: dict[str, _BackfillJob] = {}
         # The last time at which all tiers that contain entries were in service.
@@ -152,10 +153,9 @@ class Backfill(Job):
             job = _BackfillJob(node, stream_epoch)
             self._jobs[node] = job
 
-        # Slots whose copying has started must keep their older loss number:
-        # 1. A node asks for a slot, and gets the first half of its entries.
-        # 2. It loses a tier, with some of those entries, and asks again with a newer loss number.
-        # 3. The second half arrives. With the newer loss number the slot would count as complete.
+        # A slot whose copying has already started keeps the loss number of the earlier request. The
+        # receiver may have lost entries that were already sent. With the newer number, it would
+        # take the slot for complete although those entries are still missing.
         slots_being_compared = job.check.replica_versions if job.check else ()
         unstarted_slots = set(slots).difference(job.page_slots, slots_being_compared)
         for slot in unstarted_slots:
@@ -320,7 +320,8 @@ class Backfill(Job):
         keys_in_flight = self._keys_in_flight()
         are_all_deferred = all(outcome is LATER for outcome in outcomes)
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
-            if outcome is not LATER or are_all_deferred:
+            should_retry = outcome is LATER and not are_all_deferred
+            if not should_retry:
                 del job.requested_keys[key]
 
             if not self.store.owned[slot] or not isinstance(outcome, Found):
@@ -345,7 +346,8 @@ class Backfill(Job):
         """
         loss_number = self._completeness.loss_number
         has_new_loss = loss_number != self._loss_number_at_own_scan
-        if now < self._next_own_scan_at and not has_new_loss and self.background.has_clients(now):
+        can_scan_wait = now < self._next_own_scan_at and not has_new_loss
+        if can_scan_wait and self.background.has_clients(now):
             return
         self._next_own_scan_at = now + OWN_SCAN_INTERVAL_S
         self._loss_number_at_own_scan = loss_number
@@ -388,9 +390,10 @@ class Backfill(Job):
                 max_entries=limits.entries,
             )
         elif check is None or not check.slots.issuperset(job.page_slots):
+            # The replica has not yet said which versions it has in these slots.
             on_offer = partial(self._on_versions_offered, job)
             self.checks.request_versions(job.node, job.page_slots, job.position, on_offer, now)
-        elif check.position < check.end:
+        elif check.position < check.end:  # Some of its versions have yet to be compared.
             self.checks.compare(check, partial(self._on_versions_compared, job, check), now)
         else:
             self._list_local_keys(job, check, limits, now)
@@ -506,11 +509,9 @@ class Backfill(Job):
         if self._jobs.get(job.node) is not job:
             return  # The backfill has been cancelled.
 
-        # A tier may go out of service between the listing of a page and its lookup:
-        # 1. The page has x, which is on our disk. Then the disk fails, and no replica has x.
-        # 2. If x counted as absent, as it does for a client, the slot would be complete without it.
-        # 3. The disk returns, and we hand the slot over to a node that does not have x.
-        # So the backfill starts over. Its next listing waits for the tier, or records the skip.
+        # If a tier has failed since the keys were listed, abandon the backfill, so that it starts
+        # over. Treating that tier's entries as absent would mark the slot as complete without them.
+        # The next listing either waits for the tier, or records that it was skipped.
         is_tier_out_of_service = OUT in outcomes
         if is_tier_out_of_service:
             del self._jobs[job.node]
@@ -588,8 +589,9 @@ class Backfill(Job):
             self.intake.store_or_decline(entry.record(key), slot, entry.expires, now)
             return
 
-        # A replica with a full disk may decline an optional copy. It can judge for itself what a
-        # persistent entry is worth, but does not know whether any other entry is frequently read.
+        # A replica with a full disk may decline a copy that is marked as optional. Persistent
+        # entries are marked, because the replica can judge their worth itself. For other entries
+        # only this node knows about the reads, so it marks those that are not popular.
         is_popular = entry.tier_index == HOT and self.store.directory.was_read(key, slot)
         is_optional = bool(entry.flags & PERSISTENT) or not is_popular
 

@@ -232,8 +232,9 @@ class Checks:
         if not may_answer(sorted(requested_slots), version) or self.store.is_loading:
             return NOT_NOW
 
-        # Skip the slots with a previous owner's writes that the current owner may never have seen.
-        # Such a key is deleted at the end of the backfill, unless the owner has sent its value.
+        # Leave out the slots in which this node has writes from a previous owner that the current
+        # owner may never have seen (divergent writes). At the end of the backfill such keys are
+        # deleted here, unless the owner has sent their values, so the owner must not skip them.
         divergent_slots = self.sender.uncommitted.slots_of_divergent_writes()
         slots = sorted(requested_slots - divergent_slots)
         start = join_position(request.slot, request.key_hash)

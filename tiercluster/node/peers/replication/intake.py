@@ -135,10 +135,9 @@ class Intake:
             return
 
         is_persistent = record.flags & PERSISTENT
-        is_wanted_later = record.flags & COST or (
-            is_persistent and slot in self._second_copies.parked_slots
-        )
-        is_rebalancing = self._view.map.old_ring
+        is_costly = record.flags & COST
+        is_wanted_later = is_costly or (is_persistent and slot in self._second_copies.parked_slots)
+        is_rebalancing = bool(self._view.map.old_ring)
         if is_wanted_later or store.owned[slot] or is_rebalancing:
             store.completeness.note_partly_stored((slot,))
 
@@ -298,9 +297,17 @@ class Intake:
     ) -> RowState:
         """Decide whether to fetch an entry that a peer has offered, and return the reply.
 
-        WANTED means that a request is now queued, and FULL that there is no room. LACKING means
-        that the entry is missing here, but is not going to be requested now. `consider` explains
-        the arguments.
+        Args:
+            key: The entry's key.
+            slot: The key's slot.
+            worth: The entry's size, cost and hits, packed into one number.
+            evicts: What may be evicted to make room for the entry.
+            postponed_slots: The slots that this node holds only while another member restarts.
+            now: Monotonic seconds.
+
+        Returns:
+            WANTED if a request is now queued, FULL if there is no room, LACKING if the entry is
+            missing but will not be requested now, or the result of `reason_not_to_fetch`.
         """
         store = self._store
         reason_not_to_fetch = self.reason_not_to_fetch(key, slot, worth, now)
@@ -309,19 +316,20 @@ class Intake:
 
         me = self._view.me
         is_backfilling = me is not None and me.is_backfilling
-        has_hidden_row = store.ledger_index.worth(key, slot)
+        has_hidden_row = store.ledger_index.worth(key, slot)  # on disk, but possibly stale
         is_left_to_backfill = has_hidden_row or is_backfilling or slot in postponed_slots
         if slot in store.completeness.incomplete and is_left_to_backfill:
-            # Save the hit count now, because the next offer may come too late:
-            # 1. The backfill brings the entry without its hits, and then fills the disk.
-            # 2. This node becomes the owner, and evicts the entry. The other holders do the same.
+            # The backfill will bring the entry, but without its hit count, so remember the count
+            # now. Otherwise the entry would seem unread, and could be evicted before the next
+            # offer.
             expected = self._expected_copies.get(key)
             if expected is None:
                 expected = _ExpectedCopy(hits_in(worth), Evicts.NEVER, asked_at=-inf)
             self._expect_copy(key, expected)
             return RowState.LACKING
 
-        if not store.ledger_index.is_open or store.is_loading or not is_valuable(band_in(worth)):
+        is_disk_ready = store.ledger_index.is_open and not store.is_loading
+        if not is_disk_ready or not is_valuable(band_in(worth)):
             return RowState.LACKING
         if not self._has_room_for_row(slot, worth, evicts):
             return RowState.FULL

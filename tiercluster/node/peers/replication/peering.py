@@ -112,10 +112,11 @@ class Peering(Job):
         for slot, changes in self._in_flight_at_stop.items():
             changes_by_slot[slot].update(changes)
 
-        # The changes of an ended stream still count, until the replicas have the slot's log:
-        # 1. We send x = 2 to B, which is frozen. C replaces B, and we leave before C has our log.
-        #    So C's own log does not list x.
-        # 2. We return and restore x = 2, which is read. Then B returns and restores x = 1.
+        # Changes that were sent to a former replica count until the current replicas have confirmed
+        # the slot's change log. Otherwise an old value could come back:
+        # 1. We send x = 2 to replica B, which hangs. C replaces B, and we leave before C has our
+        #    log, so C does not know that x has changed.
+        # 2. We return and restore x = 2, which a client reads. Then B returns and restores x = 1.
         slots_awaiting_logs = self._sender.slots_awaiting_logs()
         for slot in self._changes_in_unconfirmed_logs.keys() & slots_awaiting_logs:
             changes_by_slot[slot].update(self._changes_in_unconfirmed_logs[slot])
@@ -164,11 +165,10 @@ class Peering(Job):
         if not hidden_slots:
             return
 
-        # A baseline says since when other nodes log a slot's changes. A slot that is hidden only
-        # because we skipped a map must not get one:
-        # 1. We replicate a slot, skip a map, and hide its values. No holder has begun a log.
-        # 2. The owner deletes x, and both crash before our disk has that delete.
-        # 3. Our disk would claim that the logs have all changes since the values were hidden.
+        # A baseline is the map version since which other nodes log a slot's changed keys. Record
+        # one only for slots that have such a log. If a slot is hidden merely because we skipped a
+        # map, nobody has started a log, and a key that is deleted meanwhile could later be restored
+        # as unchanged.
         logged_slots = self._slots_logged_by_others() | store.ledger_index.suspended.keys()
         restorable_slots = logged_slots & set(hidden_slots)
         baselines = dict.fromkeys(restorable_slots, Baseline(self._last_held_version))
@@ -181,10 +181,12 @@ class Peering(Job):
         """
         old = self._map
         me = self._view.me
+        # If this node has been without any slots since the old map, the others log all of them.
         has_held_nothing_meanwhile = me is None or me.emptied_in > old.version
         if has_held_nothing_meanwhile:
             return set(range(SLOTS))
 
+        # Otherwise they log the slots that have changed their owner or lost a replica.
         continuing = _continuing_members(old, self._view.map)
         return {
             slot
@@ -208,7 +210,8 @@ class Peering(Job):
         self._saved_logs = {}
 
         holds_slots = bool(self._state.incarnation)
-        if new.recovery != old.recovery or not holds_slots:
+        was_reconfigured_by_force = new.recovery != old.recovery
+        if was_reconfigured_by_force or not holds_slots:
             self._logs.clear()
         if holds_slots:
             self._last_held_version = new.version
@@ -244,7 +247,8 @@ class Peering(Job):
         holder_pairs = zip(_holders_in(old), _holders_in(new), strict=True)
         for slot, (old_holders, new_holders) in enumerate(holder_pairs):
             has_any_restarted = not change.continuing.issuperset(old_holders)
-            if change.is_direct and old_holders == new_holders and not has_any_restarted:
+            is_unchanged = change.is_direct and old_holders == new_holders and not has_any_restarted
+            if is_unchanged:
                 continue
 
             self._update_log(slot, old_holders, new_holders, change)
@@ -277,8 +281,15 @@ class Peering(Job):
     ) -> None:
         """Update the change log of one slot whose owner or replicas may have changed.
 
-        A log is divided into intervals. A new one begins when the slot changes its owner or loses a
-        holder, or when this node cannot rule that out.
+        The log lists the keys that change while a node is away. It is divided into intervals: a new
+        one begins when the slot changes its owner or loses a replica, or when this node has skipped
+        maps and cannot rule that out.
+
+        Args:
+            slot: The slot.
+            old_holders: The nodes that stored it under the previous map, the owner first.
+            new_holders: The nodes that store it now.
+            change: What the change of map means for all slots.
         """
         previous_start = self._interval_began[slot]
         begins_interval = not change.is_direct or _begins_interval(
@@ -298,7 +309,8 @@ class Peering(Job):
             return
 
         log = self._logs.setdefault(
-            slot, SlotLog(previous_start, previous_start, was_owner_incomplete=is_copy_new)
+            slot,
+            SlotLog(since=previous_start, began=previous_start, was_owner_incomplete=is_copy_new),
         )
         departed = _departed_holders(old_holders, new_holders, change.continuing)
         last_commits = {node: self._sender.contact.commits.get(node, 0) for node in departed}
@@ -313,6 +325,7 @@ class Peering(Job):
         if self._is_incomplete_owner(slot) or had_failed_disk:
             log.note_owner_incomplete()
 
+        # If this node may not know all earlier changes, the log must not claim to list them.
         may_have_missed_changes = is_copy_new and not change.is_direct
         if may_have_missed_changes or self._recovers_from_replica(slot, change.old):
             log.forget_until(log.began)
@@ -435,7 +448,7 @@ class Peering(Job):
         are needed if an owner has been missing entries, or if this node may have their only copies.
         """
         ledger = self._store.ledger_index
-        # A log that has started over no longer says that entries are missing, but the map does.
+        # Ask the tier map too, because a log that was restarted has forgotten any missing entries.
         me = self._view.me
         may_have_last_copies = me is not None and me.keeps_last_copies
 

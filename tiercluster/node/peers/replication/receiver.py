@@ -236,10 +236,11 @@ class ReplicationReceiver(Job):
             self._unchecked_deadline = math.inf
 
     def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
-        """Return the slots whose hidden entries are worth keeping, as they may be needed again.
+        """Choose which of these slots keep their hidden (possibly stale) entries, and return them.
 
-        If this node is likely to get its slots back, their persistent values are also registered
-        for sharing with the nodes that store the slots now.
+        All are kept while this node expects to get its slots back, until the wait is overdue.
+        Otherwise only the slots with persistent values to share with other nodes are kept. This
+        method also registers those slots with `visits`, which does the sharing.
 
         Args:
             slots: The slots that have hidden entries here, but that this node does not hold.
@@ -407,11 +408,10 @@ class ReplicationReceiver(Job):
         if current_stream is not None and message.epoch < current_stream.epoch:
             return _OTHER_INCARNATION
 
-        # It is not enough that the sender owns the slots now:
-        # 1. A sends a write, which is delayed. A map moves the key to B, who writes it, too.
-        # 2. Another map moves the key back to A, and the delayed message arrives.
-        # 3. The message would replace B's acknowledged value with an older one.
-        # Since `holders_changed_in`, no slot has changed its holders, so the slots need no check.
+        # Refuse a message that was sent before the owners or replicas last changed. Its keys may
+        # have moved to another owner and back since, and it would overwrite that owner's newer
+        # writes. For any later message the sender has the same holders as we do, so its slots need
+        # no check.
         if map_version < self.replica_state.holders_changed_in:
             return _OLD_MAP
 
@@ -451,6 +451,7 @@ class ReplicationReceiver(Job):
         batch = self._apply_ops(message, body, sent_at, now)
         if message.kept:
             self._apply_keeps(message, sent_at)
+        # The backfill is making progress, so keep waiting for it to validate the hidden entries.
         if message.kept or message.backfilled:
             self._unchecked_deadline = now + UNCHECKED_TIMEOUT_S
         clear = None
@@ -534,6 +535,11 @@ class ReplicationReceiver(Job):
 
         Another replica, or the owner's disk, may still be missing them. Also forget the earlier
         changes that, according to the message, are now safe everywhere.
+
+        Args:
+            message: The owner's message. Its ``lag`` is set if the owner's disk is behind.
+            batch: The message's changes of single keys.
+            clear: The message's prefix delete, if any.
         """
         # Hot path: this turns the batch's columns into one `Op` for each key.
         ops = [*map(Op._make, zip(message.kinds, *batch, repeat(NO_IDEMPOTENCY_KEY)))]
@@ -545,6 +551,7 @@ class ReplicationReceiver(Job):
             required_commit = owner_lag.due
         self.uncommitted.add(message.incarnation, message.position, ops, clear, required_commit)
 
+        # If the owner's disk is not behind, every commit counts as completed.
         completed_commit = message.durable if owner_lag else math.inf
         self.uncommitted.mark_replicated(message.incarnation, message.replicated, completed_commit)
 
@@ -563,7 +570,7 @@ class ReplicationReceiver(Job):
         """
         slots = slots_of(message.keys)
         values = values_of(body, message.sizes)
-        if message.ttls.count(None) < len(slots):
+        if message.ttls.count(None) < len(slots):  # Some key has a TTL.
             expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.ttls]
         else:
             expiries = [NEVER] * len(slots)
@@ -584,7 +591,8 @@ class ReplicationReceiver(Job):
             self._apply_one_by_one(kinds, batch, now)
 
         # Remember the writes, so that this node recognizes their retries if it becomes the owner.
-        # In an idempotency key, the byte after the client's id is BY_KEY for a plain `set`.
+        # The slice takes one marker byte from each write's idempotency key. Plain `set` calls are
+        # marked BY_KEY and recorded by key. For all other writes, the result is saved.
         markers = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
         if BY_KEY in markers:
             self.outbox += sets_in(message)
@@ -697,9 +705,8 @@ class ReplicationReceiver(Job):
         """
         postponed_slots = self.postponed_slots(now)
 
-        for owner_id, incomplete_slots in self.replica_state.slots_to_backfill_by_owner(
-            now
-        ).items():
+        incomplete_slots_by_owner = self.replica_state.slots_to_backfill_by_owner(now)
+        for owner_id, incomplete_slots in incomplete_slots_by_owner.items():
             slots = tuple(slot for slot in incomplete_slots if slot not in postponed_slots)
             if len(slots) < len(incomplete_slots):
                 self.is_backfill_postponed = True
@@ -782,7 +789,11 @@ class TemporaryReplicas:
         self._slots_held_since_stop: set[int] = set()
 
     def use_map(self, tier_map: TierMap, now: float) -> None:
-        """Track the members that have stopped cleanly, and the slots stored here ever since."""
+        """Record which members are restarting, and which slots this node has stored all the while.
+
+        A member counts as restarting from its clean stop until it has been refilled with its
+        entries. `slots` uses this to avoid copying entries that the member will take back.
+        """
         previous_stops = self._stopped_at
         self._stopped_at = {}
         for member in tier_map.members:

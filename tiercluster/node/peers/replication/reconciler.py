@@ -166,9 +166,9 @@ class Reconciler(Job):
             background=self.background,
         )
 
-        # Rows with a higher number than `_newest_old_row` were written recently. Every
-        # RECENT_WRITE_S it advances to `_last_row`, which was the ledger's newest row one period
-        # earlier.
+        # These tell which persistent values (rows) were written recently: those with a number above
+        # `_newest_old_row`. Every RECENT_WRITE_S, `tick` sets it to `_last_row`, and sets
+        # `_last_row` to the number of the newest row.
         self._newest_old_row = 0
         self._last_row = 0
         self._rows_aged_at = -inf
@@ -266,7 +266,7 @@ class Reconciler(Job):
         """
         if self.store.is_sealed:  # The node is stopping, and its entries must not change.
             if isinstance(args, OfferRows):
-                return OK, RowStates(b""), b""
+                return OK, RowStates(b""), b""  # The sender takes this as "none of them is here".
             return ACK
 
         match args:
@@ -436,7 +436,9 @@ class Reconciler(Job):
     def _handle_evictions(self, evicted: RowsEvicted, now: float) -> None:
         """Handle values that a peer has evicted: evict each one here too, or offer it again later.
 
-        ``evicted`` also describes the peer's disk, which decides whether this node follows suit.
+        Disks of similar size evict together, so that a value has all its copies or none. A value
+        that stays here is marked as missing a copy, and so is offered to the peer again.
+        ``evicted`` has the keys, and the size of the peer's disk.
         """
         ledger = self._ledger_index
         for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
@@ -463,6 +465,7 @@ class Reconciler(Job):
             elif not self._offers.is_leaving:
                 ledger.worths.note_copies(row_id, is_lacking=True)
                 if should_evict and is_valuable(band):
+                    # The eviction is only postponed, until the peer has said that it has no room.
                     self._offers.evict_if_refused(row_id)
             elif is_valuable(band):
                 # This node is leaving. Handing the value over again would only displace another.
@@ -645,9 +648,8 @@ class _Offers:
 
         ``previous_disks`` lists, by slot, the other disks that stored it until now.
         """
-        for slot, (previous, current) in enumerate(
-            zip(previous_disks, self._other_disks, strict=True)
-        ):
+        disk_pairs = zip(previous_disks, self._other_disks, strict=True)
+        for slot, (previous, current) in enumerate(disk_pairs):
             if current == previous:
                 continue
 
@@ -880,9 +882,16 @@ class _Offers:
         return current_id == row_id and expires > self._now
 
     def _offer_batch(self, rows: dict[bytes, int]) -> Steps[list[int]]:
-        """Offer persistent values to the other holders, given the values' row ids by key.
+        """Offer a batch of persistent values to the other nodes that should have copies.
 
-        Return the peers' reply (a `RowState`) for each value that is still missing a copy.
+        Values that a peer had evicted earlier are evicted here too if it refuses them. A node that
+        is leaving offers refused values a second time, as their last copies.
+
+        Args:
+            rows: The values' row ids, by key.
+
+        Returns:
+            The peers' reply (a `RowState`) for each value that is still missing a copy.
         """
         eviction_candidates = {
             key: row_id
@@ -1040,6 +1049,7 @@ class _Offers:
         # The replies may evict rows, so `tick` must first check that the ledger is still usable.
         yield [self._pass.next_tick]
 
+        # Each reply has one `RowState` byte for each key that was offered to that peer.
         states_by_key = defaultdict[bytes, set[int]](set)
         for keys, reply in zip(keys_by_node.values(), replies, strict=True):
             states = b""

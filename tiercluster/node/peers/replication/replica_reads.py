@@ -145,10 +145,8 @@ class ReplicaReads:
             if not pending_replies:
                 then(now)
 
-        # Watch the keys, because a reply can be out of date when it arrives:
-        # 1. We are missing a key, and ask the replica, which sends its value.
-        # 2. Meanwhile a client deletes the key here.
-        # 3. The value arrives. A backfill would store it, and the key would be back.
+        # Have the sender remove a key from the results if it changes before the reply arrives.
+        # Otherwise the replica's older value could bring back a key that was just deleted.
         self.sender.watch(query.from_replicas, [key for _, batch in batches for key in batch])
 
         for node, batch in batches:
@@ -314,10 +312,9 @@ class ReplicaReads:
         now: float,
     ) -> _KeyListing:
         """Prepare to collect pages of keys from the replicas in ``slots_by_node``."""
-        # Note the changes that are still on their way to the replicas. Otherwise:
-        # 1. The owner stores a key and replicates it. Then its tier fails.
-        # 2. The replica lists its keys before it has that key, and the slot counts as complete.
-        # 3. The replica confirms the write, the client is told that it is done, and reads miss.
+        # The replicas' pages may omit keys whose writes are still on their way there, so note those
+        # keys now, to merge them in later. Otherwise a slot could count as complete without a key
+        # whose write is then acknowledged.
         changed_keys = self.sender.unconfirmed_keys(set(slots), now)
         unconfirmed_keys = {
             key: exists for key, exists in changed_keys.items() if key.startswith(prefix)
@@ -481,6 +478,10 @@ class ReplicaAnswers:
         else:
             max_bytes = PORTION_BYTES
 
+        # Unless this is set, an entry in a tier that is out of service counts as a miss.
+        must_report_failed_tiers = request.must_be_sure or (
+            request.is_backfill and not self.skips_failed_tiers(now)
+        )
         query = Query(
             keys=list(zip(request.keys, slots, strict=True)),
             act=on_lookup_done,
@@ -488,8 +489,7 @@ class ReplicaAnswers:
             until=now + TIMEOUT_S / 2,
             metadata_only=request.heads and not any(is_divergent),
             max_bytes=max_bytes,
-            reports_out_of_service=request.must_be_sure
-            or (request.is_backfill and not self.skips_failed_tiers(now)),
+            reports_out_of_service=must_report_failed_tiers,
         )
         return self.lookup.run(query, now)
 

@@ -148,19 +148,20 @@ class ReplicaState:
         # This process's incarnation while it stores any slot; otherwise empty.
         self.incarnation = ""
         self._holders_signature: object = None
+        # By slot, the nodes that store it, with and without the temporary replicas.
         self.table: Choices = ((),) * SLOTS
         self.regular_holders: Choices = self.table
-        self.holders_changed_in = 0  # of the map that last changed the table
+        self.holders_changed_in = 0  # the version of the map that last changed the table
         self.min_epochs = [EPOCH_NOT_KEPT] * SLOTS
         self.states = [CopyState.NEVER_KEPT] * SLOTS
         self.epoch = 1
         self._completeness = completeness or Completeness()
-        self.since = [0] * SLOTS
+        self.since = [0] * SLOTS  # by slot, the epoch from which the writes seen here still count
         self._epoch_began_at = OrderedDict[int, float]()  # when the newest epochs began
         self._last_timed_epoch = 0
         self.dedup_window = DeduplicationWindow(node)
         self.slots_lost = 0
-        self.reset_slots: set[int] = set()
+        self.reset_slots: set[int] = set()  # the slots that the last map has started from scratch
 
     @property
     def is_fully_synced(self) -> bool:
@@ -210,11 +211,9 @@ class ReplicaState:
         has_skipped_maps = not new.follows(old)
         has_gap = has_skipped_maps and not new.leaves_slots_with(self._node, old)
 
-        # A node starts empty whenever it rejoins (with a new incarnation). But it can also have
-        # lost all its slots for a while without rejoining:
-        # 1. Our last tier fails, and the others acknowledge writes without us.
-        # 2. Another tier returns with its entries, and we hold the same slots again.
-        # 3. A snapshot brings us that map only.
+        # A node starts empty whenever it rejoins (with a new incarnation). It must also do so if
+        # its entries became invalid in a map that it has skipped, for example because all its tiers
+        # had failed and the others accepted writes without it.
         was_emptied = 0 < old.version < me.emptied_in
         starts_empty = me.incarnation != self.incarnation or was_emptied
         if starts_empty:
@@ -471,6 +470,7 @@ class ReplicaState:
             has_skipped: Whether this node has skipped any map, even one that left its slots alone.
         """
         owner = self.owner_of(slot)
+        # A copy that may have missed writes is treated like one that is new here.
         is_gained = self._node not in old_holders or self._is_outdated_by_skip(
             old_holders[0], owner, has_gap=has_gap, has_skipped=has_skipped
         )
@@ -581,10 +581,9 @@ class ReplicaState:
         if self.states[slot] is CopyState.NEVER_KEPT:
             self.min_epochs[slot] = 0  # This process has stored nothing that needs to be hidden.
         else:
-            # The entries that this node still has of the slot must not come back:
-            # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
-            # 2. The key is deleted, and nobody tells us.
-            # 3. We keep the slot again. A backfill sends only what exists, so our entry survives.
+            # Hide the entries that are left from when this node last stored the slot. Their keys
+            # may have been deleted since, and a backfill would not remove them, because it sends
+            # only the entries that exist.
             self.min_epochs[slot] = self.epoch
 
         self._forget_writes(slot, event)
@@ -684,7 +683,9 @@ def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: 
     The replicas may differ in the last writes of ``old_owner``, so all the others start from
     scratch. The choice is the replica that is most likely to be alive and complete.
     """
-    temporary_replicas = set(replicas) - set(holders(old)[slot]) if old.guests else set()
+    temporary_replicas: set[str] = set()
+    if old.guests:  # Guests are returning members that store a slot only to share their values.
+        temporary_replicas = set(replicas) - set(holders(old)[slot])
     lagging_members = _find_lagging_members(slot, old_owner, old)
 
     # Members that may have failed together with the old owner.
@@ -752,14 +753,16 @@ class DeduplicationWindow:
 
     def __init__(self, node: str) -> None:
         self._node = node
+        # By slot, the time since which this node would recognize the retry of any write.
         self.since = [math.inf] * SLOTS
         self._table: Choices = ((),) * SLOTS
         self._owner_changed_at = [-math.inf] * SLOTS  # by slot
-        # See `unheard_slots_by_owner`; None if stale.
+        # The cached result of `unheard_slots_by_owner`; None if it must be recomputed.
         self._unheard_slots: dict[str, list[int]] | None = None
-        # Since when only the present owner can serve.
+        # By slot, since when no node other than the current owner can be serving it.
         self._sole_owner_since = [math.inf] * SLOTS
-        # Since when only the previous owner could serve, and this node had its stream.
+        # By slot, since when the previous owner was the only node serving it, and was replicating
+        # every write to this node.
         self._saw_last_owner_since = [math.inf] * SLOTS
         self._are_owners_agreed = False  # no slot has changed owner since `note_owners_agreed`
         self.written_at = -math.inf  # when a client's write last came in a stream

@@ -56,9 +56,9 @@ class Returns(Job):
         # The slots whose skipped entries are readable again, here or on a replica.
         self._slots_to_announce: set[int] = set()
         self._unanswered_notices: list[tuple[int, ...]] = []  # the slots of each notice
-        # The slots that were passed over in this rebalance. A notice may come too late for them:
-        # 1. B reports that it has all its slots, but lacks x, because our disk is out.
-        # 2. The disk returns, and we tell B. Before it has fetched x, its report ends the move.
+        # The slots in which a backfill has skipped entries during the current rebalance. They are
+        # remembered until it ends, because a slot may move away before its new holder has acted on
+        # our notice and fetched those entries.
         self._skipped_in_rebalance: set[int] = set()
 
     @property
@@ -111,11 +111,14 @@ class Returns(Job):
             if is_rebalancing and self._store.has_entries_out:
                 self._skipped_in_rebalance |= skipped_slots
 
+            # Once the skipped entries are readable, queue a notice for the slots still held here.
             if self._can_announce:
                 self._slots_to_announce |= skipped_slots.intersection(self._store.kept_slots)
                 self._completeness.clear_unshared_entries(tuple(skipped_slots))
 
-        if self._slots_to_announce and now >= self._next_notice_at and self._state.incarnation:
+        is_notice_due = self._slots_to_announce and now >= self._next_notice_at
+        holds_slots = bool(self._state.incarnation)
+        if is_notice_due and holds_slots:
             self._next_notice_at = now + NOTICE_INTERVAL_S
             self._announce_slots(now)
 

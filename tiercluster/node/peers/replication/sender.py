@@ -176,11 +176,9 @@ class ReplicationSender(Job):
 
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
-        # Fail these answers before any stream ends, because that counts as a confirmation:
-        # 1. We send a write to replica B, and hold its answer.
-        # 2. A map makes B the owner. B has applied the map first, and refuses the write.
-        # 3. Our stream to B ends. If that released the answer, the client would be told of a write
-        #    that the owner does not have.
+        # This must come before `_update_streams`, because ending a stream releases the answers that
+        # waited for it. If the replica has become the owner and has refused our write, its client
+        # would otherwise be told of a write that the new owner does not have.
         self._fail_answers_for_moved_keys(is_same_ring)
 
         peer_incarnations = {
@@ -232,9 +230,9 @@ class ReplicationSender(Job):
             if node not in self._streams:
                 self._begin_stream(node, peer_incarnations[node], now)
 
-        # Queue the logs first, because ending a stream releases the answers that waited for it:
-        # 1. We send a delete to B, which is frozen. C replaces B, and we acknowledge the delete.
-        # 2. We die, and B returns with the value. C's own log would not list the key.
+        # Queue the change logs before ending any stream, which acknowledges the writes that waited
+        # for it. The former replica may have missed those writes. If this node then died, only the
+        # log would keep that replica from restoring its outdated values on its return.
         self.send_logs(logs)
         for stream in obsolete_streams:
             self._end_stream(stream)
@@ -894,12 +892,14 @@ class ReplicationSender(Job):
 
         Empty messages let the two nodes exchange their status while there are no writes.
         """
-        # NO_ROOM alone needs no polling: the replica asks for a backfill once it has room again.
+        # Poll an overloaded replica to learn when it has recovered. One that has only run out of
+        # space (NO_ROOM) needs no polling, because it asks for a backfill once it has room again.
         is_overloaded = self.pressure_of(stream.node) > Pressure.NO_ROOM
         if is_overloaded:
             return POLL_S
 
-        # Until the replica hears of our commit, it would log the keys as changed if we left.
+        # Report a finished disk commit soon. Until then the replica treats the keys as unsaved, and
+        # would log them as changed if this node left.
         has_commit_to_report = 0 < stream.own_lag.due <= self._ledger_index.durable_commit
         if has_commit_to_report:
             return POLL_S

@@ -205,15 +205,15 @@ class Stream:
 
     def __init__(self, node: str, to: str, epoch: int, now: float, position: int = 0) -> None:
         self.node = node
-        self.to = to
+        self.to = to  # the replica's incarnation, which changes when it rejoins
         self.epoch = epoch
-        self.seq = 0
+        self.seq = 0  # the number of the newest message
         self.position = position
-        self.open: Message | None = None
-        self.last_copy_seq = 0
+        self.open: Message | None = None  # the message to which new changes are added
+        self.last_copy_seq = 0  # the number of the newest message with a backfill's copies
         self.backfill_paused_until = -NEVER
         self.needs_status_update = False
-        self.own_lag = OwnLag()
+        self.own_lag = OwnLag()  # which of the sent changes are not on this node's disk yet
         self.unconfirmed: deque[Message] = deque()
         self.size = 0  # bytes in the unconfirmed messages
         self.ops = 0  # changes in the unconfirmed messages

@@ -119,6 +119,7 @@ class Visits(Job):
             return
 
         store = self.store
+        # Forget the slots in which there is nothing left to share.
         slots_with_hidden_values = store.ledger_index.suspended.keys()
         guest_slots = self._owner_by_guest_slot.keys()
         self.slots_to_share &= slots_with_hidden_values | guest_slots
@@ -145,10 +146,11 @@ class Visits(Job):
             self._ask_next_question(self._questions, now)
 
     def _leave(self, slots: set[int]) -> None:
-        """Stop being a temporary replica of these slots, unless values could not be restored there.
+        """Finish sharing this node's values in these slots, now that the others have fetched them.
 
-        Only a backfill from the owner shows which of those values are lost. So this node requests
-        one, and stays until the lost values have been counted.
+        This node is a temporary replica (a guest) of the slots. It stays in those whose values it
+        could not restore, because only a backfill from the owner shows which values are lost. It
+        also stays in a slot until those losses have been counted.
         """
         store = self.store
         unrestorable_slots = {
@@ -158,6 +160,7 @@ class Visits(Job):
         }
         slots_with_uncounted_losses = store.missing.slots.keys() - store.completeness.incomplete
 
+        # Guest slots are never backfilled, so removing a slot from that set requests a backfill.
         store.completeness.set_guest_slots(store.completeness.guest_slots - unrestorable_slots)
         finished_slots = slots - unrestorable_slots - slots_with_uncounted_losses
         self.slots_to_share -= finished_slots
