@@ -78,11 +78,11 @@ def _need_to_move(request: MovePart) -> Need:
     if not request.is_write:
         return _READ, (part.key,)
 
-    # Nodes know a large value by its id alone. If a writer could choose any id:
-    # 1. It learns the id of a value in a namespace that it may only read.
-    # 2. It writes a part with that id and a key of its own, to a node without the value.
-    # 3. That node evicts the part, and tells all others to drop the value with this id.
-    if part.id != value_id(part.key, part.id):
+    # Nodes know a large value by its id alone, so the id must be derived from the key. Otherwise a
+    # writer could store a part under its own key, with the id of a value that it may only read.
+    # Evicting that part would make all nodes drop the other value.
+    expected_id = value_id(part.key, random=part.id)  # reuses the id's random half
+    if part.id != expected_id:
         raise SerializationError("the id of the part was not made for its key")
     return _WRITE, (part.key,)
 

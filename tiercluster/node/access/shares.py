@@ -31,8 +31,9 @@ def may_take(held: Mapping[int, int], application: int, limit: int, amount: int 
         limit: The total amount of the resource.
         amount: How much more the application wants.
     """
-    # Another application counts only with as much as it may take. It can hold more, for example
-    # after one large answer, and would then leave nothing for anybody.
+    # Work out how much would be free afterwards. Each other application counts with at most the
+    # largest share that it may take. It can hold more, for example after one large answer, and
+    # counting all of that would leave nothing for anybody else.
     largest_share = (MAX_USED_TO_FREE_RATIO * limit + 1) // (MAX_USED_TO_FREE_RATIO + 1)
     free_afterwards = limit - amount
     for holder, held_amount in held.items():

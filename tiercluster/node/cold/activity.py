@@ -81,7 +81,8 @@ class ActivityReporter:
         traffic_before = disk_traffic(self._directory)
         time.sleep(REPORT_S)
 
-        # Intervals are counted, not the time, so a pause of the process makes no operation old.
+        # Age each running operation by one interval. The clock is not used, because a pause of
+        # the whole process must not make an operation look slow.
         activity = self._get_activity()
         self._ages_s = {
             operation: self._ages_s.get(operation, 0.0) + REPORT_S
@@ -96,12 +97,13 @@ class ActivityReporter:
 
         self._read_from_disk()  # if the disk hangs, so does this, and the reports stop
         traffic = disk_traffic(self._directory).since(traffic_before)
+        is_waiting_for_disk = bool(activity.operations) or activity.commands > activity.at_network
         self.reports += 1
         report = ColdActivity(
             took_s=monotonic() - started_at,
             reads=traffic.reads,
             moved_bytes=traffic.moved_bytes,
-            is_awaited=bool(activity.operations) or activity.commands > activity.at_network,
+            is_awaited=is_waiting_for_disk,
             longest_s=max(self._ages_s.values(), default=0.0),
         )
         self._send(report)

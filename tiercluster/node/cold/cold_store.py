@@ -152,14 +152,10 @@ class ColdStore:
             self._start_empty(directory)
             return Opened(note=note, ledger=ledger)
 
-        # A marker is good for one start. The disk is never told of a write or a delete; only the
-        # node's index knows which entries are still valid. If the marker stayed good:
-        # 1. A node stops cleanly. Its index, in the marker, says that key k is in block 7.
-        # 2. It starts again, and k is overwritten in memory.
-        # 3. It crashes, and so writes no new marker.
-        # 4. It starts once more, restores the index of step 1, and serves the old value of k.
-        # So the marker is removed durably before anything is served. The new session would not
-        # match that marker either.
+        # The clean-shutdown marker has the node's index, which says which entries on the disk are
+        # valid. Later writes and deletes make that index outdated. So remove the marker durably
+        # before anything is served, or a restart after a crash would bring back old values.
+        # As a second safeguard, the marker does not match the new session's id.
         remove_marker(self._path)
         self._start_session(directory, last_close.store, last_close.segments)
         return Opened(last_close.marker, last_close.index, note, ledger)
@@ -250,7 +246,14 @@ class ColdStore:
         return failure
 
     def _flush_and_mark(self, marker: tuple[str, int] | None, index: bytes) -> None:
-        """Flush the log, and then write the clean-shutdown marker, if one is given."""
+        """Flush the log, and then write the clean-shutdown marker file.
+
+        If the disk is full, the oldest blocks are evicted until the file fits.
+
+        Args:
+            marker: The node's incarnation and the tier's generation; None to write no file.
+            index: The node's encoded index of entries, which is saved in the file.
+        """
         directory, log = self._require_open()
         directory.check()
         log.finish()  # first: after a power cut, a marker must not name blocks that were lost
@@ -324,7 +327,16 @@ class ColdStore:
         return tuple(blocks), failure
 
     def _read(self, numbers: Sequence[int], heads: bool) -> tuple[list[Buffer | None], str | None]:
-        """Read log blocks and ledger rows in the given order; also describe the first damage."""
+        """Read blocks from the log and rows from the ledger, by their numbers.
+
+        Args:
+            numbers: Block numbers, and negated row ids. If empty, only the disk is checked.
+            heads: Whether only the key and the metadata of a large entry are needed.
+
+        Returns:
+            The data in the order of ``numbers``, with None for anything missing or damaged; and a
+            description of the first damage, or None.
+        """
         if not numbers:
             self._check_identity()
 
@@ -502,7 +514,10 @@ class ColdStore:
         return result
 
     def _ensure_open(self, commits: range) -> None:
-        """Reopen the store if it is closed or its directory has changed, if its disk is there."""
+        """Reopen the store if it is closed or its directory has changed; raise if its disk is gone.
+
+        Reopening deletes the ledger, unless the number of its last commit is in ``commits``.
+        """
         if self._directory is not None and self.check() is None:
             return
 

@@ -75,12 +75,8 @@ class ColdDirectory:
         path = os.path.join(directory, NAME)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            # Without the lock:
-            # 1. The cold process hangs in a call to the disk, and its node is killed.
-            # 2. The node starts again. Its new cold process empties the store, and numbers its
-            #    segment files from 1 again.
-            # 3. The disk answers. The old process finishes its command, and truncates or deletes
-            #    files by their names, which are now those of its successor.
+            # The disk process of an earlier run may still hang in a call to the disk. Without
+            # the lock, it could wake up and truncate or delete our files, which reuse its names.
             _lock(self._fd, path)
 
             record_formats(directory)
@@ -228,7 +224,11 @@ def _find_own_disk(directory: Path, data: Path) -> _MountedDisk | None:
 
 
 def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
-    """Return whether the recorded disk is mounted, or a new disk has replaced it."""
+    """Return whether the recorded disk is mounted, or a new disk has replaced it.
+
+    ``recorded`` describes the disk that the store in ``directory`` has used before. Its label is a
+    random id, which is also kept in a file in the store.
+    """
     if not is_mounted(str(recorded.point)):
         return False
     current = _MountedDisk.at(recorded.point, directory)
@@ -246,11 +246,10 @@ def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
     if has_values and not recorded.source:  # the source is unknown, but the values show a disk
         return True
 
-    # A new disk has no label to go by. Nor does a mount point prove that there is a disk:
-    # 1. Docker binds the host's /mnt/ssd to DATA/cold. Its source is "/", the root of the disk.
-    # 2. The host boots without the disk, and Docker binds the bare directory. DATA/cold is again a
-    #    mount point, and empty, but its source is "/mnt/ssd" on the host's own file system.
-    # So a source may only stay or get shorter, which it does when a disk is mounted over it.
+    # What remains is to tell a new disk from a missing one. Both can be empty mount points,
+    # because Docker binds the host's directory even if no disk is mounted on it. They differ in
+    # their source, which is the path within the file system: "/" for a disk at /mnt/ssd, but
+    # "/mnt/ssd" for the bare directory. So accept only the recorded source, or a shorter end of it.
     return recorded.source.endswith(current.source.rstrip("/"))
 
 

@@ -116,11 +116,8 @@ class Flusher:
     def add(self, fd: int, start: int, size: int, *, is_last: bool) -> None:
         """Queue this range of a file for flushing; blocks while too much is ahead of it."""
         with self._changed:
-            # The thread gets a descriptor of its own. If it shared the caller's:
-            # 1. The log queues a range of a segment.
-            # 2. It evicts that segment, or has too many files open, and closes the descriptor.
-            # 3. The thread flushes a closed descriptor and reports a disk error where there is
-            #    none; or the number is in use again, and it flushes another file.
+            # Duplicate the descriptor, because the caller may close its own before the flush.
+            # The thread would then report a false disk error, or flush an unrelated file.
             self._waiting.append(_Extent(os.dup(fd), start, size, is_last))
             self._queued_bytes += size
             if not self._is_running:

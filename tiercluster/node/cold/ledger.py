@@ -270,13 +270,20 @@ class LedgerTables:
             for typecode, column in zip(_INDEX_TYPECODES, columns, strict=False)
         ]
 
+        # Also read the versions of the large values, and each row's usage statistics (its worth).
         versions = {}
         worths = array("q")
         if current_rows:
             versions = dict(self._run(_SLOT_VERSIONS, parameters))
             worths.extend(chain.from_iterable(self._run(_SLOT_WORTHS, parameters)))
 
-        slot_rows = SlotRows(slot, packed_columns, versions, replaced_ids, worths.tobytes())
+        slot_rows = SlotRows(
+            slot=slot,
+            columns=packed_columns,
+            versions=versions,
+            replaced=replaced_ids,
+            worths=worths.tobytes(),
+        )
         return slot_rows, len(current_rows)
 
     # --- writing ----------------------------------------------------------------------------------
@@ -375,9 +382,16 @@ class LedgerTables:
         )
 
     def _update_ranks(self, commit: Commit, newest_token_priority: float) -> None:
-        """Update the eviction order of the stored rows for this commit."""
-        # Rows that were read get their new priorities. A tag token, which holds the current
-        # version of an invalidation tag, ranks like the newest token.
+        """Update the eviction order of the stored rows for this commit.
+
+        Rows are evicted in ascending order of (stamp, priority). Only recently written rows have a
+        stamp above 0, so they go last. A row's ``worth`` is its usage statistics.
+
+        Priorities from TOKEN_PRIORITY upwards are those of tag tokens, the entries that hold the
+        current version of an invalidation tag. ``newest_token_priority`` is that of the token that
+        was used last.
+        """
+        # Rows that were read get their new priorities. A tag token ranks like the newest token.
         updates = []
         for id, (worth, priority) in commit.read.items():
             is_token = priority == TOKEN_PRIORITY
@@ -454,7 +468,10 @@ class LedgerTables:
             self._run("UPDATE state SET header = ?, processes = ?", (commit.header, commit.process))
 
     def _sweep(self, commit: Commit) -> None:
-        """Remove rows that can never be read again: expired ones, and possibly outdated ones."""
+        """Remove rows that can never be read again: expired ones, and possibly outdated ones.
+
+        A commit may remove only a limited number of rows and bytes, so some may be left for later.
+        """
         self._remove_rows(
             "WHERE expires < 9e999 AND expires <= :before", before=commit.expired_before
         )
@@ -465,7 +482,8 @@ class LedgerTables:
             reserved_bytes = max(self._removable_bytes - commit.max_swept_bytes, 0)
         self._removable_bytes -= reserved_bytes
 
-        # A gap marks a slot that may have missed writes, so its unchecked rows may be outdated.
+        # The table `gaps` lists the slots (groups of keys) that may have missed writes. Their
+        # rows may be outdated, unless they have been checked since.
         spared_slots = set(commit.spared)
         for (slot,) in self._run("SELECT slot FROM gaps").fetchall():
             if slot in spared_slots or not self._may_remove:
@@ -486,14 +504,16 @@ class LedgerTables:
             The new aging clock: the base priority for entries that are used from now on. It rises
             to the priority of the evicted rows, but not beyond that of the newest writes.
         """
-        if commit.yielding:  # these rows go first, whatever their ranks
+        if commit.yielding:  # The node wants these rows evicted first, whatever their ranks.
             id_list = ", ".join(f"{id:d}" for id in commit.yielding)
             self._remove_rows(f"WHERE id IN ({id_list})", evict_bytes=self._removable_bytes)
 
+        # Find the priority of the newest writes. Tag tokens have special, higher priorities.
         clock, _, previous_write_priority = commit.ranking
         new_priorities = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
         max_clock = max(new_priorities, default=previous_write_priority)
 
+        # A rank is a pair (stamp, priority). The limit is the rank of the next large value to go.
         max_stamp, max_priority = commit.evicts_below
         lowest_first = "WHERE (stamp, priority) <= (:stamp, :priority) ORDER BY stamp, priority"
         while True:
@@ -657,13 +677,14 @@ class LedgerFile:
         return summary
 
     def _is_part_intact(self, packed: bytes) -> bool:
-        """Verify and sync a part's file, and return whether it is intact.
+        """Verify and sync the file of a large value's part, and return whether it is intact.
 
-        An I/O error counts as intact: it may pass, and otherwise the first read removes the part.
-        If it were raised here, a bad sector would fail every start.
+        ``packed`` is the part's encoded description. An I/O error counts as intact: it may be
+        temporary, and otherwise the first read removes the part. If the error were raised here, a
+        bad sector would fail every start.
         """
         part = read_part(packed)
-        buffer = memoryview(bytearray(bytes_of(1)))
+        buffer = memoryview(bytearray(bytes_of(piece_count=1)))
         try:
             with open(os.path.join(self._directory, part.name), "rb", 0) as file:
                 for start in pieces(0, part.size_bytes):
@@ -687,6 +708,7 @@ class LedgerFile:
     def commit(self, commit: Commit) -> Committed:
         """Apply a commit durably, while keeping the write-ahead log and the file small."""
         with self._translate_errors():
+            # Limit the write-ahead log to a small fraction of the ledger's size limit.
             log_bytes = min(LOG_BYTES, commit.max_bytes // LOG_SHARE)
             log_pages = log_bytes // self._tables.page_bytes + 1
             self._write_connection.executescript(
@@ -704,6 +726,7 @@ class LedgerFile:
                 self._write_connection.executescript("PRAGMA incremental_vacuum")
                 self._write_connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
+        # Also record the commit's number in a separate file, so that a lost commit is noticed.
         self.last_commit = commit.number
         self.check()
         write_all(self._counter_fd, _COUNTER.pack(commit.number), 0)

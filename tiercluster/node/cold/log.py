@@ -258,10 +258,8 @@ class BlockLog:
         try:
             write_all(fd, data, segment.end)
         except OSError:
-            # Without the truncation, a failed write could keep the disk full for good:
-            # 1. A large write evicts all blocks, fills the disk, and fails. The tier goes out.
-            # 2. Its bytes are in no table, so no trim removes them.
-            # 3. No probe finds room, and the tier never returns.
+            # Eviction knows nothing of partly written bytes, and would never free them. They
+            # could keep the disk full for good.
             with suppress(OSError):
                 os.ftruncate(fd, segment.end)
             raise
@@ -320,9 +318,8 @@ class BlockLog:
         max_segment_bytes = min(
             max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES
         )
-        has_room = newest.end + size_bytes <= max_segment_bytes and newest.fits(
-            last_number, size_bytes
-        )
+        is_within_size_limit = newest.end + size_bytes <= max_segment_bytes
+        has_room = is_within_size_limit and newest.fits(last_number, size_bytes)
         keeps_numbers_ascending = newest.last < first_number
         is_writable = newest.serial >= self._first_writable_serial
         if has_room and keeps_numbers_ascending and is_writable:

@@ -366,14 +366,23 @@ class _Transfer:
         return self._workers.read_semaphore.ended
 
     def watch(self, has_queue_moved: bool, is_disk_working: bool) -> None:
-        """Handle one check of the watchdog: ask the caller to wait, or abort a stuck transfer."""
-        # A caller that can turn to another member is kept waiting only by a queue that moves.
+        """Tell the other end of a delayed transfer to keep waiting, or abort a stuck transfer.
+
+        The watchdog thread calls this every WATCH_S seconds.
+
+        Args:
+            has_queue_moved: Whether the disk queue has advanced since the last call.
+            is_disk_working: Whether the disk has recently shown a sign of life.
+        """
+        # Only a patient caller is asked to wait for a queue that stands still. Any other caller
+        # can turn to another member.
         is_worth_waiting = has_queue_moved or (self._command.is_patient and is_disk_working)
 
         with self._lock:  # so that the transfer's own thread stays away from the channel
             step = self.step
             is_waiting_for_disk = step is not _Step.AT_NETWORK
-            is_serving_caller = self.secret is not None and not self._command.to
+            has_finished_handshake = self.secret is not None
+            is_serving_caller = has_finished_handshake and not self._command.to
             if self._channel and is_serving_caller and is_waiting_for_disk and is_worth_waiting:
                 self._channel.send_notice()
 
@@ -452,10 +461,15 @@ class _Transfer:
                 self._close()
 
     def _carry_out(self, cleanup: ExitStack) -> None:
-        """Open the channel and the file, move or verify the bytes, and keep the channel."""
+        """Move a part's bytes between its file and a channel (a TCP connection), or verify them.
+
+        The channel is kept for reuse afterwards. The file is closed through ``cleanup``.
+        """
         try:
             self._open_channel()
-        finally:  # any answer but a failure tells the node that the file exists
+        finally:
+            # Wait for the file's creation even if the channel has failed. The node takes any
+            # answer other than a disk failure to mean that the file exists.
             self._await_file()
 
         file = self._open_file(cleanup)
@@ -466,7 +480,11 @@ class _Transfer:
         self._keep_channel()
 
     def _open_channel(self) -> None:
-        """Perform the handshake of the transfer's TCP connection, if the command has a ticket."""
+        """Perform the handshake of the transfer's channel, which is a dedicated TCP connection.
+
+        The command's ticket has the secret for that handshake. Without a ticket there is no
+        channel, and the bytes travel in the command or in its answer.
+        """
         command = self._command
         if not command.ticket:
             return
@@ -531,7 +549,7 @@ class _Transfer:
         buffer = self._get_buffer(max_pieces=RELAYED_PIECES)
         for start in pieces(command.start, command.end):
             buffer_offset = len(command.head) + start - command.start
-            piece_bytes = min(command.end - start, bytes_of(1))
+            piece_bytes = min(command.end - start, bytes_of(piece_count=1))
             piece = buffer[buffer_offset : buffer_offset + piece_bytes]
             if command.is_write:
                 self._write(file, start, piece)

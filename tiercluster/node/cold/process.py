@@ -144,10 +144,9 @@ class ColdWorker:
             self._ledger_work.result()  # raises any unexpected error of the ledger's thread
 
         frame = self._command_frames.next() if is_readable else None
-        # Faults come on a socket of their own, and must be read before the command runs:
-        # 1. The node sends a fault, and tells the operator that it is in force.
-        # 2. It sends a write, which wakes us.
-        # 3. The write succeeds, unless the fault is read first.
+
+        # Faults that an operator injects for testing come on a socket of their own. Read them
+        # before running the command, so that a fault that was sent first applies to it.
         self._receive_faults()
         if frame is None:
             return True
@@ -395,7 +394,13 @@ class ColdWorker:
 
         if failure is None:
             is_log_empty = store.size_bytes == 0
-            self._send(ColdDone(request_id, store.probed_s, is_log_empty, store.has_ledger))
+            answer = ColdDone(
+                request_id,
+                took_s=store.probed_s,
+                is_empty=is_log_empty,
+                has_ledger=store.has_ledger,
+            )
+            self._send(answer)
             return
 
         if failure.kind is FailureKind.NO_SPACE:
@@ -483,7 +488,7 @@ class ColdWorker:
         self._directory_failure = failure
         if failure is not None and not was_already_reported:
             self._send(ColdNote("error", "cold_store_gone", (("error", failure.detail),)))
-            self._send(ColdFailed(UNASKED, failure, 0.0))
+            self._send(ColdFailed(UNASKED, failure, took_s=0.0))
 
         is_store_open = self._store.check_open() is None
         if is_store_open:

@@ -447,10 +447,12 @@ class Coordinator:
         new_map = state.map
         has_vote = self._settings.id in dict(new_map.raft_voters)
         is_new_voter_group = new_map.voters_since != old_map.voters_since
-        has_wrong_role = bool(new_map.raft_voters) and has_vote != self._quorum.is_voter
+        names_any_voters = bool(new_map.raft_voters)
+        has_wrong_role = names_any_voters and has_vote != self._quorum.is_voter
         if is_new_voter_group or has_wrong_role:
             self._quorum.use_role(has_vote)
 
+        # Pass on any change to the voters, including one that is only being prepared.
         is_pending_change_different = new_map.voter_change.since != old_map.voter_change.since
         are_voters_different = new_map.raft_voters != old_map.raft_voters
         if is_new_voter_group or is_pending_change_different or are_voters_different:
@@ -554,8 +556,9 @@ class Coordinator:
             deadline.missing_slots[ping.node] = ping.lacking
         self._record_copy_progress(ping.node, ping, ping.at)
 
-        # Record that the member is alive. Without a quorum no member counts as behind: it could not
-        # be marked DOWN, and this node may need the leases that it grants.
+        # Record that the member is alive. One that stays at an old map is eventually treated as
+        # silent, but only while there is a quorum. Without a quorum it could not be marked DOWN,
+        # and this node may need the leases that it grants.
         self._resumption.ping_received(ping, has_quorum)
         is_member_behind = has_quorum and ping.map_version < our_map.version
         self._detector.ping_received(ping, is_member_behind)

@@ -319,11 +319,9 @@ class FailureDetector:
         silent_s = now - self._peers[member.id].heard_at
         is_about_to_time_out = silent_s > self._timeout_s - LEASE_MARGIN_S
 
-        # While our report is in flight or in the map, even a ping must not earn a lease:
-        # 1. We report A. The proposal is delayed, or it is committed but has no majority yet.
-        # 2. A's pings reach us again, and we grant it a lease.
-        # 3. Our report and those of others make a majority. A is DOWN, and its successor serves.
-        # 4. A has not received that map, and serves the same keys on our lease.
+        # While our report is undecided or in the map, even a member that pings again gets no
+        # lease. The report may still make a majority and mark it DOWN. With a fresh lease, it
+        # would then go on serving keys that another member has taken over.
         is_reported = member.id in in_flight or self._node in member.unreachable_by
 
         # A member that has announced its exit may be gone without ever having been silent.
@@ -367,11 +365,9 @@ class FailureDetector:
         if is_reported and not is_newly_lost:
             return None
 
-        # Leases are granted by another thread, the shard, which must first confirm that it has
-        # stopped granting them to this member. Otherwise:
-        # 1. We tell the shard to deny A leases, and propose the report.
-        # 2. The shard is behind with its inbox. It reads a ping from A first, and grants a lease.
-        # 3. The report is committed, and A is DOWN with most of that lease still to run.
+        # Leases are granted by another thread, the shard. Wait until it confirms that it has
+        # stopped granting them to this member. Otherwise it might still answer a queued ping,
+        # and the member would be marked DOWN with most of a new lease still to run.
         # The shard reports each grant before it confirms, so `leased_until` then covers them all.
         if member.id not in self._withheld_by_shard:
             return None

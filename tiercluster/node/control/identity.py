@@ -294,6 +294,7 @@ class Identity:
         existing cluster to contact it. A non-voter waits for a map with members, because the first
         join founds the cluster.
         """
+        # A rollback means that the log has lost versions. Resolving it changes `recovered_in`.
         has_unresolved_rollback = (
             self.rollback is not None and self.rollback.since == tier_map.recovered_in
         )
@@ -386,7 +387,8 @@ class Identity:
         check = self._log_check
         if check is None or not result.ok:
             return []
-        if check.barrier_id is not None and check.barrier_id != result.barrier_id:
+        is_other_barrier = check.barrier_id is not None and check.barrier_id != result.barrier_id
+        if is_other_barrier:
             return []
         self._log_check = None
 
@@ -405,6 +407,8 @@ class Identity:
         That means that the voters' files were restored from an older copy. This node exits if the
         real cluster still runs. Otherwise it sets `rollback`, which makes the map skip the lost
         versions, so that no version is used twice.
+
+        ``committed`` is a map version that this node has saved, or that another member has named.
         """
         is_missing_versions = committed.version > log_version
         has_newer_voters = committed.voters_since > tier_map.voters_since
@@ -458,7 +462,8 @@ class Identity:
             self._refuse(NOT_FOUNDED, sender.address)
             return
 
-        # This node has a cluster. A sender that has not joined its own may have an old map.
+        # From here on, the sender counts only if it is a member of a different cluster with the
+        # same name. A sender that has not joined its own cluster may just have an old map.
         if not sender.is_member or sender.cluster != tier_map.cluster:
             return
         if not are_different_clusters(tier_map.founded, sender.founded):

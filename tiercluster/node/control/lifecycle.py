@@ -229,8 +229,9 @@ class Lifecycle:
         actions = self._update_stage(tier_map, now)
         me = self._own_member
 
-        # Two abandoned voters still have a quorum, and catch up with their old log. One of them may
-        # then learn of the forced replacement from a map alone, without being told.
+        # Find out whether the voters were replaced by force without this node. Usually another
+        # member says so. But old voters that still have a quorum among themselves may learn of it
+        # only from a map, whose `recovered_in` is the version of the replacement.
         shows_forced_recovery = is_caught_up and 0 < old_map.version < tier_map.recovered_in
         if me is None and (has_lost_split_brain or shows_forced_recovery):
             self._is_abandoned = True
@@ -459,8 +460,9 @@ class Lifecycle:
         if self.stage is not JoinStage.OUTSIDE:
             return False
 
-        # A join in flight is completed even during a stop. If it took effect only after the store
-        # was closed, the cluster would resume without this disk.
+        # A stopping node does not join, unless it has already proposed a join that offers its
+        # saved disk. If that join took effect only after the store was closed, the cluster would
+        # resume without this disk.
         must_complete_join = self._is_offering_disk and self._shard_stop_deadline is None
         if self.is_stopping and not must_complete_join:
             return False
@@ -481,12 +483,14 @@ class Lifecycle:
             timeout_s = max(timeout_s, self._settings.start_wait_s)
         deadline = max(self._caught_up_at + timeout_s, self.wait_for_disk_until)
 
-        # A disk whose missed changes are recorded loses nothing by opening after the join.
+        # Wait less if the join can offer the disk's values anyway. After a crash it can, from the
+        # record of the changes that the disk has missed, so the disk may open after the join.
         if self._crashed_incarnation:
             short_timeout_s = max(MISSED_CHANGES_WAIT_S, self._disk_wait_s)
             deadline = min(deadline, self._caught_up_at + short_timeout_s)
 
-        # Time is measured by the shard's reports: a silent shard may be loading the disk's index.
+        # Count only the time until the last report of the shard, the thread that serves requests.
+        # If it has been silent since, it may be busy loading the disk's index.
         waited_until = self._shard_reported_at or now
         return waited_until > deadline
 
@@ -574,7 +578,9 @@ class Lifecycle:
         if disk is None or disk.ledger_map is None:
             return ""
 
-        is_trusted = not self._map.voids_ledger(me.id, disk.ledger_map)
+        # The disk's ledger must not have missed a write, and must have been used by the process
+        # that the map names in `disk_of`.
+        is_trusted = not self._map.voids_ledger(me.id, earlier=disk.ledger_map)
         is_expected_disk = process_of(me.disk_of) in disk.processes
         return me.disk_of if is_trusted and is_expected_disk else ""
 
@@ -810,6 +816,7 @@ class Lifecycle:
             return 0
 
         if self._map.is_stopped:
+            # A stopped cluster waits only for the disks that the map records in `disk_of`.
             is_disk_discarded = not me.disk_of
         else:
             # The cluster goes on, and other nodes take over this node's keys.
@@ -825,6 +832,11 @@ class Lifecycle:
         """When the whole cluster stops, let the shard end once all members have saved their data.
 
         Until then the other members may need this node's vote, or its copy of the map.
+
+        Args:
+            silent_members: The ids of the members whose pings have stopped.
+            quorum_lost_s: For how long this node has been without a quorum.
+            now: Monotonic seconds.
         """
         tier_map = self._map
         is_already_dismissed = Dismiss() in self.stop_orders
@@ -837,7 +849,8 @@ class Lifecycle:
 
         me = self._own_member
         if me is not None and me.stopping:
-            # Silent members get only this long, since it may be impossible to mark them DOWN.
+            # Keep running while a live member is saving. For silent members, wait only
+            # `linger_s`, because it may be impossible to mark them DOWN.
             linger_s = MAX_ELECTION_S
             if _is_live_member_saving(tier_map, silent_members):
                 self._last_needed_at = now

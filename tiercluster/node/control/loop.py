@@ -91,11 +91,9 @@ class ControlLoop:
             self.handle(message, now, wall)
         self._check_raft_worker(now, wall)
 
-        # The tick must use the same time as the messages. If it read the clock again:
-        # 1. The inbox is read, and handling the messages takes a second because the host is busy.
-        # 2. Meanwhile, reports of pings from all members wait in the inbox.
-        # 3. The tick finds that no member was heard for a second, and suspects them all.
-        # With the same time, the next turn sees the gap and counts it as this node's own stall.
+        # Reuse `now` rather than read the clock again. If handling the messages was slow, newer
+        # pings are still waiting in the inbox, and a later time would make all members seem
+        # silent. This way, the next turn counts the delay as this node's own stall.
         actions = self._coordinator.tick(now, wall)
         self._carry_out(actions)
 

@@ -31,7 +31,8 @@ class LossReports:
         """Return a proposal for each loss in the shard's report that is not in the map yet."""
         proposals = []
 
-        # Members that may have the only copies of some values.
+        # Report absent or returned members that may have the only copies of some values. Skip a
+        # report unless it is based on a newer map version (`known`) than the last decided one.
         for last_copies in shard_report.last_copies:
             decided_version = self._decided_versions[last_copies.node, last_copies.whereabouts]
             if last_copies.known > decided_version:

@@ -244,7 +244,8 @@ class MapSubscriber:
         if any(pending.frame == frame for pending in self._unanswered.values()):
             return  # The upstream is already retrying it. Our retries would multiply the load.
 
-        # Only this node's own barriers are special. An operator's barrier is an ordinary command.
+        # A barrier is a no-op command that proves that the map is current. This node's own
+        # barriers have a marker in their id (see `barrier_frame`), and end in `BarrierDone`.
         command_id = decode_command(frame).id
         barrier_id = None
         if BARRIER_ID_MARKER in command_id:
@@ -402,10 +403,9 @@ class MapSubscriber:
             LeaderStatus(leader=status.leader, is_leader=False, quorum=status.quorum, term=0)
         )
 
-        # Only the member's own quorum counts, and not one that it has heard of. Otherwise:
-        # 1. etcd dies. n1 notices first and subscribes to n2, which still sees a quorum.
-        # 2. n2 notices and subscribes to n1, which has just heard of a quorum from n2.
-        # 3. Each repeats what it was told, and they assure each other of a quorum forever.
+        # Stay only with a member that has a quorum itself, and has not merely heard of one.
+        # Otherwise two members that subscribe to each other would repeat an outdated report of a
+        # quorum to each other forever.
         if status.quorum:
             self._upstream.record_quorum(status.id, now)
 
@@ -481,12 +481,9 @@ class SubscribedMap:
     def deliver_ready_results(self) -> None:
         """Deliver the queued results of commands whose tier map version has now arrived.
 
-        A result must not overtake its map. Otherwise:
-
-        1. This node reports n3 as unreachable, and grants it no lease while that is undecided.
-        2. The report makes a majority. Its outcome arrives before the map in which n3 is DOWN.
-        3. The report is decided and n3 seems UP, so this node grants it a lease again, while
-           other members already serve its keys.
+        A result is held back until its map is here, because the receiver acts on both. For example,
+        a member that this node has reported as unreachable gets no lease until the result arrives.
+        If the map still showed it as UP then, it would get a lease for keys that others now serve.
         """
         map_version = self._state.map.version
 

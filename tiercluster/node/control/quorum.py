@@ -531,7 +531,8 @@ class NextVoters:
         if not is_change_pending or me is None or me not in tier_map.next_voters:
             return []
 
-        # The learner is the member that is to gain a vote. Current voters answer after it.
+        # The learner, the member that is to gain a vote, is ready once nothing keeps it from
+        # voting. A current voter is ready only after the learner is.
         if change.learner == me.id:
             is_ready = not self.obstacle(tier_map)
         else:
@@ -558,15 +559,17 @@ class NextVoters:
         if change.learner != self._node:
             return None
 
-        links = self.learner_status
-        if links.since != change.since:  # The status is about an earlier change of voters.
-            links = LearnerStatus(change.since)
+        status = self.learner_status  # lists the voters that this node can reach
+        if status.since != change.since:  # The status is about an earlier change of voters.
+            status = LearnerStatus(change.since)
 
-        reachable_count = len(links.voters) + 1  # including this node
+        reachable_count = len(status.voters) + 1  # including this node
         if reachable_count > len(tier_map.next_voters) / 2:
             return None
 
-        if links.problem:
-            return f"cannot vote yet: {links.problem}"
-        unreached = ", ".join(voter.id for voter in tier_map.voters if voter.id not in links.voters)
+        if status.problem:
+            return f"cannot vote yet: {status.problem}"
+        unreached = ", ".join(
+            voter.id for voter in tier_map.voters if voter.id not in status.voters
+        )
         return f"cannot vote yet: no Raft link between {change.raft} and {unreached}"

@@ -139,13 +139,12 @@ class Rebalancer:
         if not is_leaving or not self.has_to_hand_over(tier_map):
             return []
 
+        # Other members on this machine may give up their keys in the same command.
         companions = _find_members_leaving_with(me, tier_map, is_stopping)
         leaving = [me, *companions]
 
-        # The other members must have the entries first. Otherwise:
-        # 1. Our replica is still being backfilled, so we have the only copy of some keys.
-        # 2. We hand over. The replica now owns those keys, and we keep nothing.
-        # 3. Its backfill has no source any more, so acknowledged values are lost.
+        # Wait until the other members have copied the entries. After the handover this node keeps
+        # nothing, so any value that had not been copied yet would be lost.
         if me.serves and not self._others_have_entries_of(leaving, tier_map):
             return []
 

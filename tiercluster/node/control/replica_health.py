@@ -133,10 +133,9 @@ class ReplicaHealth:
         if me is None or me.incarnation != incarnation:
             return []
 
-        # The shard's last report must be from the current phase. Otherwise:
-        # 1. This node joins. Its shard does not have that map yet, and so is missing nothing.
-        # 2. The shard reports that it is fully synced, and we propose `NodeBackfilled`.
-        # 3. The node owns keys of which it has no copy.
+        # Ignore reports that the shard made before this node joined, or began or ended its
+        # backfill. Under an older map the shard may be missing nothing, and so call itself fully
+        # synced. This node would then begin to serve keys of which it has no copy.
         self._track_phase(_Phase(incarnation, me.backfilling), tier_map.version, now)
         if self._shard_version < self._phase_version:
             return []
@@ -176,10 +175,9 @@ class ReplicaHealth:
 
     def _has_caught_up(self, tier_map: TierMap, me: Member) -> bool:
         """Return whether this node has fetched the writes that it missed while out of sync."""
-        # Only a node that serves may say that it has caught up. Otherwise:
-        # 1. This node is drained, holds no keys, and so is fully synced. Its proposal is delayed.
-        # 2. It is restored, and begins its backfill.
-        # 3. The proposal is committed, and the node owns its keys without their entries.
+        # Require that this node serves. A drained node holds no keys, and so is always fully
+        # synced. If its proposal were committed late, after a restore, it would end the new
+        # backfill before the entries were copied.
         return bool(me.catching_up) and me.serves and self.has_all_copies(me, tier_map)
 
     def _guest_replica_proposals(self, tier_map: TierMap, me: Member) -> list[Proposal]:
@@ -196,10 +194,8 @@ class ReplicaHealth:
 
     def _backfilled_proposal(self, tier_map: TierMap, me: Member) -> Proposal:
         """Build the proposal that says that this node has finished copying its entries."""
-        # The command names the map version for which that is true. Otherwise:
-        # 1. This node is fully synced, and says so. The proposal is delayed.
-        # 2. An owner marks this node out of sync, and acknowledges writes without it.
-        # 3. The proposal is committed, and this node owns those keys without the writes.
+        # `known` is the map version for which that is true. Without it, a delayed command could
+        # be committed after this node was marked out of sync, and hide the writes that it missed.
         command = NodeBackfilled(
             id="",
             by=self._node,
@@ -256,14 +252,12 @@ class ReplicaHealth:
     def _is_probably_isolated(self, tier_map: TierMap, me: Member, now: float) -> bool:
         """Return whether this node, rather than its silent replicas, is probably the one cut off.
 
-        It must then not mark those replicas as out of sync. Otherwise:
-
-        1. This node is isolated, so all its replicas are silent, and they report it as unreachable.
-        2. It reaches the Raft leader again before it reaches them, and marks them out of sync.
-        3. They discard their copies, this node is voted out, and its keys are lost.
+        To an isolated node, all replicas seem silent. If it marked them as out of sync, they would
+        discard their copies. Its keys would then be lost when the others vote it out.
         """
-        # Normally the map shows their reports by step 2. It may not if they had no quorum either,
-        # or on etcd, where this node can commit before they do.
+        # Normally the map shows that others have reported an isolated node as unreachable. Those
+        # reports may still be missing just after a loss of the quorum, or on etcd, where this
+        # node can commit before the others do.
         had_no_quorum_recently = now < self._without_quorum_at + REPORT_DELAY_S
         may_be_reported = bool(me.unreachable_by) or had_no_quorum_recently or tier_map.is_on_etcd
         if not may_be_reported:

@@ -71,8 +71,7 @@ class StartupRules(NamedTuple):
         may_report: It may report members as unreachable, although their disks become invalid when
             they go DOWN.
         timeouts_to_wait: After so many timeouts of the failure detector, it proposes to mark the
-        cluster as
-            stopped (`AwaitDisks`).
+            cluster as stopped (`AwaitDisks`).
     """
 
     may_join: bool
@@ -182,8 +181,13 @@ class Resumption:
     ) -> StopVerdict:
         """Judge whether the cluster may have stopped, although the map shows it as running.
 
-        Once a suspicion has been cleared, it is not raised again. ``incarnation`` identifies this
-        process's membership, and ``saved_incarnation`` the one that closed this node's disk.
+        The map and this node's disk may raise that suspicion. Once it has been cleared, for example
+        by pings from other members, it is not raised again.
+
+        Args:
+            tier_map: The current map.
+            incarnation: The id of this process's membership.
+            saved_incarnation: The id of the membership that closed this node's disk, if known.
         """
         verdict = StopVerdict.CLEARED
         if not self._is_suspicion_cleared:
@@ -225,9 +229,9 @@ class Resumption:
         if _lists_earlier_process(me, incarnation):
             return StopVerdict.SUSPECTED if is_grantor else StopVerdict.CANNOT_TELL
 
-        # A grantor that had no keys joins at once, but must listen before it reports anybody:
-        # 1. A, the only voter, is backfilling when the power fails. B serves, and has a ledger.
-        # 2. Both start. B gets no pings, and waits for A to decide. A joins, and votes B out.
+        # A grantor that had no keys has joined at once, but must still listen for pings before
+        # it reports anybody. Otherwise, after a power failure, it would vote out a member that
+        # has restarted and is waiting to rejoin, and that member's disk would become invalid.
         is_up = _has_joined(me, incarnation) and me in tier_map.up
         return StopVerdict.SUSPECTED if is_grantor and is_up else StopVerdict.NO_SUSPICION
 
@@ -261,6 +265,13 @@ class Resumption:
         """Return whether it no longer matters if the cluster has stopped without recording that.
 
         It matters only while joining, or voting members out, could invalidate a disk's entries.
+
+        Args:
+            verdict: Whether the map and this node's disk suggest such a stop.
+            tier_map: The current map.
+            incarnation: The id of this process's membership.
+            saved_incarnation: The id of the membership that closed this node's disk. It is empty if
+                there is none, and None until the disk is open.
         """
         me = tier_map.member(self._settings.id)
 
@@ -275,13 +286,13 @@ class Resumption:
         if me is None or not _lists_earlier_process(me, incarnation):
             return True
 
-        # This node was the last to serve, so it must know its own disk first. Otherwise:
-        # 1. It gets the map. Nobody else serves, so there seems to be nothing to wait for.
-        # 2. Its disk opens, and it joins a running cluster, with no member left to backfill from.
-        # 3. The members that are back serve at once, without the entries on that disk.
+        # This node was the last to serve, so there is no member to copy entries from. The stop
+        # matters if its disk may have any: unless the cluster is marked as stopped, the members
+        # that are back would serve at once, without those entries.
         is_disk_unknown = saved_incarnation is None
         has_saved_entries = saved_incarnation == me.incarnation
-        return not (is_disk_unknown or has_saved_entries or tier_map.has_ledgers)
+        may_disk_have_entries = is_disk_unknown or has_saved_entries or tier_map.has_ledgers
+        return not may_disk_have_entries
 
     def _do_pings_show_running_cluster(self, tier_map: TierMap, incarnation: str) -> bool:
         """Return whether pings show that the cluster still runs, or can run without losing data."""
@@ -295,17 +306,17 @@ class Resumption:
         if not pings:
             return False
 
-        # Only grantors, the nodes that grant leases, hear all members. Another node must not
-        # declare a stop merely because it gets few pings.
+        # One ping is enough if the cluster keeps no persistent values (ledgers). It is also
+        # enough if this node suspects a stop but is not a grantor: only grantors, the nodes that
+        # grant leases, hear all members, so getting few pings is normal for the others.
         grantors = tier_map.grantors
         needs_several_pings = tier_map.has_ledgers and (node in grantors or not self._suspects_stop)
         if not needs_several_pings:
             return True
 
-        # With persistent values, one ping proves nothing:
-        # 1. A and B crash together. C runs on without a lease, so nobody writes.
-        # 2. A starts, and hears C. It joins without its persistent values, and they vote B out.
-        # 3. The keys of A and B are lost, although both disks have their current values.
+        # The sender of a single ping may be the only survivor of a crash. If this node joined
+        # then, it and the other crashed members would lose the persistent values on their disks.
+        # So require pings from a majority of the grantors.
         live_grantors = pings.keys() & grantors
         if len(live_grantors) > len(grantors) / 2:
             return True
@@ -427,12 +438,13 @@ def _lists_earlier_process(me: Member | None, incarnation: str) -> bool:
 def _is_only_minority_running(tier_map: TierMap, closed_incarnations: dict[str, str]) -> bool:
     """Return whether the cluster must count as stopped, because only a minority still runs.
 
-    ``closed_incarnations`` has, by node id, the memberships that are known to have shut down,
-    although the map may still show them as serving. If a minority went on without them:
+    A member that has shut down may have the only copies of some values on its disk. If a minority
+    went on alone, it would take over that member's keys without the values. A stopped cluster
+    waits for that disk instead.
 
-    1. A and B hand over their keys to C and D, and stop. The quorum is gone.
-    2. C stops, with the only copies of some values on its disk. D runs on.
-    3. All start again. C is DOWN or backfilling, so D owns C's keys, without their values.
+    Args:
+        tier_map: The map, which may still show members as serving that have shut down.
+        closed_incarnations: By node id, the id of a membership that is known to have shut down.
     """
     if tier_map.is_stopped:
         return False

@@ -130,8 +130,8 @@ class RoomCheck:
     def _is_weight_changed(self, tier_map: TierMap) -> bool:
         """Return whether this node asks for a different total weight for its machine.
 
-        A shard that is being added or retired does not: its supervisor fits its weight to those of
-        the other shards.
+        A machine may run several nodes, called shards. Adding or retiring a shard does not count:
+        its supervisor fits its weight to those of the other shards.
         """
         me = tier_map.member(self._settings.id)
         if me is None or not me.incarnation:
@@ -178,11 +178,9 @@ class RoomCheck:
         fullest = self._estimate_fullest_disk(weight, sample, tier_map)
         fullest_with_fallback = self._estimate_fullest_disk(fallback_weight, sample, tier_map)
         would_overflow = fullest.fill_ratio > 1
+        tolerated_fill_ratio = ROUNDING_TOLERANCE * fullest_with_fallback.fill_ratio
         reason = NO_ROOM.format(weight=weight, node=fullest.node, times=fullest.fill_ratio)
-        if (
-            would_overflow
-            and fullest.fill_ratio > ROUNDING_TOLERANCE * fullest_with_fallback.fill_ratio
-        ):
+        if would_overflow and fullest.fill_ratio > tolerated_fill_ratio:
             return self._decline(reason, advice, tier_map)
 
         # The weight is accepted, but may still deserve a warning.

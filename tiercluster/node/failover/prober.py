@@ -171,7 +171,8 @@ class Prober:
         elif has_failed_again and state.success_streak > 0:
             self._record_setback(state, error=None, now=now, jitter=jitter)
         elif state.phase is Phase.LATCHED and record.suspect:
-            # The map keeps a suspect tier UP, so no operator could restore it. Resume the probes.
+            # The probes were stopped until an operator restores the tier. But a suspect tier is
+            # still UP in the map, and so cannot be restored. Resume the probes instead.
             self._start_hold_down(state, now, jitter)
 
     def on_breaker_opened(self, tier: Tier, now: float) -> None:
@@ -224,8 +225,8 @@ class Prober:
     def record_hits(self, tier: Tier, hits: int, now: float) -> None:
         """Halve the hold-down of a recovered tier that has been answering reads for a while.
 
-        The hold-down is the wait between a failure and the first probe. ``hits`` is the tier's
-        total since the start.
+        The hold-down is the wait between a failure and the first probe. It has doubled with each
+        `backoff_level`. ``hits`` counts all reads that the tier has answered since the start.
         """
         state = self._states[tier]
         has_new_hits = hits > state.hits
@@ -234,7 +235,8 @@ class Prober:
         is_recently_recovered = state.phase is Phase.IN_USE and state.has_recovered
         if not is_recently_recovered or not has_new_hits:
             return
-        if now - state.healthy_since < max(MIN_HEALTHY_PERIOD_S, self.hold_down_s(tier)):
+        required_healthy_s = max(MIN_HEALTHY_PERIOD_S, self.hold_down_s(tier))
+        if now - state.healthy_since < required_healthy_s:
             return
 
         state.healthy_since = now

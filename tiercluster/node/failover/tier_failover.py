@@ -296,8 +296,8 @@ class TierFailover:
                     record, trip.report.kind, trip.report.evidence
                 )
 
-        # A failure normally takes precedence over the prober's result. But for a suspect tier the
-        # map has refused the failure and keeps the tier UP, so its recovery must replace that.
+        # Add the prober's results. They replace a failure proposed above only for a suspect tier.
+        # The map has refused to mark such a tier DOWN, so otherwise it could never recover.
         for step in steps:
             record = member.tier(step.tier)
             proposal = self._proposal_for_step(record, step)

@@ -100,6 +100,8 @@ class LocalTier:
 
         if self.record_at_trip is None:  # The breaker has not opened.
             return
+
+        # Close the breaker once the map shows that the outage is over.
         if record.health is not Health.UP:
             self.was_seen_down = True
         if is_trip_over(record, self.record_at_trip, self.was_seen_down):
@@ -276,7 +278,13 @@ class TierHealth:
             ("detail", failure.detail[:MAX_DETAIL_LENGTH]),
         )
         self._outbox.control(
-            TierTripped(local.tier, record.generation, failure.kind, evidence, trip.first_error_at)
+            TierTripped(
+                tier=local.tier,
+                generation=record.generation,
+                kind=failure.kind,
+                evidence=evidence,
+                first_error_at=trip.first_error_at,
+            )
         )
 
     def make_read_only(self, tier_index: TierIndex, is_read_only: bool) -> None:

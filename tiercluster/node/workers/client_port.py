@@ -241,10 +241,8 @@ class ClientPort:
         stays in memory until the client has read it. A ``trailer`` is a small message that follows
         a large answer and is tracked in its place, so that the copy is counted too.
         """
-        # With restricted applications, never answer a closed connection. Otherwise:
-        # 1. A client asks for a value on disk, and disconnects.
-        # 2. A restricted application connects, chooses the same routing id, and sends nothing.
-        # 3. That application receives the first client's value.
+        # If some applications have restricted rights, never answer a closed connection. One of
+        # them could have connected with the same routing id since, and would get the value.
         if self._has_restrictions and not self._sockets.is_open(identity):
             return True
 
@@ -388,7 +386,8 @@ class OpenSockets(OrderedDict[bytes, tuple[int, int | None]]):
         if len(self) <= SPARE_SOCKETS:
             return
 
-        # Checking two old entries for each new one keeps at least about half of the table open.
+        # Check the two oldest entries, and forget those that are closed. Checking two for each new
+        # entry ensures that about half of the table, or more, is open sockets.
         for _ in range(2):
             oldest_identity = next(iter(self))
             if self.is_open(oldest_identity):

@@ -427,7 +427,10 @@ class DirectPort:
         self._poller.watch(connection.fileno(), client.events, client)
 
     def _flush(self, client: TcpClient) -> None:
-        """Send a client's pending answers, and update the events for which it is polled."""
+        """Send a client's pending answers, and update the events for which it is polled.
+
+        A finished connection is closed once it has nothing left to send.
+        """
         if client.is_closed:
             return
         client.send(self._now)
@@ -619,7 +622,8 @@ class TcpClient(Connection):
         self.resume()
 
         if self.is_paused:
-            # This is an upper bound. `resume` sets the exact size once no request is waiting.
+            # Requests are waiting to start, so count their memory. This is an upper bound, and
+            # `resume` sets the exact size once no request is waiting.
             self.held_bytes += len(data) + reader.held_bytes
         elif self.held_bytes:  # A request is only partly received.
             self._report_arrival(monotonic())

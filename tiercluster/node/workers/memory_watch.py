@@ -87,10 +87,12 @@ class MemoryWatch:
 
     def _reclaim_if_needed(self, now: float) -> Iterator[None]:
         """Trim the heap and defragment if the process is too large, yielding after each step."""
-        # If the number of entries has changed a lot, their sizes have too. End the pauses early.
+        # Attempts are normally separated by pauses, which end at `_trim_at` and `_defragment_at`.
+        # End them early if the number of entries has changed a lot, because their sizes have too.
         entry_count = self._store.directory.count
-        change = abs(entry_count - self._entries_at_last_attempt)
-        if change > max(SHIFT_SHARE * self._entries_at_last_attempt, SHIFT_ENTRIES):
+        count_change = abs(entry_count - self._entries_at_last_attempt)
+        max_normal_change = max(SHIFT_SHARE * self._entries_at_last_attempt, SHIFT_ENTRIES)
+        if count_change > max_normal_change:
             self._trim_at = self._defragment_at = now
 
         if now < self._trim_at or self._resident_bytes() <= self._limit_bytes:

@@ -86,10 +86,9 @@ class Poller(zmq.Poller):
         zmq_sockets = self._zmq_descriptors
         used = self.used
 
-        # Check the recently used ZeroMQ sockets directly, as their descriptors may stay silent:
-        # 1. A message arrives, and the descriptor signals.
-        # 2. The shard sends on that socket. ZeroMQ consumes the signal, and queues the message.
-        # 3. The shard waits for the descriptor, with the message unread, until its next timer.
+        # Ask the recently used ZeroMQ sockets directly whether they have a message. Any use of a
+        # socket, even a send, may consume the signal on its descriptor. The poll below would then
+        # miss a message that is already waiting.
         if used or self.has_used_zmq:
             to_check = zmq_sockets if self.has_used_zmq else used
             for socket in to_check:

@@ -70,10 +70,9 @@ TIER_MAP: Application[MapState] = Application(
 def forget_unfounded(data: Path) -> None:
     """Delete the Raft log of an earlier start that ended before it had created a cluster.
 
-    Such a log holds no tier map, and no promise to another voter. Keeping it would be harmful:
-    1. The only voter loses its disk. Started without flags, it creates a log, and is refused.
-    2. It is restarted with --join, and the members' tier map names it as their voter.
-    3. It mistakes the empty log for the cluster's, and can never commit their next map.
+    Such a log holds no tier map, and no promise to another voter. It is left, for example, when
+    a sole voter that has lost its disk is started without --join, and is refused. After a restart
+    with --join, the node would mistake that empty log for the cluster's, and could never commit.
 
     Raises:
         OSError: The log cannot be removed, so the node must not start.
@@ -247,6 +246,8 @@ class RaftWorkers:
         previous = self._participation
         participation = previous.after(state.map, self._process_id, had_vote)
         self._participation = participation
+
+        # A non-voter has nothing to do, unless a forced replacement has made its log obsolete.
         if not participation.is_voter and not previous.is_given_up_by(state.map):
             return None
         settings = self._raft_settings()
