@@ -174,9 +174,7 @@ def version_of(peer: str) -> str:
     # The name must match, because Valkey also installs a redis-server.
     if found := re.match(rf"{peer}\D*([\d.]+)", said, re.IGNORECASE):
         return found[1]
-    sys.exit(
-        f"{peer} is not on the PATH: docs/concepts/benchmarks.md says how to install it"
-    )
+    sys.exit(f"{peer} is not on the PATH: docs/concepts/benchmarks.md says how to install it")
 
 
 def wait_until(is_done: Callable[[], bool], what: str, timeout_s: float = TIMEOUT_S) -> None:

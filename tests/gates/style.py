@@ -16,7 +16,6 @@ PRONOUNS = frozenset(("one", "ones", "it", "its"))
 SYNONYMS = {
     "part": "chunk (file|files)|chunks? of (a )?large values?",
     "slot": "hash (slot|slots)",
-    "ledger": "persistent (value )?(store|database)s?|(store|database)s? of (the )?persistent",
     "band": "priority (class|classes)",
 }
 

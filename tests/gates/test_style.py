@@ -83,8 +83,6 @@ def test_a_violation_is_printed_and_fails_the_check(tmp_path, capsys):
         ("Chunk_files", "part"),
         ("chunk_of_a_large_value", "part"),
         ("hash_slot", "slot"),
-        ("persistent_store", "ledger"),
-        ("database_of_persistent_entries", "ledger"),
         ("priority_classes", "band"),
     ],
 )

@@ -45,7 +45,4 @@ def test_only_the_decorator_is_needed(group: str, request: pytest.FixtureRequest
         if verdict is not (Verdict.MISSES if case in MISSES else Verdict.HITS)
     ]
     assert not surprises, "\n".join(surprises)
-    assert (
-        row(title, [*scores.values()], OURS)
-        in (DOCS / "concepts/benchmarks.md").read_text()
-    )
+    assert row(title, [*scores.values()], OURS) in (DOCS / "concepts/benchmarks.md").read_text()

@@ -48,7 +48,7 @@ def test_a_malformed_duration_is_named_at_decoration(option: str) -> None:
 def test_type_checkers_are_told_of_every_option() -> None:
     assert signature(Client).parameters.keys() == ClientOptions.__annotations__.keys()
     for kind in (Client, AsyncClient):
-        options = signature(kind.cached).parameters.keys() - {"self", "first"}
+        options = signature(kind.cached).parameters.keys() - {"self", "function_or_ttl"}
         assert options == CachedOptions.__annotations__.keys()
 
 
