@@ -84,8 +84,8 @@ def warning_texts(module: ast.Module) -> Iterator[str]:
 
 
 def test_every_warning_contains_a_heading_of_the_page_about_warnings() -> None:
-    page = (DOCS / "functions/warnings.md").read_text()
-    headings = re.findall(r"^### (.+)", page.lower(), re.MULTILINE)
+    page = (DOCS / "functions/warnings.md").read_text(encoding="utf-8")
+    headings = re.findall(r'^### "…?(.+?)…?"$', page.lower(), re.MULTILINE)
 
     sources = (path.read_bytes() for path in Path(tiercluster.__file__).parent.rglob("*.py"))
     modules = [ast.parse(source) for source in sources if b"Caveat" in source]
