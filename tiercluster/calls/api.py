@@ -106,7 +106,7 @@ SAMPLE_BYTES = 4096  # of a value, to see whether it compresses well
 NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
 NO_ROOM = "no tier could store the value: they are full, failing or too small"
-OVERWRITTEN_TOO_OFTEN = "the value is being overwritten faster than it can be read"
+OVERWRITTEN_TOO_OFTEN = "the value is being overwritten faster than it can be read: try again"
 TIER_NAMES = {
     int(FoundIn.HOT): "hot",
     int(FoundIn.WARM): "warm",

@@ -217,7 +217,9 @@ def total_size(folders: CacheFolders, manifest: Manifest) -> int:
     try:
         return sum(path.lstat().st_size for path in part_paths(folders, manifest))
     except FileNotFoundError:
-        raise NotKept("the cache was removed while the value was being written") from None
+        raise NotKept(
+            "the cache was removed while the value was being written, so it was not stored"
+        ) from None
 
 
 def sync(folders: CacheFolders, manifest: Manifest) -> None:

@@ -241,7 +241,9 @@ class NodeSettings:
     def __post_init__(self) -> None:
         """Raise `ValueError` if a setting is invalid, or conflicts with another."""
         if not _is_valid_node_id(self.id):
-            raise ValueError(f"node id {self.id!r}: 1 to 64 letters, digits, '-', '_' or '.'")
+            raise ValueError(
+                f"node id {self.id!r}: must be 1 to 64 letters, digits, '-', '_' or '.'"
+            )
         for node, _ in self.peers:
             check_node_id(node)  # The peers' ids are stored in the tier map.
         check_domain_name(self.host)

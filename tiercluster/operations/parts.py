@@ -116,7 +116,9 @@ def read_manifest(data: bytes | memoryview) -> Manifest:
         if has_valid_size and has_whole_pieces:
             return manifest
 
-    raise SerializationError("the stored list of a large value's parts is damaged")
+    raise SerializationError(
+        "the stored list of a large value's parts is damaged: delete or overwrite its key"
+    )
 
 
 def manifest_in(data: bytes, flags: int) -> Manifest | None:
@@ -158,7 +160,9 @@ def read_part(data: bytes) -> Part:
         if size_bytes > 0 and offset + size_bytes <= MAX_BYTES:
             return Part(id, number, offset, size_bytes, key)
 
-    raise SerializationError("the stored description of a large value's part is damaged")
+    raise SerializationError(
+        "the stored description of a large value's part is damaged: delete or overwrite its key"
+    )
 
 
 def _is_valid_user_key(encoded_key: bytes) -> bool:

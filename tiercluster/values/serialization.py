@@ -642,7 +642,9 @@ class ValueCodec:
             return data
         if flags == INT:
             if not _DECIMAL_INTEGER.fullmatch(data):
-                raise SerializationError("stored bytes are not a valid integer")
+                raise SerializationError(
+                    "the stored value is damaged (not a valid integer): delete or overwrite its key"
+                )
             return int(data)
 
         reader = self._readers.get(flags)
@@ -657,7 +659,10 @@ class ValueCodec:
         except Exception as error:
             raise_wrapped_interrupt(error)  # A library may have wrapped a KeyboardInterrupt.
             cause = error.__cause__ or error  # cbor2 wraps the errors of our own decoders.
-            raise SerializationError(f"stored bytes cannot be deserialized: {cause}") from error
+            raise SerializationError(
+                f"the stored value cannot be deserialized: {cause}. If the value is damaged, "
+                "delete or overwrite its key"
+            ) from error
 
     def decode_many(
         self,
@@ -720,7 +725,9 @@ _VALUE_SIZE = struct.Struct(">I")
 _TAG_COUNT_OFFSET = 1
 _HAS_TRACE = 0x80  # a bit in the byte that holds the number of tags
 _MANIFEST_FLAGS = bytes((MANIFEST,))
-_INVALID_ENVELOPE_MESSAGE = "stored bytes are not a valid cache entry"
+_INVALID_ENVELOPE_MESSAGE = (
+    "the stored value is damaged (not a valid cache entry): delete or overwrite its key"
+)
 
 # The tag of every claim. It never has a token, so all reads treat a claim as an invalidated value.
 _CLAIM_TAG_ID = bytes(16)

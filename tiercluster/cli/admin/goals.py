@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
+from tiercluster.cluster.protocol.last_copies import large_value_parts
 from tiercluster.node.monitoring.health.findings import Finding, FindingKind, findings
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import Member, NodeState, Tier, TierRef, TierState
@@ -279,13 +280,11 @@ def _describe_pending_parts(view: View, node: str) -> list[str]:
 
     parts_to_copy = status.count("parts_to_copy")
     if parts_to_copy:
-        return [f"{node} is copying {parts_to_copy:,} parts of large values to other nodes"]
+        return [f"{node} is copying {large_value_parts(parts_to_copy)} to other nodes"]
 
     parts_without_room = status.count("parts_without_room")
     if parts_without_room:
-        return [
-            f"no other disk has room for {parts_without_room:,} parts of large values from {node}"
-        ]
+        return [f"no other disk has room for {large_value_parts(parts_without_room)} from {node}"]
     return []
 
 

@@ -350,7 +350,7 @@ def _warn_of_abandoned_entries(tier_map: TierMap, target: Target) -> None:
         if count:
             text = (
                 f"draining {ref} left {count} entries behind; they are lost unless another node "
-                "has a copy"
+                "has a copy. Lost entries are cache misses until they are written again"
             )
             click.echo(f"warning: {text}", err=True)
 

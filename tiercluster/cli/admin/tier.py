@@ -353,12 +353,12 @@ class Preview:
             lines = [f"dry run: {ref} has {entries}; they would go to {self.goes_to}"]
 
             share = self.share_of_hits
-            if share is None:
-                lines.append(f"{ref.node} has had no hits since it started")
-            else:
+            if share is not None:
                 lines.append(
                     f"it has answered {share:.1%} of the hits of {ref.node} since that node started"
                 )
+            elif ref.tier is not Tier.COLD:
+                lines.append(f"{ref.node} has had no hits since it started")
 
         if self.refused:
             lines.append(f"the cluster would refuse it: {self.refused}")

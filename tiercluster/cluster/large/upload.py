@@ -89,7 +89,7 @@ MIN_DISK_PARTS = 8  # parts shrink until the smallest disk holds this many, so t
 
 NO_DISK = "no disk could store a part of the value: they are failing, drained, full or too busy"
 OVER_QUOTA = "the value does not fit the quota of its namespace: see `tiercluster namespaces`"
-LOST = "a part of the value was lost or evicted before the rest was stored"
+LOST = "a part of the value was lost or evicted before the rest was stored: write the value again"
 NOT_WORTH = "the disk is full of values that would take much longer to compute again than this one"
 GIVEN_UP = (
     "the cluster abandoned the value before it was complete: its writer paused for too long, or a "

@@ -295,7 +295,10 @@ def _read_certificate(path: Path) -> tuple[bytes, bytes | None]:
         raise ValueError(f"{path} is not a key file; run tiercluster keygen") from None
 
     if not all(_is_key(key) for key in (public, secret) if key is not None):
-        raise ValueError(f"{path} is not a key file: a key has {KEY_CHARACTERS} characters of Z85")
+        raise ValueError(
+            f"{path} is not a key file: a key has {KEY_CHARACTERS} characters of Z85. "
+            "Use a file that `tiercluster keygen` has created"
+        )
     return public, secret
 
 

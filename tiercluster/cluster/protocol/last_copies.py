@@ -108,6 +108,13 @@ def kept_by_stopped(members: Sequence[Member]) -> str:
     )
 
 
+def large_value_parts(count: int) -> str:
+    """Return a number of parts of large values, in words for a message."""
+    if count == 1:
+        return "1 part of a large value"
+    return f"{count:,} parts of large values"
+
+
 def costly_values(count: int) -> str:
     return f"{count:,} expensive or frequently read value{'' if count == 1 else 's'}"
 
@@ -198,7 +205,7 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
         advice = f"run `tiercluster tier drain {leaving[0].id}/cold --wait` first"
         return (
             f"{warning}, and the nodes that should hold their replicas have no room: {advice}, "
-            "which moves them to other disks"
+            "which moves the values to other disks"
         )
     return ""
 

@@ -54,8 +54,11 @@ class KeepReason(Enum):
     PERSIST = "it has persist="
     LOCK = "it has lock="
     TTL = "it has a TTL"
-    ASYNC = "it is async, and may be calling a paid service"
-    HAS_WAITED = "it spends time waiting, and may be calling a paid service"
+    ASYNC = "it is async, and may be calling a paid service, which would charge for every call"
+    HAS_WAITED = (
+        "it spends time waiting, and may be calling a paid service, which would charge for every "
+        "call"
+    )
     CACHED_CALLER = "the cached function that calls it needs to know its inputs"
 
 

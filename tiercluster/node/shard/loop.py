@@ -58,7 +58,8 @@ CHORES_S = 0.1  # between two rounds of the network layer's housekeeping
 UNREAD_POLL_S = 0.002  # while reads wait for their client: ZeroMQ does not say when it has read
 _NO_TEXT = Refusal("")
 _TOO_MANY_UNREAD = Refusal(
-    "too many reads are waiting for clients that are not reading their responses"
+    "the node refused this read, because too many reads are waiting for clients that are not "
+    "reading their responses"
 )
 
 # Reads one message from a socket, and gives it to the loop. False: no other is waiting there.

@@ -402,7 +402,9 @@ def _record(entry: Entry, durable: int) -> bytes:
     command, index, term = entry
     body = _METADATA.pack(durable, index, term) + command
     if len(body) > MAX_RECORD_BYTES:
-        raise ValueError(f"a log entry of {len(command)} bytes; the limit is {MAX_RECORD_BYTES}")
+        raise ValueError(
+            f"cannot write a log entry of {len(command)} bytes; the limit is {MAX_RECORD_BYTES}"
+        )
     return _HEAD.pack(MAGIC, len(body), zlib.crc32(body)) + body
 
 

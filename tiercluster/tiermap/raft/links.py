@@ -285,8 +285,8 @@ class Links(Transport):  # type: ignore[misc]
         if not peer.is_mismatch_logged:
             peer.is_mismatch_logged = True
             log.warning(
-                "%s has a newer set of voters. If this node's disk is new, start it with "
-                "--join and the address of any member",
+                "%s has a newer set of voters, so this node has no Raft link to it. If this "
+                "node's disk is new, start this node with --join and the address of any member",
                 peer.node.id,
             )
 

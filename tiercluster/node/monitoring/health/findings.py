@@ -17,7 +17,7 @@ from enum import IntEnum, StrEnum, auto
 from errno import EACCES
 from typing import NamedTuple, TypeAlias
 
-from tiercluster.cluster.protocol.last_copies import costly_values
+from tiercluster.cluster.protocol.last_copies import costly_values, large_value_parts
 from tiercluster.cluster.protocol.node_status import (
     HANDOFF_STUCK_S,
     NodeStatus,
@@ -956,9 +956,7 @@ def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
         if backfill.waits_for is None and not member.backfilling:
             text += _backfill_progress(view, node)
     elif parts_to_copy:
-        text = (
-            f"{node} is checking or making the replicas of {parts_to_copy:,} parts of large values"
-        )
+        text = f"{node} is checking or making the replicas of {large_value_parts(parts_to_copy)}"
     elif status.count("rows_to_copy"):
         text = (
             f"{node} is checking or making the replicas of its expensive and frequently read values"
@@ -991,7 +989,7 @@ def _check_disk_size(view: View, member: Member) -> Iterator[Finding]:
             f"{summary}: it has room for {short_size(room_bytes)} "
             f"of about {short_size(needed_bytes)}, so some persistent values are missing a replica"
         )
-        advice = "give it a larger disk or --cold, or a lower --weight"
+        advice = "give the node a larger disk or --cold, or a lower --weight"
         yield Finding(FindingKind.TIER_LIMITED, ref, text, advice, summary)
 
 
@@ -1344,7 +1342,7 @@ def _check_connectivity(view: View, node: str, status: NodeStatus) -> Iterator[F
 
     if status.is_in_minority or is_cut_off_from_quorum:
         text = _describe_isolation(view.map, node, status)
-        advice = "if this persists, fix the network between it and the other members"
+        advice = "if this persists, fix the network between that node and the other members"
         yield Finding(FindingKind.CUT_OFF, node, text, advice)
 
 
@@ -1418,8 +1416,8 @@ def _check_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:
     elif status.count("old_credentials"):
         text = f"{node} still accepts the old credentials of a rotation"
         advice = (
-            "finish the rotation, replace its directory so that no old/ folder is left, and send "
-            "it SIGHUP"
+            "finish the rotation with `tiercluster keygen --rotate finish`, replace the node's "
+            "credentials directory so that no old/ folder is left, and send the node SIGHUP"
         )
         yield Finding(FindingKind.OLD_CREDENTIALS, node, text, advice)
 
