@@ -24,15 +24,11 @@ from tiercluster.errors import Unavailable
 from tiercluster.memoize import caveats
 from tiercluster.memoize.calls import batches, claims
 from tiercluster.memoize.calls.batch_arguments import MAX_COLUMNS
-from tiercluster.operations.operations import DeleteOp, GetOp, OnceStoreOp, Operation
-from tiercluster.operations.steps import Compute, run
+from tiercluster.operations.operations import DeleteOp, GetOp, OnceStoreOp
+from tiercluster.operations.steps import run
 from tiercluster.values.serialization import PERSISTENT
 
-FACTOR = [2]
-
-
-def double(items: list[Any], more: int = 0) -> list[Any]:
-    return [item * FACTOR[0] + more for item in items]
+from .batched import Batched
 
 
 @dataclass
@@ -41,33 +37,6 @@ class Point:
 
     def size(self) -> int:
         return self.x
-
-
-class Batched:
-    """``batches``: the lists that the function got in the last call."""
-
-    def __init__(
-        self, memory: Memory, function: Callable[..., Any] = double, size: int = 3, **options: Any
-    ) -> None:
-        caching = batches.batch_caching(None, size, options.pop("progress", False), options)
-        self.memory, self.calls = memory, batches.BatchedCalls(memory.api, function, caching)
-        self.meanwhile: Callable[[list[Any]], Any] = lambda batch: None
-
-    def __call__(self, *args: Any, verb: str = "call", **kwargs: Any) -> Any:
-        self.batches: list[Any] = []
-        self.memory.steps.clear()
-        result = run(getattr(self.calls, verb)(args, kwargs), self._carry_out)
-        self.calls.caveats.log()
-        return result
-
-    def _carry_out(self, step: Any) -> Any:
-        if type(step) is Compute:
-            self.batches += [list(one) for one in step.function.args[:1]]
-            self.meanwhile(step.function.args[:1])
-        return self.memory.carry_out(step)
-
-    def sent(self, kind: type = Operation) -> list[Any]:
-        return [step for step in self.memory.steps if isinstance(step, kind)]
 
 
 @pytest.fixture(autouse=True)
@@ -192,7 +161,7 @@ def test_globals_count_even_if_they_change_during_a_batch(
     f = Batched(memory)
     f([1])
     with monkeypatch.context() as patch:
-        f.meanwhile = lambda args: patch.setitem(globals(), "FACTOR", [3])
+        f.meanwhile = lambda args: patch.setitem(double.__globals__, "FACTOR", [3])
         assert f([2]) == [6]
         told = f([1, 2], verb="explain")
         assert "FACTOR; 2 of 2 items miss" in str(told)

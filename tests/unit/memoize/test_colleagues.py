@@ -28,9 +28,10 @@ from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.code.origins import portable_path
 from tiercluster.memoize.code.projects import home_at
 
+from .folders import NAMED, write
+
 Patch = pytest.MonkeyPatch
 Run = Callable[[Path], dict[str, Any]]
-NAMED = {"pyproject.toml": '[project]\nname = "shop"\n'}
 TRAIN = """
 import os
 from dataclasses import dataclass
@@ -47,13 +48,6 @@ hit = bool(load.explain(Config(2026)))
 result = load(Config(2026))
 """
 BY_GLOBAL = TRAIN.format(read='(HERE / "data.csv").read_text()')
-
-
-def write(folder: Path, files: dict[str, str]) -> Path:
-    for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
-    return folder
 
 
 def origin(url: str) -> dict[str, str]:

@@ -17,7 +17,7 @@ from tiercluster.memoize.code.origins import portable_path
 from tiercluster.memoize.code.projects import home_at
 from tiercluster.platforms.paths import HOME_VARIABLE
 
-from .test_colleagues import NAMED, write
+from .folders import NAMED, write
 
 SCRIPT = """
 import os, subprocess

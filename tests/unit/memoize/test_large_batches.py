@@ -23,7 +23,7 @@ from tiercluster.operations.operations import OnceStoreOp
 from tiercluster.operations.steps import run
 from tiercluster.values.serialization import COSTLY_S
 
-from .test_batches import Batched
+from .batched import Batched
 
 ITEMS = list(range(MAX_UNSAMPLED_ROWS + 8))
 UNRECORDED = ITEMS[-1]
