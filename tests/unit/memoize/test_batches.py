@@ -28,7 +28,7 @@ from tiercluster.operations.operations import DeleteOp, GetOp, OnceStoreOp
 from tiercluster.operations.steps import run
 from tiercluster.values.serialization import PERSISTENT
 
-from .batched import Batched
+from .batched import Batched, double
 
 
 @dataclass

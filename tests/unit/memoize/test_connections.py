@@ -33,6 +33,7 @@ class Engine:
         self.url, self._statements = url, {}
         self.pool = Pool(lambda: Connection(options))
     def __repr__(self): return f"Engine({self.url})"
+    def connect(self): self.pool.get()
     def execute(self, query):
         self._statements[query] = query.upper()
         self.pool.get()
@@ -96,6 +97,7 @@ def test_an_engine_in_a_large_package_is_not_overlooked(
     [
         ("sqlite3.connect(':memory:')", "sqlite3.Connection"),
         ("driver.Engine('')", "driver.Engine"),
+        ("driver.Sessions({'bind': driver.Engine('')})", "driver.Engine"),
         ("driver.Table(sqlite3.connect(':memory:'))", "sqlite3.Connection"),
     ],
 )
@@ -113,6 +115,15 @@ def test_a_connection_in_a_large_package_needs_the_advice(
         key_with("")
     assert key_with("untracked=['db']")
     assert key_with(f"hash_by={{{kind}: lambda value: 'shop.db'}}")
+
+
+def test_other_unhashable_objects_in_a_large_package_are_harmless(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
+    module = "import driver\nnumbers = driver.Sessions(iter([]))\ndef read(): return bool(numbers)"
+    source = program("from shop import read", "return read()")
+    assert project.load(source, LIBRARY | {"shop/__init__.py": module}).f.key_for()
 
 
 SETTINGS = """

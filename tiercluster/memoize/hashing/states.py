@@ -190,9 +190,9 @@ def is_record(kind: type) -> bool:
     return base_packages <= _RECORD_PACKAGES
 
 
-def is_closable(kind: type) -> bool:
-    """Return whether a class has a method ``close``, as connections and API clients do."""
-    return any("close" in vars(base) for base in kind.__mro__)
+def is_connection_class(kind: type) -> bool:
+    """Return whether a class can ``close`` or ``connect``, as connections and engines can."""
+    return any("close" in vars(base) or "connect" in vars(base) for base in kind.__mro__)
 
 
 def is_compared_by_identity(kind: Any) -> bool:

@@ -40,15 +40,14 @@ from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.states import (
-    is_closable,
-    is_compared_by_identity,
+    is_connection_class,
     is_standard,
     peek_attribute,
 )
 from tiercluster.memoize.inputs.environment import ENVIRONMENT_ACCESSORS
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.platforms.paths import os_path
-from tiercluster.values.classes import attributes, module_of, native_base
+from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
 
 from .guards import Guards
@@ -811,27 +810,28 @@ def _is_method_or_descriptor(value: Any) -> bool:
 
 
 def _may_be_connection(value: Any) -> bool:
-    """Return whether an object could be a database engine or the like, judging by its class.
+    """Return whether a library's object is a database connection or the like, or contains one.
 
     A summary skips the state of a library's objects, so it would not tell two databases apart.
     """
     kind: Any = type(value)
     if user_package_of(kind) is not None:
         return False
-    if is_closable(kind):
+    if is_connection_class(kind):
         return True
-
-    is_compiled_function = callable(value) and native_base(kind) is not object
-    if is_standard(kind) or is_compiled_function:
+    if is_standard(kind):
         return False
-    return is_compared_by_identity(kind) or _holds_closable(value)
+
+    # Two levels reach a table's ``database.client``, and an engine among a factory's options.
+    children = _parts_of(value)
+    grandchildren = [part for child in children for part in _parts_of(child)]
+    return any(is_connection_class(type(part)) for part in children + grandchildren)
 
 
-def _holds_closable(value: Any) -> bool:
-    """Return whether an object leads to a client, as a table does by ``table.database.client``."""
-    children = list(attributes(value).values())
-    grandchildren = [part for child in children for part in attributes(child).values()]
-    return any(is_closable(type(part)) for part in children + grandchildren)
+def _parts_of(value: Any) -> list[Any]:
+    """Return the values of a dict, or the attributes of any other object."""
+    parts = value if type(value) is dict else attributes(value)
+    return list(parts.values())
 
 
 def _is_immutable(kind: type) -> bool:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from tiercluster.memoize.code.origins import globals_in
-from tiercluster.memoize.hashing.states import is_closable
+from tiercluster.memoize.hashing.states import is_connection_class
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.members import (
@@ -159,7 +159,7 @@ class ClassAnalyzer:
         for name, value in attributes(metadata).items():
             qualified_name = f"{variable.symbol.name}.{name}"
             is_untracked = variable.context.tracking.is_variable_untracked(qualified_name)
-            if is_closable(type(value)) and not is_untracked:
+            if is_connection_class(type(value)) and not is_untracked:
                 symbol = Symbol(SymbolKind.ATTRIBUTE, qualified_name)
                 getter = partial(getattr, metadata, name, None)
                 connection = VariableRef(symbol, getter, variable.context, metadata, name)

@@ -107,12 +107,17 @@ def test_a_change_that_is_answered_without_the_disk_voids_the_ledger(
 @pytest.mark.parametrize("fault", ["hung", *FAILURES])
 @pytest.mark.slow_after_first
 def test_a_change_fails_rather_than_void_last_copies_that_the_map_shows_in_service(
-    node: Node, change: str, fault: str
+    node: Node, change: str, fault: str, request: pytest.FixtureRequest
 ) -> None:
+    # A change that cannot read the old value is refused before anything is applied.
+    is_unreadable = fault == "failing" and request.node.callspec.params["node"] == "on-disk"
+    needs_old_value = change in ("replace", "incr", "touch")
+    expected = Status.RETRY if is_unreadable and needs_old_value else Status.UNKNOWN_OUTCOME
+
     stop_commits(node, fault)
     rid = node.send(*CHANGES[change][0])
     node.wait(12.0)
-    assert (node.status(rid), node.count("ledger_void")) == (Status.UNKNOWN_OUTCOME, 0)
+    assert (node.status(rid), node.count("ledger_void")) == (expected, 0)
     assert after_crash(node) == b"5"
 
 
