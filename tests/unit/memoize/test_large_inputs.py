@@ -396,7 +396,7 @@ def test_cycles_and_large_shared_parts_are_not_spelled_out(monkeypatch: pytest.M
     rows = [{"shared": shared} for _ in range(columns.BATCH_ROWS)]
     for number, row in enumerate(rows):
         row |= {"all": rows, "left": rows[number - 1], "right": rows[number - 2]}
-    batches = counted(monkeypatch, Description, "_batch")
+    batches = counted(monkeypatch, Description, "_hash_batch")
     before = key(rows)
     assert len(batches) < 100
     shared[-1] = 0

@@ -43,12 +43,12 @@ raise SystemExit(7)
 def test_hashing_files_leaves_no_process_behind(requests: int, ending: str) -> None:
     program = f"""
 import multiprocessing, os, tempfile
-from tiercluster.memoize.inputs.file_hashes import hashes
+from tiercluster.memoize.inputs.file_hashes import hash_files
 
 def work():
     for _ in range({requests}):
         with tempfile.NamedTemporaryFile() as file:
-            assert hashes({{file.name: os.stat(file.name)}})
+            assert hash_files({{file.name: os.stat(file.name)}})
     {ending}
 
 worker = multiprocessing.get_context("fork").Process(target=work)

@@ -126,7 +126,10 @@ def test_there_are_never_two_voters_while_one_candidate_cannot_vote(node: str) -
         <= (cluster.offers[-1] - cluster.offers[-2]) / STABLE_S
         < MAX_BACKOFF_FACTOR + 4
     )
-    statuses = {n: NodeStatus(note=pilot.obstacle or "") for n, pilot in cluster.pilots.items()}
+    statuses = {
+        n: NodeStatus(note=pilot.obstacle or "", cannot_vote_yet=bool(pilot.obstacle))
+        for n, pilot in cluster.pilots.items()
+    }
     texts = [one.text for one in findings(View(cluster.state.map, statuses))]
     assert any(f"single point of failure; {node} {OBSTACLE}" in text for text in texts)
     cluster.walled_in = set()
