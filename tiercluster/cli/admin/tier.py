@@ -38,6 +38,9 @@ from .documents import hit_ratio, reason_of, state_of, tier_list_document
 from .events import print_events
 from .proposals import Target, parse_target
 
+# Where the entries of a drained cold tier go if other nodes can take over its keys.
+_TO_OTHER_NODES = "other nodes, which would store them instead"
+
 
 @click.group()
 def tier() -> None:
@@ -351,6 +354,11 @@ class Preview:
             report = self.status.tier(ref.tier)
             entries = f"{report.entries:,} entries ({short_size(report.bytes)})"
             lines = [f"dry run: {ref} has {entries}; they would go to {self.goes_to}"]
+            if self.goes_to == _TO_OTHER_NODES:
+                lines.append(
+                    f"the drain would also copy values that {ref.node} has in memory, which are "
+                    "not counted above"
+                )
 
             share = self.share_of_hits
             if share is not None:
@@ -384,7 +392,7 @@ def _describe_destination(view: View, member: Member, drained: Tier) -> str:
         if member.tier(tier).is_usable:
             return f"{member.id}/{tier}"
     if drained is Tier.COLD and not refusal_of_unplacing(view.map, member.id):
-        return "other nodes, which would store them instead"
+        return _TO_OTHER_NODES
     return (
         "other nodes, which have replicas" if view.map.copies > 1 else "nowhere: they would be lost"
     )

@@ -195,7 +195,11 @@ def _build_recovery_command(
     map_version = statuses[node].version
     for other, status in statuses.items():
         if status.version > map_version:
-            raise Stop(Code.REFUSED, f"{other} has a newer map than {node}: choose that node")
+            raise Stop(
+                Code.REFUSED,
+                f"{other} has a newer map than {node}, so {other} should become the only voter: "
+                f"run `tiercluster voter recover {other}` instead",
+            )
 
     # Only the survivors keep their cached values.
     responding = tuple(member.id for member in up_members(tier_map) if member.id in statuses)

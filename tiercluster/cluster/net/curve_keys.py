@@ -128,7 +128,8 @@ def load_client_keys(credentials: str | os.PathLike[str]) -> CurveKeys:
     if not is_present(secret_file):
         raise ValueError(
             f"cannot read {secret_file}: no such file; ask the cluster's operator for the token "
-            f"that {HOW_TO_GET} prints, or for that client's directory"
+            f"that {HOW_TO_GET} prints, or for a copy of the directory clients/NAME from the "
+            "cluster's credentials"
         )
 
     public, secret = read_pair(secret_file)

@@ -177,6 +177,9 @@ def test_a_dry_run_shows_what_would_move_and_the_share_of_hits(
         "dry run: n2/warm has 10 entries (2.0 KiB); they would go to n2/cold",
         "it has answered 25.0% of the hits of n2 since that node started",
     ]
+    assert run("tier", "drain", "n2/cold", "--dry-run").out.splitlines()[1] == (
+        "the drain would also copy values that n2 has in memory, which are not counted above"
+    )
     assert run("tier", "drain", "n2/cold", "--dry-run", "--json").json == {
         "ref": "n2/cold",
         "refused": None,
