@@ -165,7 +165,7 @@ class CircuitBreaker:
                 return
             self._outage_message = f"the cache cannot be used: {error}"
 
-        summary = "the cache cannot be used, so cached functions run without it until it is back"
+        summary = "the cache cannot be used, so cached functions run without it until it recovers"
         _log.warning("%s. %s: %s", summary, public_name(error), error)
         self.recover_soon()
 
