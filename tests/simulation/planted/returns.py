@@ -61,7 +61,7 @@ def _also_if_unchecked(original: Any) -> Any:
 
 
 def _spares_all(original: Any) -> Any:
-    return lambda *told: original(*told[:-1], keeps_unchecked=True)
+    return lambda *told, **named: original(*told, **{**named, "keeps_unchecked": True})
 
 
 def _returning(plant: Any, seed: int, found: str, *mute: str) -> Bug:
