@@ -39,8 +39,8 @@ def test_the_audit_finds_a_node_that_keeps_old_entries(monkeypatch: pytest.Monke
     put_in_hot = Tiering.put_in_hot
 
     def forgets(self: Tiering, batch: Batch) -> bool:
-        directory = self._store.directory
-        owned = self._store.owned
+        directory = self.store.directory
+        owned = self.store.owned
         pairs = enumerate(zip(batch.keys, batch.slots, strict=True))
         taken = [at for at, (k, slot) in pairs if owned[slot] or not directory.get(k, slot)]
         return put_in_hot(self, batch.select(taken))
