@@ -284,5 +284,7 @@ def test_other_bytes_are_not_taken_for_a_row() -> None:
     assert numpy.load(io.BytesIO(packed)).tolist() == [[1, 1]]
 
     of_objects = packed.replace(b"<f8", b"|O8")
-    for data in (b"", b"text\n", packed[:-1], packed + b"\0", of_objects):
+    bad_syntax = packed.replace(b"'<f8'", b"[(((,")
+    cut_header = packed[:8] + b"\n"
+    for data in (b"", b"text\n", packed[:-1], packed + b"\0", of_objects, bad_syntax, cut_header):
         assert rows.from_stored(data) is None

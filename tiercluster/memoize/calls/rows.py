@@ -250,7 +250,7 @@ def from_stored(value: Any) -> Row | None:
         return value if _is_row(value) else None
     try:
         return [_ARRAY, _numpy_formats().unpack_small_array(value)]
-    except (ValueError, ImportError):  # another writer's bytes, or numpy is not installed
+    except Exception:  # noqa: BLE001 - these are another writer's bytes, or numpy is not installed
         return None
 
 

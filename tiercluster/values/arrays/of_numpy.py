@@ -64,11 +64,6 @@ _HEADER_PATTERN = re.compile(
     r"'shape': \((?P<shape>[0-9, ]{0,1400})\), \} *\n"
 )
 # Long doubles are left out: "<f16" is one kind of number on x86, and another on ARM.
-_SMALL_HEADER_PATTERN = re.compile(
-    re.escape(_MAGIC_FOR_ASCII) + rb"..\{'descr': '(?P<dtype>[<>|]\w{2,3})', "
-    rb"'fortran_order': False, 'shape': \((?P<shape>[0-9, ]{1,400})\), \} {0,64}\n",
-    re.DOTALL,
-)
 _ALLOWED_TYPE_STRING = re.compile(
     r"[<>|](b1|[iu][1248]|f[248]|c8|c16|[SUV][1-9][0-9]{0,8}"
     r"|[mM]8(\[([1-9][0-9]{0,8})?([YMWDhms]|[munpfa]s)\])?)"
@@ -190,18 +185,7 @@ def read_npy(section: Any, align_flags: Any = ()) -> Any:
     ``align_flags`` has the ``align`` option of each struct in the dtype, which .npy does not store.
     """
     require_type(memoryview, section)
-    magic = bytes(section[:_MAGIC_BYTES])
-    length_field = _LENGTH_FIELD_BY_MAGIC.get(magic)
-    if length_field is None:
-        raise ValueError("an array is not in the .npy format")
-
-    (header_bytes,) = length_field.unpack_from(section, _MAGIC_BYTES)
-    header_start = _MAGIC_BYTES + length_field.size
-    data_start = header_start + min(header_bytes, MAX_HEADER_BYTES)
-    if data_start % ALIGNMENT != 0:
-        raise ValueError("an array has an invalid header")
-
-    header = _parse_npy_header(bytes(section[header_start:data_start]))
+    header, data_start = _read_npy_header(section)
     dtype = _deserialize_dtype(header.descr, align_flags)
     if math.prod(header.shape) * dtype.itemsize != len(section) - data_start:
         raise ValueError("an array does not have the size that its header says")
@@ -209,6 +193,22 @@ def read_npy(section: Any, align_flags: Any = ()) -> Any:
     elements = numpy.frombuffer(section[data_start:], dtype)
     _check_code_points(elements)
     return elements.reshape(header.shape, order="F" if header.is_fortran else "C")
+
+
+def _read_npy_header(data: bytes | memoryview) -> tuple[_NpyHeader, int]:
+    """Return the header at the start of untrusted .npy bytes, and the offset of the elements."""
+    magic = bytes(data[:_MAGIC_BYTES])
+    length_field = _LENGTH_FIELD_BY_MAGIC.get(magic)
+    if length_field is None:
+        raise ValueError("an array is not in the .npy format")
+
+    (header_bytes,) = length_field.unpack_from(data, _MAGIC_BYTES)
+    header_start = _MAGIC_BYTES + length_field.size
+    data_start = header_start + min(header_bytes, MAX_HEADER_BYTES)
+    if data_start % ALIGNMENT != 0:
+        raise ValueError("an array has an invalid header")
+
+    return _parse_npy_header(bytes(data[header_start:data_start])), data_start
 
 
 @lru_cache(MAX_CACHED_DTYPES)
@@ -245,24 +245,28 @@ def _build_small_header(dtype_name: str, shape: tuple[int, ...]) -> bytes:
 
 
 def unpack_small_array(data: bytes) -> Any:
-    """Decode untrusted bytes from `pack_small_array` to a read-only array, or raise ValueError."""
-    header_bytes = data.find(b"\n") + 1  # A header ends with its only newline.
-    dtype, shape = _parse_small_header(data[:header_bytes], len(data) - header_bytes)
-    return numpy.ndarray(shape, dtype, data, header_bytes)
+    """Decode untrusted bytes from `pack_small_array` to a read-only array; raise for any others.
+
+    This is a hot path. It is quicker than `read_npy`, because the rows of a batch have the same
+    header, which is checked only once.
+    """
+    data_start = data.find(b"\n") + 1  # A header ends with its only newline.
+    dtype, shape = _check_small_header(data[:data_start], len(data) - data_start)
+    return numpy.ndarray(shape, dtype, data, data_start)
 
 
 @lru_cache(MAX_CACHED_DTYPES)
-def _parse_small_header(header: bytes, element_bytes: int) -> tuple[Any, tuple[int, ...]]:
-    """Return the dtype and shape in a header, having checked that they suit so many bytes."""
-    match = _SMALL_HEADER_PATTERN.fullmatch(header)
-    if match is None or match["dtype"].decode() not in _NUMERIC_DTYPE_NAMES_BY_ID.values():
+def _check_small_header(data: bytes, size_bytes: int) -> tuple[Any, tuple[int, ...]]:
+    """Return the dtype and shape in a header, if it describes ``size_bytes`` of plain numbers."""
+    header, data_start = _read_npy_header(data)
+    dtype = _parse_dtype(header.descr)
+    if dtype.kind not in _NUMERIC_KINDS or header.is_fortran or not header.shape:
         raise ValueError("the bytes are not a small array of numbers")
 
-    dtype = numpy.dtype(match["dtype"].decode())
-    shape = tuple(int(size) for size in match["shape"].replace(b",", b" ").split())
-    if not shape or 0 in shape or element_bytes != math.prod(shape) * dtype.itemsize:
+    expected_bytes = math.prod(header.shape) * dtype.itemsize
+    if data_start != len(data) or size_bytes != expected_bytes or size_bytes == 0:
         raise ValueError("an array does not have the size that its header says")
-    return dtype, shape
+    return dtype, header.shape
 
 
 def _check_code_points(array: Any) -> None:
