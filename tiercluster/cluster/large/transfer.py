@@ -470,7 +470,9 @@ class Transfer:
     def _send_request(self, request: PartOp) -> Procedure[bool]:
         """Send a request to one member, and return whether the member has answered in time.
 
-        Waiting in vain uses up the transfer's timeout, and the next answer gives that time back.
+        A wait that ends without an answer uses up part of the transfer's timeout, and the next
+        answer gives that time back.
+
         This raises if the whole call has expired, or if the member has failed before and the
         transfer's timeout is used up.
         """

@@ -527,28 +527,24 @@ class Description:
         return None
 
     def _describe_or_skip(self, value: Any, max_depth: int) -> Any:
-        """Describe a value, and fall back to `_describe_unhashable` if that fails."""
+        """Describe a value. If it cannot be hashed and may be skipped, describe only its class."""
         try:
             return self._describe_by_type(value, max_depth - 1)
         except TooLarge:
             raise
-        except Exception as error:  # noqa: BLE001 - the value's own methods may raise anything
+        except Exception as error:
             raise_wrapped_interrupt(error)
-            return self._describe_unhashable(value, error)
+            if not self._tolerate_error(error, value):
+                raise
 
-    def _describe_unhashable(self, value: Any, error: Exception) -> list[Any]:
-        """Describe a value by its class alone, or raise ``error`` if that is not good enough."""
-        if not self._tolerate_error(error, value):
-            raise error
+            # If the unhashable value, such as a socket, is inside a library's object, then that
+            # object is a connection or a similar handle. Record it, to leave out all of its state.
+            handle = self._context.possible_handle
+            if handle is not None:
+                self._handles.setdefault(id(handle), _Handle(handle, error))
 
-        # If the unhashable value, such as a socket, is inside a library's object, then that
-        # object is a connection or a similar handle. Record it, to leave out all of its state.
-        handle = self._context.possible_handle
-        if handle is not None:
-            self._handles.setdefault(id(handle), _Handle(handle, error))
-
-        # The tag "unseen" marks the place of a value whose contents are not in the hash.
-        return ["unseen", self.describe_any_class(type(value))]
+            # The tag "unseen" marks the place of a value whose contents are not in the hash.
+            return ["unseen", self.describe_any_class(type(value))]
 
     def _tolerate_error(self, error: Exception, value: Any) -> bool:
         """Return whether to skip a value that cannot be hashed, instead of raising the error."""

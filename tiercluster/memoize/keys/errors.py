@@ -99,7 +99,8 @@ def _name_in_code(kind: type) -> str | None:
     if module_of(kind) == "builtins":
         return None
 
-    # A class is often defined in a private module, and exported by a public one.
+    # A class is often defined in a private module, and exported by a public one. That is
+    # mostly its package. The classes of `_thread` are the exception: `threading` exports them.
     package = package_of(kind).lstrip("_")
     for module in (package, "threading"):
         for name, value in list(globals_in(sys.modules.get(module)).items()):
