@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, cast
 
@@ -52,10 +52,18 @@ class SlowCache:
     async def __aexit__(self, *error: object) -> None:
         await self._cache.aclose()
 
+    async def _wait_if_held_up(self) -> None:
+        if self._gates:
+            await asyncio.to_thread(self._gates.pop().wait, WAIT_TIMEOUT_S)
+
+    async def scan(self, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        await self._wait_if_held_up()
+        async for key in self._cache.scan(*arguments, **options):
+            yield key
+
     def __getattr__(self, name: str) -> Any:
         async def call(*arguments: Any, **options: Any) -> Any:
-            if self._gates:
-                await asyncio.to_thread(self._gates.pop().wait, WAIT_TIMEOUT_S)
+            await self._wait_if_held_up()
             return await getattr(self._cache, name)(*arguments, **options)
 
         return call
