@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import itertools
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,9 @@ from tests.harness.pages import DOCS
 from tests.harness.projects import Project
 from tiercluster.calls.api import NOT_CACHED, Swallowed
 from tiercluster.errors import SerializationError
+from tiercluster.memoize.calls import batches, cached_calls
 from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.values.serialization import COSTLY_S
 
 from .programs import program
 
@@ -96,21 +99,22 @@ def test_every_warning_contains_a_heading_of_the_page_about_warnings() -> None:
 
 
 APP = """
-import time
 from caches import cache
 RATE = 1
 @cache.{}
 def f(items):
-    time.sleep(1.05)
     return [item * RATE for item in items]
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("decorator", ["cached", "batched"])
 def test_recomputing_a_costly_result_after_a_change_is_silent(
-    project: Project, caplog: Log, decorator: str
+    project: Project, caplog: Log, monkeypatch: Patch, decorator: str
 ) -> None:
+    clock = itertools.count(step=2 * COSTLY_S)  # Every run seems to be costly.
+    for module in (cached_calls, batches):
+        monkeypatch.setattr(module, "monotonic", lambda: next(clock))
+
     app = project.load(APP.format(decorator))
     for app.RATE in (1, 2):
         assert app.f([1]) == [app.RATE]
