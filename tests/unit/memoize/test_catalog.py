@@ -18,6 +18,7 @@ import pytest
 
 from tests.harness.cluster import WAIT_TIMEOUT_S, wait_until
 from tests.harness.memory_cluster import failed
+from tests.harness.ports import free_ports
 from tests.harness.projects import Project
 from tests.harness.records import put_record
 from tests.harness.served_cluster import ServedCluster
@@ -123,6 +124,16 @@ def test_a_result_is_not_called_lost_while_its_tier_is_only_out() -> None:
             assert (said.reason, "n1/hot is out" in said.detail) == ("unavailable", True)
         cluster.commit(TierRecovered(id="back", keep=True, **about))
         assert (f.explain(1).reason, f.explain(2).reason) == ("hit", "never computed")
+
+
+@pytest.mark.parametrize("decorator", ["cached", "batched"])
+def test_an_unreachable_server_is_a_reason_and_not_an_error(decorator: str) -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with Client(address, timeout=0.1) as cache:
+        f = getattr(cache, decorator)(lambda items: items)
+        said = f.explain([1])
+    assert said.reason == "unavailable"
+    assert address in said.detail
 
 
 def test_an_outage_explains_a_miss_only_if_it_may_hide_all_copies() -> None:

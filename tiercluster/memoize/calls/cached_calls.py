@@ -29,7 +29,7 @@ from tiercluster.calls.api import Api, Fetch
 from tiercluster.common.clock import monotonic
 from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.common.units import Duration
-from tiercluster.errors import SerializationError, TierclusterError
+from tiercluster.errors import DeadlineExceeded, SerializationError, TierclusterError, Unavailable
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import (
     FunctionFailed,
@@ -862,6 +862,15 @@ class CachedCalls:
         return scans.delete_prefix(self._api, self._keys.prefix + "{")
 
     # --- explanations and listings ----------------------------------------------------------------
+
+    def explain_despite_outage(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Procedure[Explanation]:
+        """Like `explain`, but if the cache does not answer, give that as the reason for a miss."""
+        try:
+            return (yield from self.explain(args, kwargs))
+        except (Unavailable, DeadlineExceeded) as error:
+            return self._explainer.explanation("unavailable", str(error))
 
     def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
         """Say whether a call with these arguments would hit, and why not."""
