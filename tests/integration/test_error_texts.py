@@ -42,7 +42,7 @@ def test_a_member_that_wants_keys_is_not_taken_for_one_that_is_down(with_keys: s
     assert text == (
         f"the node at {with_keys} responds, but requires credentials, and this client was given "
         "none (set TIERCLUSTER_CREDENTIALS to the token from `tiercluster keygen --client NAME "
-        "--token`). If that is a tunnel, nothing may be listening at its far end"
+        "--token`). A tunnel with nothing listening at its far end gives the same error"
     )
 
 

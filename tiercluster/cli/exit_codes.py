@@ -73,14 +73,11 @@ def advice_on(error: Exception) -> str:
 
     match cause_of(error):
         case ErrorCause.CREDENTIALS_REQUIRED:
-            return (
-                "; pass the cluster's credentials with --credentials DIR, or, if it uses none, "
-                "check whether the node is too busy to accept connections"
-            )
+            return "; to give this command the cluster's credentials, pass --credentials DIR"
         case ErrorCause.CREDENTIALS_REJECTED:
             return (
-                "; they were revoked or rotated, they belong to another cluster, or this cluster "
-                "uses none and you should omit --credentials"
+                "; check whether the credentials were revoked or rotated, or belong to another "
+                "cluster. If this cluster uses none, omit --credentials"
             )
         case ErrorCause.NO_MEMBER_REACHABLE:
             # A user who named no cluster may have meant the local cache.

@@ -933,7 +933,7 @@ class Members:
             if link.objection:
                 text = f"the node at {link.address} responds, but {link.objection}"
                 if self._is_all_loopback():
-                    text += ". If that is a tunnel, nothing may be listening at its far end"
+                    text += ". A tunnel with nothing listening at its far end gives the same error"
                 return with_cause(Unavailable(text), link.objection_cause)
 
         addresses = ", ".join(self.links)
