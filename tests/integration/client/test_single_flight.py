@@ -175,7 +175,7 @@ def test_only_one_of_many_callers_computes_the_value(make: Make) -> None:
 
 @pytest.mark.parametrize("lock", [1e-5, -1, float("nan"), float("inf"), "1ms"])
 def test_a_lock_shorter_than_a_round_trip_is_refused(client: Any, lock: Any) -> None:
-    with pytest.raises(ValueError, match=r"lock must be True or 0\.05 to 86400 s"):
+    with pytest.raises(ValueError, match=r"lock must be True or a duration of 0\.05 to 86400 s"):
         client.get_or_set("k", 1, 60, lock=lock)
 
 

@@ -205,7 +205,7 @@ def test_hash_by_gives_a_closure_a_key(project: Project, caplog: Log) -> None:
 def test_hash_by_replaces_a_constant_without_effect(project: Project, caplog: Log) -> None:
     source = program(f"{CONSTANT}{HIDDEN}V = tiercluster.constant(H())", "pass")
     warnings_of(project, caplog, source, "0")
-    assert advised(caplog, "Remove it") == {"hash_by"}
+    assert advised(caplog, "Do not wrap") == {"hash_by"}
     assert_silent_hit(project, caplog, program(f"{HIDDEN}V = H()", "V.rows", "hash_by={H: bool}"))
 
 

@@ -183,7 +183,7 @@ def test_hash_by_says_what_identifies_an_object(cache: Client, tmp_path: Path) -
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"ignore": ["y"]}, "not an argument"),
+        ({"ignore": ["y"]}, "not a parameter"),
         ({"ignore": "x"}, "a list of names"),
         ({"hash_by": {"Shop": id}}, "map classes"),
         ({"key": "k", "ignore": ["x"]}, "cannot be combined"),

@@ -255,7 +255,7 @@ def test_progress_is_shown_only_while_computing(
         ({"depends_on": [lambda items: 1]}, [1], "hash_by"),
         ({"split": "more"}, [1], "list of names"),
         ({"split": ["less"]}, [1], "not one of the other arguments"),
-        ({"split": ["more"], "shared": ["more"]}, [1], "both split and shared"),
+        ({"split": ["more"], "shared": ["more"]}, [1], "both split= and shared="),
         ({"split": ["more"], "depends_on": [lambda more: 1]}, [1], "hash_by"),
         ({"function": lambda: None}, [1], "first argument"),
         ({"function": lambda items: []}, [1], "0 results for 1 items"),

@@ -181,7 +181,7 @@ def test_a_template_takes_the_arguments_by_name_place_and_attribute(memory: Memo
     key = keys(memory, find, key="{self.real}:{user}:{lang}:{0.imag}:{more[page]}")
     assert key.key_for((7, 1), {"page": 3}) == "7:1:en:0:3"
     for wrong in ({"key": "{usr}"}, {"tags": ["{usr.id}"]}):
-        with pytest.raises(ValueError, match="names 'usr', which is not an argument"):
+        with pytest.raises(ValueError, match="refers to 'usr', which is not an argument"):
             keys(memory, find, **wrong)
     with pytest.raises(TypeError, match="a list of tags"):
         keys(memory, find, tags="user")

@@ -301,8 +301,11 @@ def closed_connection() -> sqlite3.Connection:
     [
         (lambda: with_unit(pandas.DataFrame({"a": [1]})), "'unit_of_length' would be lost"),
         (lambda: Box([with_unit(pandas.Series([1]))]), "'unit_of_length' would be lost"),
-        (lambda: with_unit(numpy.ones(1).view(Tagged)), "leaves out its 'unit_of_length'"),
-        (lambda: Box(DropsIndex()), "DropsIndex leaves out its '_index'"),
+        (
+            lambda: with_unit(numpy.ones(1).view(Tagged)),
+            "leaves out its attribute 'unit_of_length'",
+        ),
+        (lambda: Box(DropsIndex()), "DropsIndex leaves out its attribute '_index'"),
         (lambda: Box(object()), "plain object()"),
         (Closes, "__del__"),
         (multiprocessing.Pipe, "an open file"),
@@ -364,7 +367,7 @@ class Resets(Box):
 def test_an_object_that_is_not_restored_is_a_miss(cache: Client) -> None:
     function = Counted(cache, lambda: Resets(7))
     assert [function.call().held for _ in range(2)] == [7, 7]
-    assert "Resets does not restore its 'held'" in function.call.explain().detail
+    assert "Resets does not restore its attribute 'held'" in function.call.explain().detail
 
 
 def test_sentinels_keep_their_identity_and_variables_are_copied(cache: Client) -> None:

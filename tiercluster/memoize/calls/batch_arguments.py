@@ -152,7 +152,8 @@ class BatchParameters:
             is_accepted = name in parameters or accepts_any_keyword
             if name == self.items_name or not is_accepted:
                 raise ValueError(
-                    f"{name!r} is not one of the other arguments of {self._function_name}"
+                    f"split= or shared= lists {name!r}, which is not one of the other arguments of "
+                    f"{self._function_name} (besides the list of items)"
                 )
 
     def parse(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Batch:

@@ -137,7 +137,9 @@ def batch_caching(
 
     unknown = sorted(name for name in options if name not in _OPTION_NAMES)
     if unknown:
-        raise TypeError(f"batched() has no option {unknown[0]!r}: {', '.join(_OPTION_NAMES)}")
+        raise TypeError(
+            f"batched() has no option {unknown[0]!r}; valid options: {', '.join(_OPTION_NAMES)}"
+        )
     if type(batch_size) is not int or not 1 <= batch_size <= MAX_BATCH_SIZE:
         raise ValueError(f"batch_size must be 1 to {MAX_BATCH_SIZE}, not {batch_size!r}")
     if progress and not find_spec("tqdm"):
@@ -148,7 +150,7 @@ def batch_caching(
     shared = checked_names("shared", options.get("shared", ()))
     in_both = sorted(name for name in split if name in shared)
     if in_both:
-        raise ValueError(f"{in_both[0]!r} cannot be both split and shared")
+        raise ValueError(f"{in_both[0]!r} cannot be listed in both split= and shared=")
 
     batching = Batching(batch_size, progress, split, shared)
     other_options = {name: value for name, value in options.items() if name not in Batching._fields}
@@ -274,7 +276,7 @@ class BatchedCalls(CachedCalls):
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
         batch = self._parameters.parse(args, kwargs)
         if len(batch.items) != 1:
-            raise ValueError("each item has a key of its own: pass key_for() a list of one")
+            raise ValueError("each item has a key of its own: pass key_for() a list of one item")
         (call,) = self._derive_item_calls(batch, self._derive_shared_call(batch), torch_mode())
         return call.key
 
@@ -430,8 +432,8 @@ class BatchedCalls(CachedCalls):
                 return (yield from self._call_item_by_item(batch, mode))
             except Unsplittable as error:
                 remedy = (
-                    "Return one row for each item, in the order of the items, that does not "
-                    "depend on the other items"
+                    "Return one row for each item, in the order of the items. An item's row must "
+                    "not depend on the other items"
                 )
                 self.caveats.add(Caveat(f"{error}, {_NOT_SPLIT}", remedy=remedy))
 

@@ -225,7 +225,7 @@ class Explainer:
             return []
         trace = unpack_trace(packed_trace)
         if trace is None:
-            return ["the format of its trace"]
+            return ["the format in which tiercluster lists the inputs of a result"]
         check = partial(self._trust.find_objections, call, packed_trace, trace)
         changed: list[str] = yield FileWork(check)
         return changed
@@ -386,7 +386,8 @@ class Explainer:
 
         detail = (
             f"a function with this name has run in another location than {script.name}. To share "
-            "results, keep the script at the same path in one project, or in each home directory"
+            "results, everyone must keep the script at the same path, relative either to the "
+            "project or to their home directory"
         )
         return self.explanation("never computed", detail)
 

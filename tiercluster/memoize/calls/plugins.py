@@ -430,7 +430,7 @@ class PluginInputs:
                 digest = self._keys.code.hash_global(variable.qualified_name)
                 self._watch.globals[variable.qualified_name] = [digest]
             elif not is_in_key:
-                remedy = "List the files and other inputs that it uses in depends_on="
+                remedy = "List the files and other inputs that the function uses in depends_on="
                 yield Caveat(UNNOTICED, f"the {variable.symbol}", remedy, variable.qualified_name)
 
 

@@ -185,7 +185,7 @@ def _integer_index_identifies_items(result: Any, items: Sequence[Any]) -> bool:
     # A named index may count from zero by coincidence, if the items' own ids do so too.
     if is_named and (not counts_from_zero or _are_numbered(items)):
         return True
-    raise Unsplittable("returns an index of numbers that may depend on the batch", result)
+    raise Unsplittable("returns a pandas index of numbers that may depend on the batch", result)
 
 
 def contain_batch_positions(rows: Sequence[Row], items: Sequence[Any]) -> bool:

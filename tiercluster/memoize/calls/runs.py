@@ -237,7 +237,8 @@ class DefaultKeyRun:
                 _check_all_loaded(attempted_imports, problem="it failed to import")
             elif self._watch.has_workers:
                 _check_all_loaded(
-                    imports_in_code.possibly_in_workers, problem="a worker may have imported"
+                    imports_in_code.possibly_in_workers,
+                    problem="a worker process may have imported",
                 )
 
     def record_imports(

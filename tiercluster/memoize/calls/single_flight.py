@@ -692,5 +692,5 @@ def single_flight_lock(lock: bool | Duration | None) -> SingleFlightLock | None:
     lock_s = duration_argument("lock", lock)
     if not MIN_SINGLE_FLIGHT_LOCK_S <= lock_s <= MAX_HOLD_S:
         limits = f"{MIN_SINGLE_FLIGHT_LOCK_S:g} to {MAX_HOLD_S:g} s"
-        raise ValueError(f"lock must be True or {limits}, not {lock!r}")
+        raise ValueError(f"lock must be True or a duration of {limits}, not {lock!r}")
     return SingleFlightLock(float(lock_s), is_renewed=False)

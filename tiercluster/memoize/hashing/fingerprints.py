@@ -1455,7 +1455,10 @@ class Description:
             TypeError: The sentinel is in the user's own data, where only its identity tells that.
         """
         if self._context.holder is Holder.USER:
-            raise TypeError(f"{type(value).__qualname__} objects are compared by identity")
+            raise TypeError(
+                f"{type(value).__qualname__} objects are compared by identity, and have no content "
+                "to hash"
+            )
         return State({})
 
     def _context_inside(self, value: Any) -> _Context:

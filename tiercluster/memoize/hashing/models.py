@@ -407,7 +407,7 @@ def _scanned_sources(plan: bytes) -> list[str]:
         raise TypeError("the sources of this LazyFrame cannot be inspected; collect() it")
 
     if any("://" in source for source in sources):
-        raise TypeError("this LazyFrame scans a URL, which cannot be checked")
+        raise TypeError("this LazyFrame scans a URL, which cannot be checked for changes")
     return sources
 
 

@@ -93,15 +93,15 @@ class DependsOn:
                 version = distribution_version(name)
                 if not version:
                     raise ValueError(
-                        f"depends_on names {name!r}, which is not an installed package"
+                        f"depends_on= lists {text!r}, but {name!r} is not an installed package"
                     )
                 self._add_package_version(name, version)
             case "http" | "https", ":", _:
                 self._urls.append(text)
             case scheme, ":", rest if rest.startswith("//"):
                 raise ValueError(
-                    f"depends_on cannot check {scheme}:// URLs; pass a function that returns the "
-                    "version of the data instead"
+                    f"depends_on= cannot check {scheme}:// URLs for changes; list a function that "
+                    "returns the version of the data instead"
                 )
             case _:
                 self._paths.append(os_path.expanduser(text))
@@ -145,7 +145,7 @@ class DependsOn:
             self._probes.append(_Probe(symbol, function, passed))
         elif is_lambda:  # A lambda is written only to be called, so this must be a mistake.
             raise ValueError(
-                f"a lambda in depends_on takes {unavailable[0]!r}, which is not an argument of "
+                f"a lambda in depends_on= takes {unavailable[0]!r}, which is not an argument of "
                 "the cached function"
             )
 

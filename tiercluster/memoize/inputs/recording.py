@@ -199,7 +199,7 @@ class Recording:
         wanted = _make_input(file.kind, self._watch.absolute(file.name), pattern=file.pattern)
         (state,) = self._checker.read_states([wanted])
         if state is None:
-            raise SerializationError(f"the {wanted.label} cannot be checked")
+            raise SerializationError(f"the {wanted.label} cannot be checked for changes")
         return state
 
     def _inputs_by_item(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:

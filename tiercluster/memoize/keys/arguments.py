@@ -77,8 +77,9 @@ def require_class(cached: Any, args: Sequence[Any]) -> None:
     if _is_class_method(cached, owner, name):
         class_name = owner.rpartition(".")[2]
         raise TypeError(
-            f"{class_name}.{name} is a classmethod, and Python passes the class only to its calls: "
-            f"name the class first, as in {class_name}.{name}.invalidate({class_name}, ...)"
+            f"{class_name}.{name} is a classmethod, and Python does not pass the class to helpers "
+            "such as invalidate(). Pass the class as the first argument, as in "
+            f"{class_name}.{name}.invalidate({class_name}, ...)"
         )
 
 
@@ -140,8 +141,8 @@ class Parameters:
         takes_any_keyword = any(each.kind is Parameter.VAR_KEYWORD for each in inner_parameters)
         if unknown_names and not takes_any_keyword:
             raise ValueError(
-                f"ignore names {min(unknown_names)!r}, which is not an argument; "
-                "for a global or a helper, use untracked="
+                f"ignore= lists {min(unknown_names)!r}, which is not a parameter of the cached "
+                "function; to leave a global or a helper function out of the key, use untracked="
             )
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Argument]:

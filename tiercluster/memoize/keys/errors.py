@@ -56,7 +56,7 @@ def unhashable_variables_error(function: str, variables: Mapping[Symbol, HashedV
         omissions.update(variable.omissions)
 
     advice = advise_hash_by(omissions)
-    advice += ". Changes to the data in a database are not noticed, even with hash_by"
+    advice += ". Changes to the data in a database are not noticed, even with hash_by="
     names = sorted({variable.id.name for variable in variables.values() if variable.id.name})
     if names:
         advice += f". If the result does not depend on the value, pass untracked={names}"

@@ -254,7 +254,10 @@ def _check_options(key: object, version: object, watch: object, tracking: Tracki
     if not (version is None or type(version) in (int, str)):
         raise TypeError(f"version must be an integer or a string, not {version!r}")
     if type(watch) is not bool:
-        raise TypeError(f"watch must be True or False, not {watch!r}; name files in depends_on=")
+        raise TypeError(
+            f"watch must be True or False, not {watch!r}; to track particular files, list them in "
+            "depends_on="
+        )
 
     has_tracking_options = any(tracking)  # each field is empty unless its option was given
     if key is not None and has_tracking_options:

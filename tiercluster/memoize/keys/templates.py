@@ -49,7 +49,8 @@ class TemplateBinder:
             for name in _parameters_named_in(template):
                 if name not in self._signature.parameters:
                     raise ValueError(
-                        f"{template!r} names {name!r}, which is not an argument of {function_name}"
+                        f"the template {template!r} refers to {name!r}, which is not an argument "
+                        f"of {function_name}"
                     )
                 names.add(name)
 
@@ -142,7 +143,9 @@ class KeyTemplate(Formatter):
         self._literals = _split_at_fields(template)
         between_fields = self._literals[1:-1]
         if not all(_PUNCTUATION.search(text) for text in between_fields):
-            raise ValueError(f"{template!r} needs a colon or other punctuation between its fields")
+            raise ValueError(
+                f"the template {template!r} needs a colon or other punctuation between its fields"
+            )
 
         self.head = self._literals[0]
         has_fields = len(self._literals) > 1

@@ -66,7 +66,7 @@ MAX_STATE_DEPTH: Final = 4  # levels of containers searched for an object's attr
 
 _USE_DEFAULT: Final[Any] = NotImplemented  # tells pickle to handle an object in its usual way
 
-_LEFT_OUT = "the pickle of {} leaves out its {!r}"
+_LEFT_OUT = "the pickle of {} leaves out its attribute {!r}"
 _PICKLING_METHODS = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
 _NEW_ARGS_METHODS = ("__getnewargs__", "__getnewargs_ex__")
 _BUILT_INS = (str, bytes, int, float, complex, tuple, list, dict, OrderedDict, defaultdict, deque)
@@ -193,7 +193,9 @@ def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:
         restored = attributes(item)
         for name, expected in expected_attributes.items():
             if name not in restored or not _is_same(restored[name], expected):
-                raise WouldBeLost(f"{type(item).__qualname__} does not restore its {name!r}")
+                raise WouldBeLost(
+                    f"unpickling {type(item).__qualname__} does not restore its attribute {name!r}"
+                )
     return value
 
 
@@ -364,7 +366,8 @@ class _LossCheckingPickler(_Pickler):
         ids_in_user_data = self._anonymous_object_ids - ids_only_in_libraries
         if ids_in_user_data:
             raise WouldBeLost(
-                "a copy of a plain object() would not equal the original; make it a global"
+                "a copy of a plain object() would not equal the original; assign the object to a "
+                "global variable"
             )
 
     def _reduce_with_overrides(self, item: Any) -> Any:
@@ -769,5 +772,7 @@ def _of_parts(kind: type, *parts: Any) -> Any:
     """Recreate an instance of a registered type from its parts."""
     shape = shapes.registered_shape(kind)
     if shape is None:
-        raise LookupError(f"{kind.__qualname__} is not registered in this process")
+        raise LookupError(
+            f"{kind.__qualname__} is not registered in this process (with register_type())"
+        )
     return shape.make(kind, *parts)

@@ -21,8 +21,8 @@ T = TypeVar("T")
 
 _NO_EFFECT = "has no effect on a value that cannot be hashed: {}"
 _REMEDY = (
-    "Remove it from this value. Either wrap only the value's large parts, or identify the value "
-    "with the hash_by= option of cached()"
+    "Do not wrap this value as a whole. Either wrap only the value's large parts, or identify the "
+    "value with the hash_by= option of cached()"
 )
 
 
