@@ -415,7 +415,10 @@ class TierclusterCache(BaseCache):
         """Return the prefix that Django's key function adds to each key."""
         key_prefix = str(self.make_key("", version=version))
         if self.make_key("key", version=version) != f"{key_prefix}key":
-            raise ValueError("patterns need a KEY_FUNCTION that puts the key last")
+            raise ValueError(
+                "matching keys by pattern requires a KEY_FUNCTION whose result ends with the "
+                "original key"
+            )
         return key_prefix
 
 

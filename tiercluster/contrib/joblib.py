@@ -83,7 +83,9 @@ class TierclusterMemory(joblib.Memory):
 
         has_location = location is not None or options.get("nodes") or options.get("url")
         if not has_location:  # As in joblib, nothing is cached then.
-            switches.check_run_allowed("TierclusterMemory", "it has no location")
+            switches.check_run_allowed(
+                "TierclusterMemory", "it was created without a location, so it caches nothing"
+            )
             super().__init__(None, compress=compress, verbose=verbose)
             return
 

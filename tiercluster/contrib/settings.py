@@ -85,7 +85,7 @@ def client_arguments(
     nodes = given.get("nodes")
     if isinstance(nodes, str) and "://" in nodes:
         if "url" in given:
-            raise ValueError("got two URLs: pass either `url` or a URL in place of nodes, not both")
+            raise ValueError("got two URLs: pass a URL either as `url` or as `nodes`, not as both")
         given["url"] = given.pop("nodes")
 
     # Merge the adapter's defaults, the URL and the options.
@@ -100,7 +100,9 @@ def client_arguments(
         directory = EmbeddedStore.of(arguments.pop("nodes")).directory
         arguments["directory"] = directory.parent
     elif "size" in given:
-        raise ValueError("`size` is only for a directory: a cluster's size is set on its nodes")
+        raise ValueError(
+            "`size` is only for a cache in a local directory: a cluster's size is set on its nodes"
+        )
 
     # Find the secret that signs the values: in the options, the environment or the credentials.
     secret_in_credentials = b""

@@ -113,7 +113,7 @@ class SignedCodec(ValueCodec):
             if hmac.compare_digest(signature, _signature(secret, encoded_key, (body,))):
                 value_flags = body[0]
                 return self._plain.decode(body[_start_of_value(value_flags) :], value_flags)
-        raise NotSigned("the value was not signed for this key with any hmac_key")
+        raise NotSigned("the value was not signed for this key with any hmac_key of this client")
 
     def decode_many(
         self,

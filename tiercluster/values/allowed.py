@@ -371,8 +371,8 @@ def _classify(cls: type) -> _KeyKind:
         return _KeyKind.IDENTITY if _compares_by_identity(cls) else _KeyKind.OBJECT
 
     raise TypeError(
-        f"{cls.__qualname__} is not allowed within a key, a member of a set or a label; use plain "
-        "values there, or pass serializer='pickle' to the client"
+        f"{cls.__qualname__} is not allowed within a dict key, a member of a set or a label of an "
+        "index; use plain values there, or pass serializer='pickle' to the client"
     )
 
 
@@ -440,7 +440,10 @@ def _check_key_types(keys: Sequence[Any]) -> None:
     for depth, (_, kind_by_type) in enumerate(levels):
         # The ``__hash__`` of an application's class might iterate over a huge range inside it.
         if depth > 0 and range in kind_by_type:
-            raise TypeError("a range is not allowed within a key, a member or a label; use a tuple")
+            raise TypeError(
+                "a range is not allowed within a dict key, a member of a set or a label of an "
+                "index; use a tuple"
+            )
 
 
 def _check_collisions(keys: Sequence[Any], hashes: list[int]) -> None:
@@ -513,8 +516,8 @@ def _check_array_scalars(kinds: set[_KeyKind]) -> None:
     has_only_scalars = kinds <= {_KeyKind.ARRAY_SCALAR, _KeyKind.SCALAR}
     if _KeyKind.ARRAY_SCALAR in kinds and not has_only_scalars:
         raise ValueError(
-            "keys or members with equal hashes mix scalars of numpy or pandas with other "
-            "objects; convert the scalars to Python's types"
+            "dict keys or set members with equal hashes mix scalars of numpy or pandas with other "
+            "objects, which cannot be compared safely; convert the scalars to Python's types"
         )
 
 
@@ -559,4 +562,6 @@ def _timed_batches(keys: Sequence[Any], limit_s: float) -> Iterator[Sequence[Any
 
 
 def _too_many_collisions_error() -> ValueError:
-    return ValueError("too many keys or members have colliding hashes; store them in a list")
+    return ValueError(
+        "too many dict keys or set members have colliding hashes; store them in a list"
+    )

@@ -119,7 +119,7 @@ def _join_dicts(cls: type, keys: Any, *columns: Any) -> list[Any]:
     """Rebuild a list of dicts from their shared keys, and one column of values for each key."""
     require_type(list, keys)
     if not _are_short_strings(keys) or len(keys) != len(columns):
-        raise ValueError("the keys of some dicts do not fit their columns")
+        raise ValueError("the stored keys of a list of dicts do not fit the stored values")
     _check_columns(columns)
 
     # Copying a template and filling it column by column is faster than building each dict.
@@ -168,7 +168,9 @@ def _join_collections(cls: type, lengths: Any, items: Any) -> Iterable[Any]:
     offsets = list(accumulate(lengths, initial=0))
     has_right_length = offsets[-1] == len(items)
     if not has_right_length or (cls is set and not are_strings(items)):
-        raise ValueError("some lists or sets do not fit their cells")
+        raise ValueError(
+            "the stored items of some lists or sets do not fit their recorded lengths or types"
+        )
 
     lists = [items[start:end] for start, end in pairwise(offsets)]
     return lists if cls is list else map(set, lists)
@@ -272,12 +274,12 @@ def unpack_numbers(format_code: Any, data: Any) -> list[Any]:
     """Reverse `pack_numbers`, raising ValueError for an unknown format or truncated data."""
     require_type(str, format_code)
     if format_code not in _ALL_FORMAT_CODES:
-        raise ValueError("some numbers have an unknown format")
+        raise ValueError("a stored sequence of numbers has an unknown format")
 
     require_type(bytes, data)
     count, leftover_bytes = divmod(len(data), struct.calcsize(f"<{format_code}"))
     if leftover_bytes:
-        raise ValueError("some numbers are cut off")
+        raise ValueError("a stored sequence of numbers is cut off")
 
     require_memory(count * (2 * POINTER_BYTES + NUMBER_BYTES))  # they pass through a tuple
     return list(struct.unpack(f"<{count}{format_code}", data))

@@ -34,7 +34,7 @@ def require_memory(size_bytes: int) -> None:
     memory = read_memory_limit()
     if memory is not None and memory.free_bytes < size_bytes + RESERVE_BYTES:
         raise ShortOfMemory(
-            "encoding or decoding it would exceed the memory limit of "
+            "encoding or decoding it would exceed this process's memory limit of "
             f"{short_size(memory.limit_bytes)}; raise the limit, or make the value smaller"
         )
 

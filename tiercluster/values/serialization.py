@@ -207,7 +207,7 @@ def _check_json_depth(data: bytes) -> None:
         if not brackets:
             return
 
-    raise ValueError(f"JSON that is cut off, or nested more than {shapes.MAX_DEPTH} levels deep")
+    raise ValueError(f"the JSON is cut off, or nested more than {shapes.MAX_DEPTH} levels deep")
 
 
 def _structural_brackets(json_data: bytes) -> bytes:
@@ -260,7 +260,7 @@ def _check_int_sizes(data: bytes) -> None:
 
 def _decode_big_int(content: Any) -> int:
     if type(content) is not bytes or len(content) > MAX_BIG_INT_BYTES:
-        raise ValueError(f"an integer of more than {MAX_BIG_INT_BYTES} bytes")
+        raise ValueError(f"an integer of more than {MAX_BIG_INT_BYTES} bytes is not supported")
     return int.from_bytes(content, "big")
 
 
@@ -457,7 +457,8 @@ def _get_built_in_serializer(name: str) -> tuple[Encoding, _AnySerializer]:
     if name not in _BUILT_IN_SERIALIZERS:
         choices = ", ".join(sorted(_BUILT_IN_SERIALIZERS))
         raise ValueError(
-            f"unknown serializer {name!r}: {choices}, or an object with dumps and loads"
+            f"unknown serializer {name!r}; use one of {choices}, or an object with dumps and loads "
+            "methods"
         )
     return _BUILT_IN_SERIALIZERS[name]
 
@@ -484,7 +485,7 @@ def _describe_encoding(flags: int) -> str:
         return "pickle, which only its cached function loads"
     if flags in list(Encoding):
         return Encoding(flags).name.lower().removesuffix("_sections")
-    return f"flags {flags}"
+    return f"an unknown serializer (flags {flags})"
 
 
 class ValueCodec:
@@ -660,7 +661,8 @@ class ValueCodec:
             raise_wrapped_interrupt(error)  # A library may have wrapped a KeyboardInterrupt.
             cause = error.__cause__ or error  # cbor2 wraps the errors of our own decoders.
             raise SerializationError(
-                f"the stored value cannot be deserialized: {cause}. If the value is damaged, "
+                f"the stored value cannot be deserialized: {cause}. The error concerns the data in "
+                "the cache, not the arguments of your call. If that data is damaged or outdated, "
                 "delete or overwrite its key"
             ) from error
 

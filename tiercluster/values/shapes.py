@@ -380,7 +380,7 @@ def decode_named_object(content: Any) -> Any:
     The list is untrusted. Anything that our own encoder would not write raises an exception.
     """
     if type(content) is not list or not content or type(content[0]) is not str:
-        raise ValueError("a named value without a name")
+        raise ValueError("a stored object lacks the name of its type")
     name = content[0]
     components = content[1:]
 
@@ -413,7 +413,9 @@ def _decode_columns(class_name: Any, padding: Any, *columns: Any) -> list[Any]:
     all_items = _columns_for(cls).join(cls, *columns)
     items = list(islice(all_items, expected_count + 1))
     if len(items) != expected_count:
-        raise ValueError("columns do not have the length that their list has")
+        raise ValueError(
+            "the stored columns of a list do not have the length recorded for that list"
+        )
     return items
 
 
@@ -1129,7 +1131,7 @@ class _RecordCodec:
             TypeError: The class derives from a native type with hidden state, such as `list`.
         """
         if native_base(cls) is not object:
-            raise TypeError(f"{cls.__qualname__} has state besides its fields")
+            raise TypeError(f"{cls.__qualname__} has state besides its fields, which would be lost")
 
         self._class = cls
         self._field_names = set(field_names)

@@ -220,7 +220,7 @@ def test_django_signs_a_directory_with_its_secret_key(adapter: Adapter, tmp_path
 
 
 def test_a_size_is_refused_for_a_cluster() -> None:
-    with pytest.raises(ValueError, match="`size` is only for a directory"):
+    with pytest.raises(ValueError, match="`size` is only for a cache in a local directory"):
         client_for_bytes(NOBODY, {"size": "1GiB"}, "files")
 
 

@@ -190,8 +190,8 @@ def stored_arrays(count, *files):
         (npy("'|V0'", (2**60,)), "not allowed"),
         (npy("[('a', '<i8', (0,))]", (2**60,)), "not allowed"),
         (npy("[('a', '<U999999999', (0,)), ('b', '|b1')]", (1,), b"\0"), "not allowed"),
-        (npy("'<U1'", (1,), b"\0\0\x11\0"), "not a character"),
-        (npy("[('a', '>U1', (1,))]", (1,), b"\0\x11\0\0"), "not a character"),
+        (npy("'<U1'", (1,), b"\0\0\x11\0"), "invalid Unicode code point"),
+        (npy("[('a', '>U1', (1,))]", (1,), b"\0\x11\0\0"), "invalid Unicode code point"),
         (npy("[print('ran')]", (1,)), "malformed"),
         (npy("'<f8'", (2**40,), bytes(8)), "size"),
         (npy("'<f8'", (-1,), bytes(8)), "header"),
@@ -242,7 +242,7 @@ def test_fields_whose_sizes_add_up_to_more_than_32_bits_are_refused():
 def test_a_number_that_is_no_character_is_not_written_as_text():
     record = numpy.array([0x110000], "u4").view([("a", "U1")])
     for value in (record["a"], record, record[0]):
-        with pytest.raises(SerializationError, match="not a character"):
+        with pytest.raises(SerializationError, match="invalid Unicode code point"):
             CBOR.encode(value)
 
 

@@ -51,7 +51,7 @@ def test_other_parts_or_another_version_never_reach_decode(parts):
     [
         (Signal([], 1), "part 1 of Signal must be str or NoneType, not int"),
         (type("Noise", (Signal,), {})([]), "register_type"),
-        ({Signal([])}, "not allowed within a key"),
+        ({Signal([])}, "not allowed within a dict key"),
     ],
 )
 def test_what_could_not_be_read_is_not_written(value, why):

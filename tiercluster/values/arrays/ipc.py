@@ -179,7 +179,9 @@ def _parse_header(header: bytes) -> _Message:
     message = _FlatBuffer(header).read_root_table()
     # Metadata is refused because older versions of Arrow used it to turn on compression.
     if message.read_int(_MESSAGE_VERSION, _INT16) != _VERSION_5 or message.has(_MESSAGE_METADATA):
-        raise ValueError("an Arrow message has another version, or metadata")
+        raise ValueError(
+            "an Arrow message uses another version of the format, or has custom metadata"
+        )
 
     kind = message.read_int(_MESSAGE_HEADER_TYPE, _UINT8)
     content = message.read_table(_MESSAGE_HEADER)
@@ -302,7 +304,10 @@ def _check_decimal_scale(name: str, decimal: _FlatTable) -> None:
     max_scale = _DECIMAL_DIGITS_BY_BITS.get(bits, 0)
     scale = decimal.read_int(_DECIMAL_SCALE, _INT32)
     if abs(scale) > max_scale:
-        raise ValueError(f"{name!r:.100} is a decimal whose scale is beyond {max_scale}; cast it")
+        raise ValueError(
+            f"{name!r:.100} is a decimal whose scale is beyond {max_scale} digits; cast it to a "
+            "decimal with a smaller scale"
+        )
 
 
 def _read_metadata(owner: _FlatTable, slot: int) -> list[tuple[bytes, bytes]]:

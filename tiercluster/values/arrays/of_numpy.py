@@ -279,7 +279,7 @@ def _check_code_points(array: Any) -> None:
         # View the characters of each string as 32-bit numbers, along a new last axis.
         code_points = array[..., numpy.newaxis].view(f"{dtype.byteorder}u4")
         if code_points.max() > sys.maxunicode:
-            raise ValueError("an array of text holds a number that is not a character")
+            raise ValueError("a string array contains an invalid Unicode code point")
 
     for field_name in dtype.names or ():
         _check_code_points(array[field_name])
@@ -423,7 +423,7 @@ def _is_supported_dtype(dtype: Any) -> bool:
 def _parse_dtype(text: str) -> Any:
     """Parse the untrusted description of a dtype, raising ValueError unless it is safe to use."""
     if len(text) > MAX_DTYPE_CHARS:
-        raise ValueError(f"a dtype of more than {MAX_DTYPE_CHARS} characters")
+        raise ValueError(f"the description of a dtype is longer than {MAX_DTYPE_CHARS} characters")
 
     if text.startswith("["):  # a list of fields
         descr = ast.literal_eval(text)
@@ -634,7 +634,10 @@ def _unstack_arrays(cls: type, section: Any) -> Iterator[Any]:
 def _reduce_for_pickle(array: Any) -> Any:
     """Check that an array can be pickled, and return NotImplemented to use numpy's own pickle."""
     if isinstance(array, numpy.memmap) and array.mode in ("r+", "w+"):
-        raise WouldBeLost("changes of a memmap would no longer reach its file; return the path")
+        raise WouldBeLost(
+            "changes to a cached memmap would no longer reach its file; return the file's path "
+            "instead"
+        )
 
     is_contiguous = array.flags.forc
     if not is_contiguous:
@@ -656,7 +659,7 @@ def _decode_scalar(cls: type, descr: Any, data: Any, align_flags: Any = ()) -> A
     """Rebuild a numpy scalar of the class ``cls`` from its untrusted dtype and bytes."""
     dtype = _deserialize_dtype(require_type(str, descr), align_flags)
     if len(require_type(bytes, data)) != dtype.itemsize:
-        raise ValueError("a scalar does not have the size of its dtype")
+        raise ValueError("a stored numpy scalar has the wrong number of bytes for its dtype")
 
     # ``longlong`` and ``int64`` are both stored as "<i8", so let ``cls`` decide between them.
     if dtype.kind in "iu" and dtype == cls:

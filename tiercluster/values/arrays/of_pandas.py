@@ -218,7 +218,7 @@ def _decode_block(stored_block: Any) -> Any:
 
     block = read_npy(stored_block)
     if block.ndim != 2 or block.size == 0 or not _is_primitive_dtype(block.dtype):
-        raise ValueError("these are not columns of a frame")
+        raise ValueError("the stored columns of a DataFrame have an invalid format")
     return block
 
 
@@ -449,7 +449,10 @@ def _require_flat_index(value: Any) -> Any:
     """Return ``value`` if it is an index other than a MultiIndex; else raise ValueError."""
     _require_index(value)
     if isinstance(value, pandas.MultiIndex):
-        raise ValueError("a MultiIndex serves as categories or as a level; use to_flat_index()")
+        raise ValueError(
+            "a MultiIndex is not supported as categories or as a level of another index; convert "
+            "it with to_flat_index()"
+        )
     return value
 
 
@@ -572,7 +575,7 @@ def _encode_range_index(index: Any) -> list[Any]:
 def _decode_range_index(cls: type, stored_axis: Any, padding: Any) -> Any:
     index = _decode_axis(require_type(tuple, stored_axis))
     if len(index) != len(require_type(memoryview, padding)):
-        raise ValueError("a range has too many labels for its size")
+        raise ValueError("the length of a RangeIndex does not match the size of its stored data")
     return index
 
 
@@ -827,7 +830,7 @@ def _are_steps_apart(first: Any, last: Any, *, step_count: int, freq: Any) -> bo
 def _require_safe_freq_name(name: Any) -> Any:
     """Return the untrusted name of a frequency; raise ValueError if it is costly to parse."""
     if len(require_type(str, name)) > MAX_FREQ_CHARS:
-        raise ValueError(f"a frequency has more than {MAX_FREQ_CHARS} characters")
+        raise ValueError(f"the name of a frequency has more than {MAX_FREQ_CHARS} characters")
     if _LONG_FREQ_SUFFIX.search(name):  # pandas caches each suffix that it has parsed, forever.
         raise ValueError(f"{name} is not the name of a frequency")
     return name
@@ -979,7 +982,7 @@ def _decode_python_strings(cls: type, strings: Any, uses_pandas_na: Any) -> Any:
     _require_1d_array(strings, kinds="O")
     item_types = set(map(type, strings))
     if not all(issubclass(item_type, str | None) for item_type in item_types):
-        raise ValueError("a column of text holds a value that is not text")
+        raise ValueError("a pandas column has a string dtype, but holds values of another type")
 
     dtype = _string_dtype("python", require_type(bool, uses_pandas_na))
     return pandas.array(strings, dtype)
@@ -989,7 +992,7 @@ def _decode_arrow_strings(cls: type, column: Any, uses_pandas_na: Any) -> Any:
     """Rebuild an `ArrowStringArray` from an untrusted Arrow column."""
     _require_arrow_column(column)
     if str(column.type) not in ("string", "large_string"):
-        raise ValueError("a column of text holds a value that is not text")
+        raise ValueError("a pandas column has a string dtype, but holds values of another type")
 
     dtype = _string_dtype("pyarrow", require_type(bool, uses_pandas_na))
     return dtype.__from_arrow__(column)
@@ -1014,7 +1017,7 @@ def _encode_intervals(interval_or_array: Any) -> list[Any]:
 def _decode_interval_array(cls: Any, left: Any, right: Any, closed: Any) -> Any:
     for endpoints in (left, right):
         if _require_index(endpoints).dtype.kind not in "iufmM":
-            raise ValueError("the ends of intervals are neither numbers nor times")
+            raise ValueError("the endpoints of intervals are neither numbers nor times")
     return cls.from_arrays(left, right, require_type(str, closed))
 
 

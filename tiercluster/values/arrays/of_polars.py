@@ -189,7 +189,7 @@ def _apply_sorted_flag(column: Any, flag: int) -> Any:
     if flag == _UNSORTED:
         return column
     if flag not in (_ASCENDING, _DESCENDING) or column.dtype.is_nested():
-        raise ValueError("this sorted flag was not written by polars")
+        raise ValueError("the stored flag that marks a polars column as sorted is invalid")
 
     descending = flag == _DESCENDING
     _check_is_sorted(column, descending=descending)
