@@ -30,16 +30,24 @@ READY_S = 90.0  # for a busy machine; usually a second or two
 
 @click.command()
 @click.option(
-    "--inject", is_flag=True, help="Inject I/O errors even if a real disk failure can be staged."
+    "--inject",
+    is_flag=True,
+    help=(
+        "Simulate the disk failure with injected I/O errors, even if this machine allows the demo "
+        "to break a real file system."
+    ),
 )
 @json_flag
 @click.pass_context
 def demo(ctx: click.Context, inject: bool, as_json: bool) -> None:
-    """Watch a disk fail over and recover in a full cluster that replays a real key trace.
+    """Watch a cluster survive a disk failure, and recover from it.
+
+    The demo starts three nodes and fills their disks. It then breaks one disk while clients replay
+    requests that were recorded from a real web application.
 
     Everything runs in a temporary directory on free local ports and is cleaned up afterwards. Exits
-    with 0 if no read failed or was stale, no expensive result was lost, and the tier failed over
-    and recovered.
+    with code 0 if no read failed or was stale, no expensive result was lost, and the tier failed
+    over and recovered.
 
     The demo never touches another cluster: it ignores --cluster, --credentials and all
     TIERCLUSTER_* variables.
@@ -66,8 +74,8 @@ def staged(narrator: Narrator, *, inject: bool = False) -> Iterator[Show]:
         narrator.say(f"all files are in {directory} and will be removed at the end")
         if not inject:
             narrator.say(
-                f"if this machine allows it, {REF} gets a dedicated file system that can really "
-                "be broken"
+                f"if this machine allows it, {REF} (the disk tier of node {REF.node}) gets a "
+                "temporary file system of its own, which the demo will break"
             )
 
         # This must come first: the kernel gives user namespaces only to single-threaded processes.

@@ -16,10 +16,10 @@ from tiercluster.tiermap import Event, event_to_json
 from .traffic import PHASES, REQUEST_S
 
 _LABELS = {
-    "break_to_first_error": "fault to first error",
-    "first_error_to_commit": "first error to committed failover",
-    "first_error_to_last_client": "first error to last client rerouted",
-    "healed_to_enabled": "repair to back in service",
+    "break_to_first_error": "time from disk failure to first error",
+    "first_error_to_commit": "time from first error to failover",
+    "first_error_to_last_client": "time from first error until all clients rerouted",
+    "healed_to_enabled": "time from repair until back in service",
 }
 
 
@@ -113,7 +113,7 @@ class DemoReport:
             (self.costly.cheap_evicted == 0, "the disks were never full"),
             (self.costly.lost > 0, f"{self.costly.lost} expensive results were lost"),
             (self.moments.committed is None, f"{self.ref} never failed over"),
-            (figures["first_error_to_last_client"] is None, "a client kept using the tier"),
+            (figures["first_error_to_last_client"] is None, "a client kept using the broken tier"),
             (self.moments.enabled is None, f"{self.ref} never recovered"),
         )
         return [message for has_failed, message in checks if has_failed]
@@ -173,7 +173,10 @@ def print_report(report: DemoReport) -> None:
         click.echo(f"FAILED: {problem}")
     if report.is_good:
         click.echo("No read failed or was stale, and the tier failed over and recovered.")
-        click.echo(f"The full cluster kept all {report.costly.stored} expensive results.")
+        click.echo(
+            f"Although its disks were full, the cluster kept all {report.costly.stored} expensive "
+            "results."
+        )
 
 
 def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:

@@ -103,7 +103,10 @@ class Show:
 
         Return the times of the failover's steps, and a description of how the disk was broken.
         """
-        self.narrator.say(f"{len(workers)} clients are replaying the trace once, to warm up")
+        self.narrator.say(
+            f"{len(workers)} clients are warming up the cache with requests recorded from a real "
+            "web application"
+        )
         # A key's first request always misses, so the hit ratio is steady only after a whole pass.
         _wait_until(lambda: all(worker.is_through for worker in workers), WARM_UP_S)
 
@@ -128,8 +131,8 @@ class Show:
     def _fill(self, client: Client) -> None:
         """Store the sample results, and count how many cheap ones the full disks have evicted."""
         self.narrator.say(
-            f"storing {results.COSTLY} results that took an hour each, "
-            f"and then {results.CHEAP} cheap ones"
+            f"storing {results.COSTLY} expensive results (marked as taking an hour to compute), "
+            f"and then {results.CHEAP} cheap ones to overfill the disks"
         )
         results.fill(client)
         self.costly = replace(self.costly, cheap_evicted=results.count_evicted(client))
@@ -169,7 +172,7 @@ class Show:
         self.narrator.say(
             f"FAILED OVER: {REF} is {failover.record.state}: {failover.record.reason}"
         )
-        self.narrator.say(f"{len(rerouted_at)} of {len(workers)} clients route around it")
+        self.narrator.say(f"{len(rerouted_at)} of {len(workers)} clients now avoid {REF}")
         return DemoTimes(
             broken=broken_at,
             first_error=first_error(admin, map_before.version, broken_at),
@@ -181,7 +184,7 @@ class Show:
         """Repair the disk, wait until its tier is back in service, and add both to ``times``."""
         times = replace(times, healed=monotonic())
         disk.heal()
-        self.narrator.say(f"HEALED: {REF}; its node is probing it")
+        self.narrator.say(f"HEALED: {REF} works again; {REF.node} tests it before using it")
         if times.committed is None:  # The tier never failed over.
             return times
 

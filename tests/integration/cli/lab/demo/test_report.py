@@ -114,7 +114,7 @@ def test_a_flawless_demo_is_reported_as_good_with_its_intervals() -> None:
             "3 expensive results were lost",
         ),
         (replace(GOOD, costly=replace(GOOD.costly, cheap_evicted=0)), "the disks were never full"),
-        (replace(GOOD, clients=3), "a client kept using the tier"),
+        (replace(GOOD, clients=3), "a client kept using the broken tier"),
         (replace(GOOD, moments=replace(GOOD.moments, enabled=None)), "n2/cold never recovered"),
     ],
 )
