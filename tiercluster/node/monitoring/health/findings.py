@@ -670,7 +670,10 @@ def check_voter_spread(tier_map: TierMap) -> Iterator[Finding]:
         else:
             advice = f"`tiercluster voter replace {shared.voters[-1].id} {shared.replacement.id}`"
 
-    text = f"{share} are {shared.domain.location}: without it there is no quorum"
+    kind = "zone" if shared.domain.is_zone else "host"
+    text = (
+        f"{share} are {shared.domain.location}: if that {kind} fails, the cluster loses its quorum"
+    )
     yield Finding(FindingKind.VOTERS_TOGETHER, None, text, advice)
 
 

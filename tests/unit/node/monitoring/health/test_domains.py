@@ -42,7 +42,7 @@ def test_a_cluster_on_one_machine_is_told_so_and_fails_no_command() -> None:
     lines = [one for one in diagnose_cluster(view, (), 0.0) if one.level != "ok"]
     assert [(one.level, one.text) for one in lines] == [
         ("warn", "all replicas of 1,024 slots (groups of keys) are on host h1"),
-        ("warn", "3 of 3 voters are on host h1: without it there is no quorum"),
+        ("warn", "3 of 3 voters are on host h1: if that host fails, the cluster loses its quorum"),
     ]
     assert assess_cluster(view, Limits(0, 2)).level is PluginLevel.OK
     assert awaited(view) == []
@@ -53,9 +53,10 @@ def test_on_etcd_the_grantors_are_judged_like_voters() -> None:
     def of(places: str) -> str:
         return said(changed(map_of(places, 2), "n0", "n1", "n2", raft=ON_ETCD, grants_leases=True))
 
-    assert "2 of 3 nodes that detect failures are on host h1: without it there is no quorum" in of(
-        "/h1 /h1 /h2"
-    )
+    assert (
+        "2 of 3 nodes that detect failures are on host h1: "
+        "if that host fails, the cluster loses its quorum"
+    ) in of("/h1 /h1 /h2")
     assert of("/h1 /h2 /h3") == ""
 
 
@@ -76,7 +77,7 @@ def test_without_replicas_no_copies_share_anything() -> None:
 
 def test_a_vote_is_to_move_from_a_crowded_zone_to_one_without() -> None:
     assert said(cluster(SIX, "n0 n1 n3")) == (
-        "2 of 3 voters are in zone a: without it there is no quorum; "
+        "2 of 3 voters are in zone a: if that zone fails, the cluster loses its quorum; "
         "`tiercluster voter replace n3 n2`"
     )
 
