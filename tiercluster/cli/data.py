@@ -56,7 +56,7 @@ NO_KEYS = "no keys found; `tiercluster namespaces` lists the choices for --names
 def get(
     ctx: click.Context, key: str, to: str | None, namespace: str, timeout: float, as_json: bool
 ) -> None:
-    """Print the value of KEY, or exit with 1 if it does not exist.
+    """Print the value of KEY, or exit with code 1 if it does not exist.
 
     Text and bytes are printed unchanged and other values as JSON, followed by a newline. Add `-`
     after the key to write the exact bytes without a newline. For an array or a table, only the
@@ -71,7 +71,9 @@ def get(
       tiercluster get picture - > picture.png
     """
     if to not in (None, "-"):
-        raise click.UsageError(f"only - may follow the key, not {to!r}")
+        raise click.UsageError(
+            f"unexpected argument {to!r}: only '-' (write the exact bytes) may follow the key"
+        )
 
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         if as_json:
@@ -224,8 +226,8 @@ def _item_document(key: str, item: Item[Any]) -> dict[str, Any]:
     "--persist/--no-persist",
     default=None,
     help=(
-        "Whether the value survives a crash of all the nodes that store it. [default: only if it "
-        "is large, on a cluster]"
+        "Whether the value survives a crash of all the nodes that store it. [default: on a "
+        "cluster, only large values do]"
     ),
 )
 @namespace_flag
@@ -260,7 +262,9 @@ def set_(
             _stream_from_stdin(client, key, content, ttl, persist)
         elif not client.set(key, _text_or_bytes(content), ttl=ttl, persist=persist):
             raise Stop(
-                Code.FAILED, f"{key} was not stored: no tier on its owner can accept it right now"
+                Code.FAILED,
+                f"{key} was not stored: the cache cannot accept it right now; run "
+                "`tiercluster doctor` to look for the cause",
             )
 
 
@@ -300,7 +304,7 @@ def _text_or_bytes(content: bytes) -> str | bytes:
 @reach_cache
 @click.pass_context
 def delete(ctx: click.Context, key: str, prefix: bool, namespace: str, timeout: float) -> None:
-    """Delete KEY, or exit with 4 if it does not exist.
+    """Delete KEY, or exit with code 4 if it does not exist.
 
     With --prefix, the command prints how many keys it deleted, and succeeds even if there were
     none. Use `scan` to see the keys first.
@@ -333,7 +337,7 @@ def delete(ctx: click.Context, key: str, prefix: bool, namespace: str, timeout: 
 def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: bool) -> None:
     """Print the remaining time to live of KEY in seconds, or "never".
 
-    Exits with 4 if the key does not exist.
+    Exits with code 4 if the key does not exist.
 
     \b
     Example:
@@ -438,7 +442,7 @@ def _encode_key_for_output(key: str) -> bytes:
 @json_flag
 @click.pass_context
 def ping(ctx: click.Context, timeout: float, as_json: bool) -> None:
-    """Measure the round-trip time to a member, or exit with 3 if none responds.
+    """Measure the round-trip time to a member, or exit with code 3 if none responds.
 
     \b
     Example:

@@ -91,7 +91,7 @@ def advice_on(error: Exception) -> str:
         case ErrorCause.NO_RESPONSE:
             return "; check the address, and that the machine is up"
         case ErrorCause.FAULTS_NOT_ALLOWED:
-            return "; to try it, run `tiercluster dev --allow-faults`"
+            return "; to try fault injection, run `tiercluster dev --allow-faults`"
         case _:
             return ""
 

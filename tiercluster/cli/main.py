@@ -363,7 +363,7 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
     Commands connect to a cluster, or with --local to the cache of tiercluster.local().
 
     Exit codes: 0 success, 1 failure or cache miss, 2 usage error, 3 no member reachable or no
-    quorum, 4 not found, 5 --wait timed out, 6 refused for safety.
+    quorum, 4 not found, 5 timed out while waiting, 6 refused for safety.
 
     \b
     Example:

@@ -183,7 +183,10 @@ def reach_cache(function: F) -> F:
         metavar="[DIR]",
         expose_value=False,
         callback=_store_local_in_context,
-        help="Use the cache of tiercluster.local(), or of local(DIR), instead of a cluster.",
+        help=(
+            "Use the local cache that tiercluster.local() opens, instead of a cluster. If your "
+            "code passes a directory to local(), give it as DIR."
+        ),
     )(function)
     return reach_cluster(function)
 
@@ -214,7 +217,7 @@ def wait_flags(function: F) -> F:
         default=DEFAULT_WAIT_S,
         show_default=True,
         metavar="S",
-        help="Seconds to wait before exiting with 5.",
+        help="Seconds to wait. If --wait times out, this command exits with code 5.",
     )(function)
     return click.option("--wait", is_flag=True, help="Wait for completion.")(function)
 

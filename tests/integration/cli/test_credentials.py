@@ -82,7 +82,7 @@ def test_the_checks_of_a_configuration_see_the_credentials_of_the_flag(
         assert "open to the network" in without.out + without.err
         assert "open to the network" not in given.out + given.err
     assert (
-        "names no credentials"
+        "has no credentials setting"
         in run("doctor", "--config", str(file), "--credentials", directory).out
     )
 

@@ -140,14 +140,14 @@ def import_(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """Add the values in a FILE of `tiercluster export` to the cache.
+    """Add the values in FILE, which `tiercluster export` wrote, to the cache.
 
     Values that are already in the cache are never replaced, but an import can bring back what was
     deleted or invalidated since the export. A damaged archive is refused before anything is
     written. With --local, the cache is created if there is none.
 
-    Exits with 1 if values were left out for lack of room or as untrusted pickles, and with 6 if
-    they were left out for lack of permission. The other values are still imported.
+    Exits with code 1 if values were left out for lack of room or as untrusted pickles, and with
+    code 6 if they were left out for lack of permission. The other values are still imported.
 
     FILE may be an fsspec URL, such as s3://bucket/results.zip.
 

@@ -96,7 +96,7 @@ class _Plugin(click.Command):
 def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> None:
     """Run a health check for Nagios and compatible monitoring systems.
 
-    Prints one line and exits with 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN).
+    Prints one line and exits with code 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN).
 
     A tier is out of service if it is down, failing or recovering; a node that is down counts as
     three tiers. Drained tiers are listed but not counted. Loss of quorum, no response and

@@ -48,7 +48,10 @@ CALL_S = 10.0
     default=300.0,
     show_default=True,
     metavar="S",
-    help="Seconds to wait for the disk space to be freed before exiting with 5.",
+    help=(
+        "Seconds to wait for the disk space to be freed. After that, this command exits with "
+        "code 5."
+    ),
 )
 @reach_cache
 @json_flag
@@ -132,7 +135,10 @@ def _find_function(client: Client, name: str, *, everywhere: bool) -> ListedFunc
 
     if len(matches) > 1:
         choices = ", ".join(_describe_function(function) for function in matches)
-        raise Stop(Code.USAGE, f"{name} may mean {choices}: give the full name or --namespace")
+        raise Stop(
+            Code.USAGE,
+            f"{name} matches several functions ({choices}): give the full name or --namespace",
+        )
     return matches[0]
 
 
@@ -175,7 +181,7 @@ def _free_space(client: Client, timeout_s: float) -> None:
     if busy_nodes:
         raise Stop(
             Code.TIMED_OUT,
-            f"the entries are deleted, but {', '.join(busy_nodes)} has not freed their space yet; "
-            "it will do so when it needs the room. `tiercluster status` shows whether its disk "
-            "works",
+            "the entries are deleted, but their disk space has not been freed yet on "
+            f"{', '.join(busy_nodes)}. A node frees that space when it needs it. To check for a "
+            "failed disk, run `tiercluster status`",
         )

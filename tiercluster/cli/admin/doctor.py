@@ -61,12 +61,12 @@ DRAIN_FINDINGS = (
 def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     """Diagnose problems with this machine and the cluster.
 
-    Each check is reported as fail, warn or ok, with a suggested fix. Exits with 1 if any check
+    Each check is reported as fail, warn or ok, with a suggested fix. Exits with code 1 if any check
     fails.
 
-    To run the checks of `start` on a node's settings, credentials, data directory and ports, run
-    this on its machine with --config, or with its environment variables. If no cluster responds,
-    the default settings are checked.
+    To check a node's settings, credentials, data directory and ports as `start` does, run this
+    command on the node's machine, with the node's --config file or environment variables. If no
+    cluster responds, the default settings are checked.
 
     With --local, it checks the local cache instead: its directory, its whole database and the free
     space. Damaged values are removed, and a database with a damaged structure is set aside.
@@ -137,7 +137,8 @@ def _diagnose_settings(
                 "add the credentials to the node's configuration, or pass --credentials to "
                 "`start` too"
             )
-            yield Diagnosis(WARN, "credentials", "the configuration names no credentials", advice)
+            text = "the node's configuration has no credentials setting"
+            yield Diagnosis(WARN, "credentials", text, advice)
         else:
             yield diagnosis
 
@@ -234,7 +235,10 @@ def _diagnose_port(name: str, address: str, running_node: str | None) -> Diagnos
         return Diagnosis(OK, check, f"{address} is in use; node {running_node} runs here")
 
     cause, _, _ = problem.partition(";")
-    advice = "if the node is running, check --credentials; else free the port or choose another"
+    advice = (
+        "if your node is already running on this port, check the --credentials of this command; "
+        "otherwise, free the port or choose another"
+    )
     return Diagnosis(FAIL, check, f"{address}: {cause}", advice)
 
 
@@ -307,7 +311,7 @@ def _diagnose_earlier_losses(
         status = view.statuses.get(node)
         if status is None or not status.count("costly_values_lost"):
             check = Topic.LOSSES.format(node)
-            advice = "`tiercluster events` shows when they were lost, and how many"
+            advice = "`tiercluster events` shows when the values were lost, and how many"
             yield Diagnosis(WARN, check, event.reason, advice)
 
 

@@ -64,7 +64,7 @@ def doctor(ctx: click.Context, timeout: float, as_json: bool) -> None:
     """Check a local cache: its directory, its whole database and the free space.
 
     Damaged values are removed. If the database's structure is damaged, it is set aside, and the
-    cache starts empty. Exits with 1 if the cache cannot be used.
+    cache starts empty. Exits with code 1 if the cache cannot be used.
 
     \b
     Example:

@@ -72,9 +72,12 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
         return
     click.echo(_summarize_location(key, item, placement))
     if item is not None:
-        parts = ", in parts on the disks of the cluster" if item.is_large else ""
+        parts = ", split into parts across the cluster's disks" if item.is_large else ""
         click.echo(f"size: {short_size(item.size_bytes)}{parts}")
-    click.echo(f"preference: {', '.join(placement.preference)} (map version {placement.version})")
+    click.echo(
+        f"nodes that can own the key, in order of preference: {', '.join(placement.preference)} "
+        f"(map version {placement.version})"
+    )
     _print_tables(placement, slot, slot_statuses)
 
 

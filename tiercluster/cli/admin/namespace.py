@@ -41,9 +41,9 @@ def namespace() -> None:
 def limit(ctx: click.Context, name: str, size: str, as_json: bool) -> None:
     """Limit namespace NAME to SIZE, or remove its limit with `none`.
 
-    Above its limit, a namespace loses its own least valuable entries, so a lower limit evicts
-    at once. SIZE counts each entry once: with two replicas the disks hold twice as much. An empty
-    NAME stands for the keys without a namespace.
+    When a namespace exceeds its limit, its own least valuable entries are evicted. Lowering the
+    limit can therefore evict entries at once. SIZE counts each entry once: with two replicas the
+    disks hold twice as much. An empty NAME stands for the keys without a namespace.
 
     \b
     Example:
@@ -74,5 +74,8 @@ def _parse_limit(size: str) -> int:
 
     limit_bytes = parse_size(size)
     if not MIN_LIMIT_BYTES <= limit_bytes <= MAX_LIMIT_BYTES:
-        raise ValueError(f"a limit is from 1MiB to 2**60 bytes, not {size}; `none` removes it")
+        raise ValueError(
+            f"the limit must be between 1MiB and 2**60 bytes, not {size}; pass `none` to remove "
+            "the limit"
+        )
     return limit_bytes

@@ -143,12 +143,12 @@ def remove(ctx: click.Context, id_: str, force: bool, timeout: float, as_json: b
     you run `node restore`. Its credentials stay valid until you revoke them: delete its .key file
     on every node, and send the nodes SIGHUP.
 
-    If the node is a voter, a healthy non-voter takes its vote. If there is none, the removal is
-    refused until you remove it as a voter with `voter remove`.
+    If the node is a voter, a healthy non-voter takes its vote. If there is no such node, the
+    removal is refused until you have run `voter remove` on the voter.
 
-    A cluster of two nodes keeps no replicas, so removing one of three is refused (exit code 6)
-    while the other two are missing replicas, or have expensive or frequently read values with too
-    few copies.
+    A cluster of two nodes keeps no replicas, so removing one of three nodes is refused (exit code
+    6) while the other two are missing replicas, or have expensive or frequently read values with
+    too few copies.
 
     \b
     Example:
@@ -271,7 +271,10 @@ def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> N
     old_member = proposals.find_member(tier_map, old)
     new_member = proposals.find_member(tier_map, new)
     if old_member.state is NodeState.UP:
-        text = f"{old} is UP: stop it first, or keep it with `voter replace {old} {new}`"
+        text = (
+            f"{old} is UP: stop it first, or run `voter replace {old} {new}` to move only its vote "
+            "and keep it in the cluster"
+        )
         raise Stop(Code.REFUSED, text)
     if old_member.votes and new_member.votes:
         raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not")
@@ -279,8 +282,8 @@ def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> N
     neither_votes = not old_member.votes and not new_member.votes
     if neither_votes and not _is_half_replaced(admin, tier_map, old):
         text = (
-            f"{old} is not a voter: run `node remove {old}`, and `node join {new}` if it "
-            "should vote"
+            f"{old} is not a voter: run `node remove {old}`, and `node join {new}` if {new} should "
+            "be a voter"
         )
         raise Stop(Code.REFUSED, text)
 

@@ -370,7 +370,7 @@ def _warn_of_undrained_members(tier_map: TierMap, target: Target) -> None:
         if is_target_machine and in_service:
             # Do not suggest the name that the operator has just drained.
             name = machine.name if machine.name != target.name else in_service[0]
-            advice = f"run `tiercluster node drain {name}` before you turn it off"
+            advice = f"run `tiercluster node drain {name}` before you turn the machine off"
             text = f"still in service on the same machine: {listed(in_service)}; {advice}"
             click.echo(f"warning: {text}", err=True)
 

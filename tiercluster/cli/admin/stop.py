@@ -53,7 +53,10 @@ class Outcome(NamedTuple):
     default=DEFAULT_TIMEOUT_S,
     show_default=True,
     metavar="S",
-    help="Seconds to wait before exiting with 5. The shutdown continues.",
+    help=(
+        "Seconds to wait for the nodes to stop. After that, this command exits with code 5, but "
+        "the shutdown continues."
+    ),
 )
 @reach_cluster
 @json_flag
@@ -61,12 +64,13 @@ class Outcome(NamedTuple):
 def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: bool) -> None:
     """Shut down the whole cluster and keep its values for the next start.
 
-    Each node saves its in-memory entries to disk and exits with 0. The command lists how many
-    entries each node saved, including replicas. It exits with 1 if a node could not save all its
-    entries or did not report back.
+    Each node saves its in-memory entries to disk and exits with code 0. The command lists how many
+    entries each node saved, including replicas. It exits with code 1 if a node could not save all
+    its entries or did not report back.
 
-    If the stop may lose the values on a failed disk, the command says so first. Without a terminal
-    or --yes, it then stops nothing, and exits with 6.
+    If stopping may lose the values on a failed disk, the command warns you first. In that case, if
+    there is no terminal to ask for confirmation and you did not pass --yes, it stops nothing and
+    exits with code 6.
 
     To bring the cluster back, start the nodes as before, in any order.
 

@@ -116,9 +116,9 @@ def drain(
     stays DRAINING until the other nodes have all the replicas they need (for at most 30 s if the
     tier has failed). The values of a cold tier are copied to other nodes. The cluster refuses (exit
     code 6) if too little would remain in service, or if the last copy of an expensive or frequently
-    read value would be lost. --force overrides the refusal, and after 60 s without progress,
-    discards what the other nodes have not copied. Draining a drained tier does nothing and exits
-    with 0.
+    read value would be lost. --force overrides the refusal; if a forced drain makes no progress for
+    60 s, it discards what the other nodes have not copied. Draining a drained tier does nothing and
+    exits with code 0.
 
     --wait reports progress and any entries left behind, and returns once the tier is DRAINED. It is
     then safe to remove the disk.
@@ -167,8 +167,8 @@ def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: b
     A tier becomes RECOVERING, then UP once its probes succeed. This ends a drain, and restarts
     probing of a tier that is DOWN or that failed so often that it was no longer probed.
 
-    A tier that is already UP is probed first. If that probe fails, the command exits with 1; with
-    --wait, it exits with 5 unless the tier recovers in time.
+    A tier that is already UP is probed first. If that probe fails, the command exits with code 1;
+    with --wait, it exits with code 5 unless the tier recovers in time.
 
     \b
     Example:
@@ -186,9 +186,9 @@ def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: b
 def probe(ctx: click.Context, ref: str, as_json: bool) -> None:
     """Test a tier now by writing, reading back, verifying and deleting a probe entry.
 
-    Exits with 1 if a probe fails. Probing does not change the tier's state. If the tier's circuit
-    breaker has just opened, the probe runs as soon as the breaker is half-open; if that takes too
-    long, the failure is reported as not_now.
+    Exits with code 1 if a probe fails. Probing does not change the tier's state. If the tier has
+    just failed, the probe waits until the tier's circuit breaker allows another attempt; if that
+    takes too long, the failure is reported as not_now.
 
     \b
     Example:
@@ -363,13 +363,14 @@ class Preview:
             share = self.share_of_hits
             if share is not None:
                 lines.append(
-                    f"it has answered {share:.1%} of the hits of {ref.node} since that node started"
+                    f"{ref} has answered {share:.1%} of the hits of {ref.node} since that node "
+                    "started"
                 )
             elif ref.tier is not Tier.COLD:
                 lines.append(f"{ref.node} has had no hits since it started")
 
         if self.refused:
-            lines.append(f"the cluster would refuse it: {self.refused}")
+            lines.append(f"the cluster would refuse the drain: {self.refused}")
         return lines
 
 

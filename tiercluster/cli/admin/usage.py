@@ -133,7 +133,7 @@ def keys(
 
     Reads are sampled and include misses. A value stored in parts is listed once, with its total
     size. Key names may contain secrets, so if the cluster uses credentials, this command requires
-    the operator's.
+    the operator's credentials.
 
     \b
     Example:

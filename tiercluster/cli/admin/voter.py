@@ -35,8 +35,8 @@ WARNING = (
     "brain).\n{cache}"
 )
 KEPT = (
-    "The cache of {kept} will be kept. If the others kept serving after they lost contact with\n"
-    "{kept}, it holds stale values: add --forget if you cannot rule that out."
+    "The cache of {kept} will be kept. If the other nodes kept serving after they lost contact\n"
+    "with {kept}, that cache holds stale values: add --forget if you cannot rule that out."
 )
 timeout_flag = click.option(
     "--timeout",
@@ -44,7 +44,7 @@ timeout_flag = click.option(
     default=DEFAULT_WAIT_S,
     show_default=True,
     metavar="S",
-    help="Seconds to wait for the new voters to agree before exiting with 5.",
+    help="Seconds to wait for the new voters to agree. After that, this command exits with code 5.",
 )
 
 
@@ -148,13 +148,13 @@ def recover(
 ) -> None:
     """Recover from the permanent loss of most voters by making one node the only voter.
 
-    The nodes that respond keep their cache, and all others are marked DOWN. Make sure that those
-    nodes are really dead. If they may have kept serving after losing contact with the survivors,
-    use --forget. Afterwards, add more voters.
+    The nodes that respond keep their cache, and all others are marked DOWN. Make sure that the
+    unresponsive nodes are really dead. If they may have kept serving after losing contact with the
+    survivors, use --forget, which empties the survivors' cache. Afterwards, add more voters.
 
     \b
     Example:
-      tiercluster voter recover n1             # says what would happen; exit 6
+      tiercluster voter recover n1             # only says what would happen (exit code 6)
       tiercluster voter recover n1 --force
     """
     with open_admin(invocation_of(ctx)) as admin:
@@ -184,13 +184,19 @@ def _build_recovery_command(
     statuses = read_statuses(admin, tier_map.present)
     if node not in statuses:
         running = (
-            f"choose one of {', '.join(statuses)}" if statuses else "neither is any other member"
+            f"choose one of {', '.join(statuses)}"
+            if statuses
+            else "no other member is responding either"
         )
         raise Stop(Code.FAILED, f"{node} is {member.state} and is not responding: {running}")
 
     for other, status in statuses.items():
         if status.hears_quorum:
-            raise Stop(Code.REFUSED, f"{other} has a quorum: use `tiercluster voter replace`")
+            raise Stop(
+                Code.REFUSED,
+                f"{other} still has a quorum, so no recovery is needed: to replace a lost voter, "
+                "use `tiercluster voter replace`",
+            )
 
     map_version = statuses[node].version
     for other, status in statuses.items():

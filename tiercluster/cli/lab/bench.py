@@ -92,7 +92,7 @@ class BenchPlan:
     "--seconds",
     type=Seconds(min=0, min_open=True),
     metavar="S",
-    help="Duration of the run. [default: 10, or until the trace ends]",
+    help="Duration of the run. [default: 10, or until the end of the --trace file]",
 )
 @click.option("--requests", type=click.IntRange(min=1), metavar="N", help="Stop after N requests.")
 @click.option(
@@ -113,7 +113,7 @@ class BenchPlan:
     "--trace",
     type=Location(),
     metavar="FILE",
-    help="Replay a trace file with one key per line, optionally gzipped.",
+    help="Request the keys in this file, which has one key per line and may be gzipped.",
 )
 @click.option(
     "--key-count",
@@ -164,7 +164,9 @@ class BenchPlan:
 @click.option(
     "--namespace",
     metavar="NAME",
-    help="Namespace to use; its keys are kept. [default: a temporary namespace]",
+    help=(
+        "Namespace to use; its keys are not deleted after the run. [default: a temporary namespace]"
+    ),
 )
 @reach_cluster
 @json_flag
@@ -180,8 +182,8 @@ def bench(
     """Generate load and measure throughput, latency and hit ratio.
 
     Each request reads keys and writes the ones that miss, like an application filling its cache.
-    Values are derived from their keys and verified, so "wrong" must be 0. Exits with 1 if it is
-    not, or if no request succeeded.
+    Values are derived from their keys and verified, so the count of "wrong" values must be 0. Exits
+    with code 1 if any value was wrong, or if no request succeeded.
 
     \b
     Example:

@@ -274,7 +274,8 @@ def read_host(value: Any) -> str:
     text = read_text(value)
     if addresses.is_wildcard(text) or ":" in text:
         raise ValueError(
-            f"this is the name of the machine, not an address; pass {text[:80]!r} to --listen"
+            f"this setting takes the name of the machine, not an address; pass {text[:80]!r} to "
+            "--listen"
         )
     return read_domain_name(text)
 
@@ -615,7 +616,7 @@ def _find_conflicts(settings: NodeSettings) -> Iterable[str]:
     setting_by_address: dict[str, str] = {}
     for name, address in ports.items():
         if address and address in setting_by_address:
-            yield f"{name} and {setting_by_address[address]} are both {address}"
+            yield f"the settings {name} and {setting_by_address[address]} are both {address}"
         setting_by_address[address] = name
 
     if addresses.is_wildcard(_host_of(settings.address)):
@@ -625,15 +626,15 @@ def _find_conflicts(settings: NodeSettings) -> Iterable[str]:
         )
     if settings.direct and not _shares_listen_host(settings.direct, settings):
         yield (
-            f"direct {settings.direct}: clients look for this port on the host of listen "
-            f"{settings.listen}: use the same host for both"
+            f"--direct {settings.direct} and --listen {settings.listen} must use the same host, "
+            "because clients look for the direct port on the --listen host"
         )
     if not settings.raft and settings.has_vote:
         yield "raft: expected an address: HOST:PORT"
 
     peer_ids = [node for node, _ in settings.peers]
     if len(set(peer_ids)) < len(peer_ids):
-        yield "peers lists the same node twice"
+        yield "the same node is listed twice in --peer (the peers setting)"
     if len({settings.id, *peer_ids}) > MAX_VOTERS:
         yield f"at most {MAX_VOTERS} nodes can vote: start the others with --join"
 
@@ -714,8 +715,8 @@ def config() -> None:
 def check(ctx: click.Context, file: Path, as_json: bool) -> None:
     """Validate FILE and the environment, and print each effective setting with its origin.
 
-    The settings that exist for tests are printed only if they are set. Exits with 2 if a name is
-    unknown or a value is invalid.
+    Settings that are meant only for testing are printed only if they are set. Exits with code 2 if
+    a name is unknown or a value is invalid.
 
     \b
     Example:

@@ -340,7 +340,7 @@ def _save_sizes(plan: NodePlan) -> None:
             f"next run: {summary}"
         )
     else:
-        print_note(f"sizes, kept for the next run: {summary}")
+        print_note(f"tier sizes, kept for the next run: {summary}")
 
 
 def _load_saved_sizes(data: Path) -> dict[str, str]:
@@ -411,7 +411,10 @@ def _plan_node(index: int, voters: range, port: int, data: Path, extra: Sequence
     type=click.IntRange(0, 65535 - HTTP_OFFSET - MAX_NODES),
     default=7701,
     show_default=True,
-    help="Port of the first node; Raft is at +100, HTTP at +200. 0 chooses free ports.",
+    help=(
+        "Port of the first node; Raft uses this port + 100, and HTTP this port + 200. 0 chooses "
+        "free ports."
+    ),
 )
 @click.option(
     "--data",
@@ -447,10 +450,10 @@ def dev(
 ) -> None:
     """Run a local cluster for development, with one process per node. Ctrl-C stops it.
 
-    Node i is named ni and listens on PORT+i-1 (clients), PORT+99+i (Raft) and PORT+199+i (HTTP).
-    Its files and log are in DIR/ni. The first five nodes are voters (three, with three or four
-    hosts) and the rest are non-voters. If TIERCLUSTER_CREDENTIALS is set, the nodes use those
-    credentials.
+    The nodes are named n1, n2 and so on. n1 listens on PORT (clients), PORT+100 (Raft) and PORT+200
+    (HTTP), and each further node adds 1 to these ports. The files and log of n1 are in DIR/n1. The
+    first five nodes are voters, or only the first three if there are three or four hosts. If
+    TIERCLUSTER_CREDENTIALS is set, the nodes use those credentials.
 
     If a node dies, it is reported and the others keep running. Try kill -9 on one node, or on all
     nodes of a host or zone.
@@ -473,12 +476,19 @@ def dev(
     if shards is not None:
         max_nodes = MAX_NODES // SHARD_PORTS
         if nodes > max_nodes:
-            raise Stop(Code.USAGE, f"--shards leaves ports for at most {max_nodes} nodes")
+            raise Stop(
+                Code.USAGE,
+                f"with --shards, there are ports for at most {max_nodes} nodes: reduce --nodes",
+            )
         given["shards"] = str(shards)
         hosts = hosts or nodes
     elif data is not None and any(data.glob("n*/shards/[1-9]")):
         # The old shards would run until their keys have moved, on the ports of other nodes.
-        raise Stop(Code.USAGE, f"the nodes in {data} have shards: add --shards N, which may be 1")
+        raise Stop(
+            Code.USAGE,
+            f"the nodes in {data} have shards from an earlier run: add --shards N (to go back to "
+            "one process per node, use --shards 1)",
+        )
 
     # Report invalid settings once, before any node starts.
     file = os.environ.get("TIERCLUSTER_CONFIG")  # which the nodes inherit

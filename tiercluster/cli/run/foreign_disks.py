@@ -99,5 +99,6 @@ def _check_not_swapped(node: NodeSettings, layout: Layout) -> None:
         if uses_other_disk.get(name) and (disk / name / MEMBER).exists():
             raise ForeignDisk(
                 f"{disk} holds the values of {name}, and no longer those of {node.id}: check which "
-                f"disk is mounted there, or create {node.cold_directory} to start without them"
+                f"disk is mounted there, or create {node.cold_directory} to start {node.id} "
+                "without its values"
             )

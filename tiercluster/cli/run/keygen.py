@@ -144,13 +144,13 @@ def keygen(
     """Create credentials (CURVE key pairs) for nodes, clients and the operator.
 
     Existing credentials are kept, so you can add more to the same directory. DIR itself is for the
-    operator, and grants full access. A node needs its public files, but only two of the secrets:
-    `cluster.key_secret` and its own in DIR/nodes. --export writes such a copy for each node, into a
-    directory that does not exist yet. DIR/clients/NAME is self-contained and lets one application
-    read and write.
+    operator, and grants full access. A node needs the public files in DIR, but only two of the
+    secret keys: `cluster.key_secret`, and the node's own in DIR/nodes. --export writes such a copy
+    for each node, into a directory that does not exist yet. DIR/clients/NAME is self-contained and
+    lets one application read and write.
 
     --token prints a token that contains everything one application needs, for
-    TIERCLUSTER_CREDENTIALS or a secret of your CI. It includes the secret for signed pickles:
+    TIERCLUSTER_CREDENTIALS or a CI secret. It includes the secret for signed pickles:
     TIERCLUSTER_HMAC_KEY if that is set, or else DIR/hmac_key, which is created if necessary.
 
     --read and --write restrict an application to these namespaces, and replace its earlier rights.
@@ -243,7 +243,8 @@ def _create_missing_keys(
             file = _public_key_file(out / CLIENTS / name / CLIENT)
             replace_file(file, with_rights(file.read_bytes(), rights))
             print_note(
-                f"set the rights in {file}: copy that file to every node, and send each node SIGHUP"
+                f"the rights of {name} were written to {file}: copy that file to every node, and "
+                "send each node SIGHUP"
             )
     return made, [stem for stem in wanted if stem not in made]
 
@@ -325,7 +326,7 @@ def _rotate(
         return
 
     if not names:
-        print_note("the next credentials already exist")
+        print_note("the next credentials already exist, because this rotation was started earlier")
     for name in names:
         click.echo(f"{_STEP_DESCRIPTIONS[step]} {out / name}{PUBLIC}")
     print_note("now distribute the credentials (see --export) and send SIGHUP to every node")
@@ -353,7 +354,10 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
         return
 
     if find_secret(None, os.environ) is not None:
-        print_note("replace TIERCLUSTER_HMAC_KEY yourself, or new tokens keep the old secret")
+        print_note(
+            "set TIERCLUSTER_HMAC_KEY to a new secret yourself; otherwise, new tokens contain the "
+            "old secret for pickles"
+        )
     if file.exists():
         file.unlink()
         print_note(
@@ -418,8 +422,8 @@ def _create_pair_if_missing(stem: Path) -> bool:
     if public.exists():
         if not secret.exists():
             print_note(
-                f"{public} has no secret key here; if the secret key is lost, delete this file "
-                "and rerun"
+                f"{public} has no secret key here; if the secret key is lost, delete {public} and "
+                "run this command again"
             )
         return False
     secret.unlink(missing_ok=True)

@@ -80,8 +80,8 @@ class Layout:
             else:
                 old_directory = Path(previous_disk, shard.id)
             yield (
-                f"{shard.id} now uses another disk and starts with an empty cold tier: "
-                f"remove {old_directory}"
+                f"{shard.id} now uses another disk and starts with an empty cold tier: remove its "
+                f"old directory, {old_directory}"
             )
 
         used_disks = {self.record.disks[number] for number in range(self.count)}
@@ -116,7 +116,7 @@ def problems(settings: NodeSettings) -> Iterator[str]:
     )
 
     if disks_overlap:
-        yield "cold_dir lists a directory twice, or one inside another"
+        yield "--cold-dir (the cold_dir setting) lists a directory twice, or one inside another"
     elif len(disks) > MAX_SHARDS:
         yield f"cold_dir: at most {MAX_SHARDS} disks can be used"
     elif count < len(disks):
@@ -250,7 +250,10 @@ def _divide_capacity(
 
     weight = node.weight / shares
     if weight < 2 * MIN_WEIGHT:
-        raise ValueError(f"weight {node.weight:g} is too small for this many shards")
+        raise ValueError(
+            f"weight {node.weight:g} is too small for this many shards: increase --weight, or "
+            "reduce --shards"
+        )
     return replace(node, hot=hot, warm=warm, cold=cold, weight=weight, shares=shares)
 
 
@@ -259,7 +262,8 @@ def _divide_tier(settings: NodeSettings, name: str, shares: int) -> TierSettings
     tier: TierSettings = getattr(settings, name)
     if tier.capacity_bytes < shares * MiB:
         raise ValueError(
-            f"--{name} is divided among the shards, and each needs 1MiB: use {shares}MiB or more"
+            f"--{name} is divided among the shards, and each needs 1MiB: set --{name} to "
+            f"{shares}MiB or more"
         )
     return replace(tier, capacity_bytes=tier.capacity_bytes // shares)
 
@@ -291,7 +295,7 @@ def _offset_port(address: str, offset: int) -> str:
 
     host, port = addresses.split(address)
     if port + offset >= 2**16:
-        raise ValueError(f"the shards need {offset} ports above {address}: choose a lower one")
+        raise ValueError(f"the shards need {offset} ports above {address}: choose a lower port")
     return addresses.join(host, port + offset)
 
 

@@ -90,8 +90,10 @@ def _collect_flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--vote/--no-vote",
     default=None,
-    help="Whether a joining node may become a voter by itself. Pass --no-vote to one that is "
-    "temporary, such as a spot instance. [default: on]",
+    help=(
+        "Whether a joining node may become a voter automatically. Pass --no-vote to a temporary "
+        "node, such as a spot instance. [default: on]"
+    ),
 )
 @click.option(
     "--map",
@@ -109,8 +111,10 @@ def _collect_flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--cold",
     metavar="SIZE",
-    help="Size of the cold tier (disk). [default: as at the last start; at first a quarter of the "
-    "free space, from 256MiB to 16GiB for each disk]",
+    help=(
+        "Size of the cold tier (disk). [default: the same as at the last start; on the first "
+        "start, a quarter of the free space, between 256MiB and 16GiB for each disk]"
+    ),
 )
 @click.option(
     "--cold-dir",

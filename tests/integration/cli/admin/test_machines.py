@@ -125,7 +125,7 @@ def test_who_drains_one_shard_is_told_not_to_turn_the_machine_off(
 ) -> None:
     ran = run(*line.split())
     assert (ran.code, len(drained(cluster))) == (0, 1)
-    assert "run `tiercluster node drain n1` before you turn it off" in ran.err
+    assert "run `tiercluster node drain n1` before you turn the machine off" in ran.err
 
 
 def test_a_machine_is_removed_only_as_a_whole(run: Run, cluster: StagedCluster) -> None:

@@ -175,7 +175,7 @@ def test_a_dry_run_shows_what_would_move_and_the_share_of_hits(
     cluster.said["n2"] = {"counters": {"remote_hits": 30, "misses": 500}}  # and 30 hits a tier
     assert run("tier", "drain", "n2/warm", "--dry-run").out.splitlines() == [
         "dry run: n2/warm has 10 entries (2.0 KiB); they would go to n2/cold",
-        "it has answered 25.0% of the hits of n2 since that node started",
+        "n2/warm has answered 25.0% of the hits of n2 since that node started",
     ]
     assert run("tier", "drain", "n2/cold", "--dry-run").out.splitlines()[1] == (
         "the drain would also copy values that n2 has in memory, which are not counted above"
@@ -213,7 +213,7 @@ def test_a_dry_run_says_that_it_would_be_refused(run: Run) -> None:
     run("tier", "drain", "n1/cold")
     ran = run("tier", "drain", "n2/cold", "--dry-run")
     assert ran.code == 6
-    assert "would refuse it: refused by a safety check" in ran.out
+    assert "would refuse the drain: refused by a safety check" in ran.out
     assert run("tier", "drain", "n2/*", "--dry-run").code == 2
 
 

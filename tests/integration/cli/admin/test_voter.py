@@ -257,7 +257,7 @@ def test_a_recovery_is_not_done_before_a_node_serves(run: Run, lost: StagedClust
 @pytest.mark.parametrize(
     ("node", "n2", "code", "says"),
     [
-        ("n1", {}, 6, "n2 has a quorum"),
+        ("n1", {}, 6, "n2 still has a quorum"),
         ("n1", {"quorum": False, "version": 99}, 6, "n2 has a newer map than n1"),
         ("n3", {"quorum": False}, 1, "n3 is UP and is not responding: choose one of n1, n2"),
     ],

@@ -101,7 +101,8 @@ def _spelled(value: Any) -> str:
         (f'host = "{"h" * 129}"', "is not a name: up to 128 letters"),
         (
             'host = "0.0.0.0"',
-            "host (FILE): this is the name of the machine, not an address; pass '0.0.0.0' to",
+            "host (FILE): this setting takes the name of the machine, not an address; "
+            "pass '0.0.0.0' to",
         ),
         ("replicas = 4", "replicas must be from 1 to 3"),
         (f"peers = {[f'p{n}=h{n}:1' for n in range(7)]}", "at most 7 nodes can vote"),
@@ -119,7 +120,7 @@ def _spelled(value: Any) -> str:
         ('map = "etcd://h/x"\npeers = ["n2=h:1"]', "use only one of --map (etcd), --peer"),
         ('map = "etcd://h/x"\njoin = "h:1"', "use only one of --map (etcd), --peer"),
         ('map_secrets = "/x"', "--map-secrets requires --map"),
-        ('http = "127.0.0.1:7701"', "http and listen are both 127.0.0.1:7701"),
+        ('http = "127.0.0.1:7701"', "the settings http and listen are both 127.0.0.1:7701"),
         ("id = ", "FILE is not valid TOML"),
     ],
 )

@@ -69,7 +69,8 @@ def test_a_shard_keeps_its_disk_when_the_list_is_reordered_and_grows() -> None:
 def test_a_shard_that_changes_its_disk_and_a_disk_without_a_shard_are_reported() -> None:
     before = laid_out(shards=3, cold_dir=["/a", "/b"]).record
     assert list(laid_out(before, cold_dir=["/a", "/c", "/d"]).warnings()) == [
-        "n1.1 now uses another disk and starts with an empty cold tier: remove /b/n1.1",
+        "n1.1 now uses another disk and starts with an empty cold tier: "
+        "remove its old directory, /b/n1.1",
         "no shard uses /d, because each keeps its current disk: increase --shards",
     ]
 
@@ -132,12 +133,12 @@ def test_usable_cores_are_those_of_the_affinity_within_every_quota(
         ({"cold_dir": [f"/{i}" for i in range(101)]}, "at most 100 disks"),
         (
             {"shards": 65},
-            "--hot is divided among the shards, and each needs 1MiB: use 65MiB or more",
+            "--hot is divided among the shards, and each needs 1MiB: set --hot to 65MiB or more",
         ),
         ({"shards": 4, "weight": MIN_WEIGHT}, "too small for this many shards"),
         ({"shards": 2, "id": "n" * 63}, "shorten --id"),
         ({"shards": 4, "http": "0.0.0.0:7704"}, "listen uses ports 7701 to 7704, but http"),
-        ({"shards": 4, "listen": "127.0.0.1:65534"}, "choose a lower one"),
+        ({"shards": 4, "listen": "127.0.0.1:65534"}, "choose a lower port"),
     ],
 )
 def test_settings_that_cannot_be_divided_are_refused(flags: dict[str, Any], error: str) -> None:
