@@ -174,6 +174,14 @@ class ErrorCause(Enum):
     FAULTS_NOT_ALLOWED = auto()
 
 
+def protocol_error(problem: str) -> ProtocolError:
+    """Return the error for a message that the client or a node cannot use, with advice."""
+    return ProtocolError(
+        f"{problem}. Check that this client and the nodes run the same version of tiercluster; if "
+        "they do, please report this as a bug"
+    )
+
+
 def with_cause(error: _Error, cause: ErrorCause) -> _Error:
     """Attach a cause to the error, and return the error."""
     vars(error)["_cause"] = cause

@@ -23,10 +23,10 @@ from tiercluster.common.units import Duration
 from tiercluster.errors import (
     NEVER_A_MISS,
     ErrorCause,
-    ProtocolError,
     SerializationError,
     TierclusterError,
     Unavailable,
+    protocol_error,
     public_name,
     with_cause,
 )
@@ -1467,7 +1467,7 @@ def _fill_entry(
 def _tier_name(result: Fetched) -> str:
     """Return the name of the tier in which a value was found, as users see it."""
     if result.found_in not in TIER_NAMES:
-        raise ProtocolError(f"a value was found in an unknown place: {result.found_in}")
+        raise protocol_error(f"the node's reply names an unknown tier: {result.found_in}")
     return TIER_NAMES[result.found_in]
 
 

@@ -36,7 +36,12 @@ from tiercluster.cluster.session.operations import MapOp, NodeOp, fetch_map
 from tiercluster.cluster.session.session import Pool, Session
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
-from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
+from tiercluster.errors import (
+    DeadlineExceeded,
+    TierclusterError,
+    Unavailable,
+    protocol_error,
+)
 from tiercluster.operations.interface import Connection
 from tiercluster.operations.key_slots import slot_of
 from tiercluster.operations.operations import Operation
@@ -186,12 +191,12 @@ def fetch_events(since: int) -> Procedure[list[Event]]:
     yield events_request
     reply = events_request.result
     if not isinstance(reply, EventList):
-        raise ProtocolError("a list of events was expected")
+        raise protocol_error("the node's reply is not a list of events")
 
     try:
         events = [decode_event(event) for event in reply.events]
     except ValueError as error:
-        raise ProtocolError(f"cannot decode an event: {error}") from None
+        raise protocol_error(f"cannot decode an event: {error}") from None
     return [event for event in events if event.version > since]
 
 
@@ -206,10 +211,10 @@ def decode_report(reply: object) -> dict[str, Any]:
         try:
             report = decode_plain(reply.data)
         except WireError as error:
-            raise ProtocolError(f"cannot decode a report: {error}") from None
+            raise protocol_error(f"cannot decode a report: {error}") from None
 
     if not isinstance(report, dict):
-        raise ProtocolError("a report is not a map")
+        raise protocol_error("the node's reply is not a valid report")
     return report
 
 

@@ -150,7 +150,7 @@ def _described_body_bytes(kind: Kind, slow: Slow, body: bytes) -> int:
     """Return the size of the body that a request's fields describe, even if it is left out."""
     if slow.body_of:  # The request reuses the body of an earlier request.
         if body or kind is not Kind.STORE:
-            raise WireError("only a store without a body can take that of another")
+            raise WireError("only a store without a body can reuse the body of another request")
         return slow.body_bytes
 
     if slow.asked_bytes:  # The request only asks the node to reserve memory for its body.

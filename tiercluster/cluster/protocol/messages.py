@@ -780,7 +780,9 @@ class Store(Fields):
         if self.attached_keys:
             lengths = {len(self.attached_keys), len(self.attached_values), len(self.attached_ttls)}
             if self.mode == Mode.SET or lengths != {key_count}:
-                raise WireError("only a conditional store has attachments, one for each key")
+                raise WireError(
+                    "only a conditional store can write extra entries, one for each key"
+                )
 
 
 @message

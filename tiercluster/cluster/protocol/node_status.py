@@ -14,7 +14,7 @@ from typing import Annotated
 import cbor2
 
 from tiercluster.common.codec import by_name
-from tiercluster.errors import ProtocolError
+from tiercluster.errors import protocol_error
 
 from .codec import decode_plain
 from .messages import Report
@@ -144,11 +144,11 @@ def encode_brief_status(node: str, leader: str | None, quorum: bool) -> Report:
 def decode_status(result: object) -> NodeStatus:
     """Decode the answer to a `StatusQuery`, raising ProtocolError if it is malformed."""
     if not isinstance(result, Report):
-        raise ProtocolError("the answer is not a status")
+        raise protocol_error("the node's reply is not a status")
     try:
         status: NodeStatus = _FORM.unpack(decode_plain(result.data))
     except ValueError as error:
-        raise ProtocolError(f"cannot decode a status: {error}") from None
+        raise protocol_error(f"cannot decode a status: {error}") from None
     return status
 
 
@@ -159,9 +159,9 @@ def encode_slot_status(status: SlotStatus) -> Report:
 def decode_slot_status(result: object) -> SlotStatus:
     """Decode the answer to a `StatusQuery` for a slot, raising ProtocolError if it is malformed."""
     if not isinstance(result, Report):
-        raise ProtocolError("the answer is not the status of a slot")
+        raise protocol_error("the node's reply is not the status of a slot")
     try:
         status: SlotStatus = _SLOT_FORM.unpack(decode_plain(result.data))
     except ValueError as error:
-        raise ProtocolError(f"cannot decode the status of a slot: {error}") from None
+        raise protocol_error(f"cannot decode the status of a slot: {error}") from None
     return status

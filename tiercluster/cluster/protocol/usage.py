@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
 from tiercluster.common.codec import Size, Unsigned, dumps, from_plain, loads, to_plain
-from tiercluster.errors import ProtocolError
+from tiercluster.errors import protocol_error
 from tiercluster.tiermap import MAX_QUOTAS
 from tiercluster.values.limits import MAX_NAMESPACE_BYTES
 
@@ -116,8 +116,8 @@ def encode_usage(usage: NodeUsage) -> Report:
 def decode_usage(result: object) -> NodeUsage:
     """Decode the answer to a `UsageQuery`, raising ProtocolError if it is malformed."""
     if not isinstance(result, Report):
-        raise ProtocolError("the answer is not a report of usage")
+        raise protocol_error("the node's reply is not a usage report")
     try:
         return from_plain(NodeUsage, loads(result.data, MAX_HEADER_BYTES))
     except ValueError as error:
-        raise ProtocolError(f"cannot decode a report of usage: {error}") from None
+        raise protocol_error(f"cannot decode a usage report: {error}") from None

@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple, assert_never
 
-from tiercluster.cluster.protocol.messages import PRIOR_S, Refusal, Reply, Status
+from tiercluster.cluster.protocol.messages import PRIOR_S, Kind, Refusal, Reply, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import (
     AccessDenied,
@@ -48,13 +48,14 @@ from tiercluster.errors import (
     Unauthorized,
     Unavailable,
     UnknownRef,
+    protocol_error,
     with_cause,
 )
 from tiercluster.operations.interface import Overloaded
 from tiercluster.operations.operations import Operation, Patience
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap
 
-from .operations import KeyIndices, MapOp, read_reply, router_of, split
+from .operations import KeyIndices, MapOp, kind_of, read_reply, router_of, split
 
 MAX_SHED = 3  # SHED answers to one subcall, after which the call fails
 MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, after which it fails
@@ -339,7 +340,7 @@ class Attempt:
         subcall.doubt_node()
         if subcall.may_be_copied(self.operation, router):
             self._refer_to_current_request(subcall)
-        self._replan(subcall, "its node went down", now)
+        self._replan(subcall, "the key's node went down", now)
 
     def _refer_to_current_request(self, subcall: Subcall) -> None:
         """Have the next request name the current one, so that the write is not applied twice."""
@@ -462,15 +463,15 @@ class Attempt:
         is_forgotten = now >= subcall.horizon or is_too_old
         if subcall.prior and is_forgotten:
             self._fail_as_unknown(
-                "its node went down, and it is too late to ask a replica whether the request was "
-                "applied"
+                "the key's node went down, and it is too late to ask a replica whether the request "
+                "was applied"
             )
             return False
 
         # A node that restarts with its data keeps the effects of requests, but forgets their ids.
         # If it applied our INCR and the reply was lost, it would now increment the counter again.
         if not self.operation.is_repeatable and subcall.is_in_doubt(node, member):
-            self._fail_as_unknown(f"{node} restarted with its data")
+            self._fail_as_unknown(f"{node} restarted before it confirmed the request")
             return False
 
         subcall.note_incarnation(member)
@@ -547,9 +548,11 @@ class Attempt:
                 self._refer_to_current_request(subcall)
                 self._replan(subcall, text, now + self._backoff_s(subcall))
             case Status.PROCEED:
-                self.fail(ProtocolError(f"{node} has reserved room that was not asked for"))
+                self.fail(
+                    protocol_error(f"{node} reserved memory that this client did not ask for")
+                )
             case Status.BAD_REQUEST:
-                self.fail(self.operation.bad_request(f"{node} refused the request: {text}"))
+                self._fail_as_bad_request(f"{node} refused the request: {text}")
             case Status.REFUSED:
                 self.fail(Refused(text))
             case Status.NO_QUORUM:
@@ -669,6 +672,14 @@ class Attempt:
         return longest_s * (0.5 + 0.5 * self._jitter())
 
     # --- errors -----------------------------------------------------------------------------------
+
+    def _fail_as_bad_request(self, problem: str) -> None:
+        # Only the node validates an injected fault, so such a refusal is the caller's mistake.
+        is_fault = kind_of(self.operation) is Kind.FAULT
+        if self.operation.bad_request is ProtocolError and not is_fault:
+            self.fail(protocol_error(problem))
+        else:
+            self.fail(self.operation.bad_request(problem))
 
     def _fail_as_unknown(self, reason: str) -> None:
         self.fail(DeadlineExceeded(f"it is not known whether this was applied: {reason}"))

@@ -36,7 +36,10 @@ from .session import MAX_SESSIONS, Pool, Session, SharedCall, SharedSession, cou
 MIN_RETRY_TIME_S = 0.002  # with less time left, a merged read is not retried alone
 MAX_MERGED = 100  # reads in one request
 DEADLINES_S = 0.01  # reads whose deadlines differ by more are not merged
-_TOO_LATE = DeadlineExceeded("the value was not in memory, and no time was left to fetch it")
+_TOO_LATE = DeadlineExceeded(
+    "timed out: the node did not have the value in its memory, and no time was left to look for "
+    "it on the node's disk or on a replica"
+)
 
 MAX_FILE_THREADS = 32  # of one client
 _MIN_TIMER_DELAY_S = 0.001

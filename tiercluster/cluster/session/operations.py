@@ -42,7 +42,7 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.errors import ProtocolError
+from tiercluster.errors import protocol_error
 from tiercluster.operations.operations import (
     Counter,
     DeleteOp,
@@ -422,7 +422,7 @@ def select_items(items: Sequence[T], subset: KeyIndices) -> tuple[T, ...]:
 def check(condition: bool, what: str) -> None:
     """Raise ProtocolError unless ``condition``."""
     if not condition:
-        raise ProtocolError(f"the reply does not match the request: {what}")
+        raise protocol_error(f"the node's reply does not match the request ({what})")
 
 
 def split_body(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:

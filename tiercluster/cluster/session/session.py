@@ -58,6 +58,7 @@ from tiercluster.errors import (
     ProtocolError,
     TierclusterError,
     Unavailable,
+    protocol_error,
     with_cause,
 )
 from tiercluster.operations.interface import ClientClosed, Counts
@@ -873,8 +874,8 @@ class Session:
     def _handle_invalid_reply(self, link: Link, text: str) -> None:
         """Fail all calls that wait for this member, since the invalid reply may belong to any."""
         self.counts.bad_answers += 1
-        link.refusal = ProtocolError(
-            f"this client cannot read a message from {link.address}: {text}"
+        link.refusal = protocol_error(
+            f"this client and {link.address} cannot understand each other: {text}"
         )
         for attempt in self._attempts.values():
             if any(subcall.node == link.node for subcall in attempt.subcalls):

@@ -105,8 +105,12 @@ _NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
 # Not RETRY: the client would wait for a tier that does not come back within its deadline.
 _NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
 DISK_BEHIND = Status.RETRY, Refusal("a disk cannot keep up with the writes"), b""
-_NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
-_MISPLACED = Status.BAD_REQUEST, Refusal("an attachment is not in the slot of its key"), b""
+_NO_CURSOR = Status.BAD_REQUEST, Refusal("the cursor of the scan is not valid"), b""
+_MISPLACED = (
+    Status.BAD_REQUEST,
+    Refusal("two keys that must be stored together belong to different slots (groups of keys)"),
+    b"",
+)
 _MANY_TOMBSTONES = (
     Status.RETRY,
     Refusal("too many deletes are waiting for a disk or an unavailable node"),
