@@ -34,9 +34,7 @@ def test_a_client_over_the_connection_limit_is_told_why_and_served_once_others_l
                 for _ in range(OPEN_FILES // 2 + 10):
                     others.enter_context(zmtp.connect(cluster.ports["n1"].client))
                 wait_until(lambda: "connections_full" in cluster.log("n1"), "the log says it")
-                with pytest.raises(
-                    Unavailable, match="the number of connections that its open file limit"
-                ):
+                with pytest.raises(Unavailable, match="as many connections as its open file limit"):
                     client.get("k")
             wait_until(lambda: client.set("k", 1), "there is room")
 

@@ -405,7 +405,7 @@ def test_nfs_is_refused_and_is_not_the_default(
     spare = f"/var/tmp/tiercluster-{os.geteuid()}"
     assert EmbeddedStore.of(None).location == EmbeddedStore.of(None).location == spare
     (warning,) = caplog.messages
-    assert "cache is on a network file system (nfs4), so local() keeps its cache in /var" in warning
+    assert "cache is on a network file system (nfs4), so the local cache is kept in /var" in warning
 
 
 def test_the_cache_of_another_user_id_is_named_when_a_new_one_begins_beside_it(
@@ -417,7 +417,7 @@ def test_the_cache_of_another_user_id_is_named_when_a_new_one_begins_beside_it(
     for _ in range(2):
         use(place)
     (warning,) = caplog.messages
-    assert f"starts with an empty cache: {other} is" in warning
+    assert f"the local cache starts empty: {other} is" in warning
 
 
 @pytest.mark.parametrize("kind", ["local", "async_local", "pickled"])

@@ -35,7 +35,9 @@ from .api import Api, no_room_error
 
 BUFFERED_PIECES = 16
 EARLIER_WRITE_FAILED = "an earlier write to this file failed: open it again"
-OPENED_BEFORE_FORK = "this file was opened before a fork: only the parent can write or store it"
+OPENED_BEFORE_FORK = (
+    "this file was opened before a fork: only the parent process can write or store it"
+)
 EARLIER_READ_FAILED = (
     "an earlier read of this file failed, and bytes may have been skipped: seek first"
 )
@@ -65,7 +67,7 @@ def open_file(
         raise ValueError(f"mode must be 'rb' or 'wb', not {mode!r}")
     if api.values.signs:
         raise SerializationError(
-            "a file cannot be signed, so a client with hmac_key must use get() and set() instead"
+            "a file cannot be signed, so a client with hmac_key= must use get() and set() instead"
         )
     if mode == "rb":
         return (yield from _open_for_reading(api, key))
@@ -121,7 +123,7 @@ def _open_for_reading(api: Api, key: Key) -> Procedure[Reading]:
 
 def _not_bytes_error(key: Key, entry: Envelope, manifest: Manifest | None) -> NotBytes:
     """Build the error for opening a value that is not bytes. Only a large value has a manifest."""
-    error = NotBytes(f"the value of {key!r} is not bytes: read it with get")
+    error = NotBytes(f"the value of {key!r} is not bytes: read it with get()")
     if manifest is not None:
         error.size_bytes = manifest.size_bytes
     else:

@@ -205,7 +205,7 @@ class Unconfirmed:
         if self.is_closed:
             reason = "this client is closed"
         elif count > limit:
-            reason = f"at most {limit} {kind} can be pending"
+            reason = f"a client remembers unconfirmed deletes of at most {limit} {kind}"
         else:
             return
 

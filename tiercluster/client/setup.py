@@ -351,7 +351,7 @@ class BaseClient(StandsFor, Generic[C]):
         if self._store.directory is not None:
             raise NeedsCluster(
                 f"{feature} needs a cluster, and this is a local cache: run `tiercluster start`, "
-                "and use tiercluster.Client"
+                "and connect to it with tiercluster.Client('HOST:PORT')"
             )
         from .cluster import ClusterCalls  # noqa: PLC0415 - `local` needs no sockets
 

@@ -268,8 +268,8 @@ def _collect_usages() -> Procedure[list[NodeUsage]]:
             return usages
 
     raise Unavailable(
-        "the namespaces cannot be listed, because members keep joining and leaving: name the "
-        "namespaces"
+        "the namespaces cannot be listed, because members keep joining and leaving: try again, or "
+        "specify the namespaces by name"
     )
 
 
@@ -284,4 +284,7 @@ def _wait_for_usage(node: str) -> Procedure[NodeUsage]:
             return usage
         yield Pause(COUNT_PAUSE_S)
 
-    raise DeadlineExceeded(f"{node} has not listed its namespaces in time: name the ones you mean")
+    raise DeadlineExceeded(
+        f"{node} has not listed its namespaces in time: try again, or specify the namespaces by "
+        "name"
+    )

@@ -67,7 +67,9 @@ def format_line(line: Line) -> str:
     content = b"".join((bytes([len(line.servers)]), line.secret, *line.servers, line.hmac_key))
     text = PREFIX + urlsafe_b64encode(content + _crc(content)).decode().rstrip("=")
     if len(text) > MAX_LINE_CHARS:
-        raise ValueError(f"the secret for pickles is too long for a token of {MAX_LINE_CHARS}")
+        raise ValueError(
+            f"the secret for pickles is too long: a token has at most {MAX_LINE_CHARS} characters"
+        )
     return text
 
 
@@ -81,8 +83,8 @@ def parse_line(text: str) -> Line:
     end = 1 + KEY_BYTES * (1 + content[0]) if content else 0
     if not content or not content[0] or len(content) < end:
         raise ValueError(
-            f"the credentials are a damaged token: copy all that {HOW_TO_GET} has printed, from "
-            f"{PREFIX} on and without quotes"
+            f"the credentials are a damaged token: copy the whole token that {HOW_TO_GET} "
+            f"printed, starting with {PREFIX} and without quotes"
         )
     secret, *servers = (content[at : at + KEY_BYTES] for at in range(1, end, KEY_BYTES))
     return Line(secret, tuple(servers), content[end:])

@@ -81,7 +81,7 @@ class CacheFolders:
         """Open the directory, creating it if needed. Raise Unavailable if it is not usable."""
         foreign_cache_notice = directory.foreign_cache_warning()
         if foreign_cache_notice:
-            _log.warning("local() starts with an empty cache: %s", foreign_cache_notice)
+            _log.warning("the local cache starts empty: %s", foreign_cache_notice)
 
         directory.prepare()
         self.directory = directory.open_pinned()

@@ -436,8 +436,8 @@ def _measure_usage(database: Database) -> Usage:
 def _warn_of_fallback(reason: str) -> None:
     """Warn, once, that the user's usual cache directory cannot be used."""
     _log.warning(
-        "%s, so local() keeps its cache in %s; to choose the place, pass a directory or set "
-        "XDG_CACHE_HOME",
+        "%s, so the local cache is kept in %s; to choose the place, pass directory= when you open "
+        "the cache, or set XDG_CACHE_HOME",
         reason,
         FALLBACK_PARENT,
     )
@@ -450,9 +450,9 @@ def _warn_of_other_machine(parent: Path, original_host: str) -> None:
     Workers unpickle a client with every task, so each warning is given only once.
     """
     _log.warning(
-        "a local() client from the host %s is being used on %s, where %s is a separate cache: "
-        "neither results nor invalidations are shared. To share them, run a cluster and use "
-        "tiercluster.Client",
+        "a client of the local cache on the host %s is being used on %s, where %s is a separate "
+        "cache: neither results nor invalidations are shared. To share them, run a cluster and "
+        "connect to it",
         original_host,
         platform.node(),
         parent,

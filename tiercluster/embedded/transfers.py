@@ -38,8 +38,8 @@ MAX_OPEN_PARTS: Final = 16  # how many files a reader opens ahead of its positio
 
 NO_SPACE_MESSAGE = "the disk has too little space for the value"
 NOT_WORTH_MESSAGE = (
-    "the cache is full of values that would take much longer to recompute than this one; pass "
-    "local() a larger size"
+    "the cache is full of values that would take much longer to recompute than this one; to make "
+    "room, pass a larger size= when you open the cache"
 )
 GONE_MESSAGE = "the value was overwritten, deleted or lost while it was being read"
 
@@ -216,7 +216,7 @@ def _check_size_limit(database: Database, size_bytes: int) -> None:
     if effective_limit < configured_limit:
         remedy = "raise the memory limit, or move the cache from its tmpfs to a disk"
     else:
-        remedy = "pass local() a larger size"
+        remedy = "pass a larger size= when you open the cache"
     raise ValueTooLarge(
         f"the value is {short_size(size_bytes)} or more, but this cache can store at most "
         f"{short_size(max_value_bytes)} per value: {remedy}"

@@ -90,7 +90,9 @@ class DetectorSettings:
         if self.heartbeat_s <= 0 or self.stall_s <= 0:
             raise ValueError("heartbeat_s and stall_s must be above 0")
         if not self.heartbeat_s * 2 <= self.lease_s < self.down_after_s:
-            raise ValueError("needs 2 * heartbeat_s <= lease_s < down_after_s")
+            raise ValueError(
+                "lease_s must be at least twice heartbeat_s, and less than down_after_s"
+            )
 
     @property
     def rarest_beats(self) -> int:
@@ -261,7 +263,7 @@ class NodeSettings:
         if not self.vote and not self.joins_through:
             raise ValueError("--no-vote requires --join, and cannot be combined with --peer")
         if self.map_secrets and not self.map:
-            raise ValueError("--map-secrets requires --map: add --map, or remove it")
+            raise ValueError("--map-secrets requires --map: add --map, or remove --map-secrets")
 
         if self.weight <= 0:
             raise ValueError("weight must be above 0")

@@ -115,7 +115,7 @@ def test_a_damaged_line_is_refused_and_not_quoted(
     make_line: MakeLine, damage: Callable[[str], str]
 ) -> None:
     damaged = damage(make_line())
-    with pytest.raises(ValueError, match="damaged token: copy all") as refused:
+    with pytest.raises(ValueError, match="damaged token: copy the whole token") as refused:
         Client(credentials=damaged)
     ran = CliRunner().invoke(cli, ["status", "--credentials", damaged])
     assert "damaged token" in ran.stderr

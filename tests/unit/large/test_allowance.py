@@ -39,7 +39,7 @@ def test_a_hurried_read_waits_only_its_timeout_for_a_busy_node(
     monkeypatch.setattr(service, "MAX_TRANSFERS", 0)
     monkeypatch.setattr(Operation, "patience", Patience.HURRIED)
     began = one.now
-    with pytest.raises(DeadlineExceeded, match="increase the timeout"):
+    with pytest.raises(DeadlineExceeded, match="increase timeout="):
         one.get("k")
     assert one.now - began == pytest.approx(one.api.options.timeout, abs=0.1)
 

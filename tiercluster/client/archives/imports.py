@@ -78,7 +78,10 @@ _HOW_TO_TRUST = (
     "if you trust the archive's author to run code on your machine, pass --trust-pickles "
     "(trust_pickles=True)"
 )
-UNSIGNED: Final = f"values of pickle or a custom serializer can run code when read: {_HOW_TO_TRUST}"
+UNSIGNED: Final = (
+    "values that were stored with pickle or a custom serializer can run code when read: "
+    f"{_HOW_TO_TRUST}"
+)
 OTHER_SECRET: Final = (
     f"results are pickles that were signed with another secret: set {signed.VARIABLE} to that "
     f"secret, or, {_HOW_TO_TRUST}"
@@ -88,8 +91,9 @@ NO_SECRET: Final = (
     "read them"
 )
 NO_VARIANT: Final = (
-    f"calls already have the maximum of {MAX_VARIANTS} results for other inputs, and an import "
-    "never replaces a result: invalidate those calls or clear their function, and import again"
+    f"some calls already have the maximum of {MAX_VARIANTS} results for other inputs, and an "
+    "import never replaces a result: invalidate those calls or clear their function, and import "
+    "again"
 )
 EVICTED: Final = (
     "values were evicted right after the import: the cache or the namespace's quota is too small"

@@ -406,9 +406,9 @@ class Transfer:
         if not self._is_out_of_allowance:
             return
         text = (
-            "a large value has stalled, or moved by less than 1 MiB per timeout "
+            "the transfer of a large value has stalled, or is slower than 1 MiB per timeout "
             f"({self._context.timeout:g} s), because a disk or the network is busy or slow. To "
-            'wait longer, increase the timeout, or do not use on_error="miss"'
+            'wait longer, increase timeout=, or do not use on_error="miss"'
         )
         if self._can_store_inline:
             raise DiskTooSlow(text)

@@ -141,16 +141,16 @@ def _top_keys(amounts: Mapping[bytes, Amount], limit: int) -> tuple[tuple[bytes,
 def _explain_missing_report(member: Member, unasked: Container[str]) -> str:
     """Say why a member has sent no usage report, and which figures are missing as a result."""
     if member.id in unasked:
-        return "not queried yet, so the entries and reads there are missing"
+        return "not queried yet, so these figures omit the entries and reads there"
     if member.state is NodeState.UP:
-        return "no response, so the entries and reads there are missing"
-    return "down, so the reads served there are missing"
+        return "no response, so these figures omit the entries and reads there"
+    return "down, so these figures omit the reads served there"
 
 
 def _explain_incomplete_count(report: NodeUsage, tier_map: TierMap) -> str | None:
     """Say why a report does not count all of its node's entries; None if it counts them all."""
     if report.age_s is None or report.ring_version != tier_map.ring_version:
-        return "not counted yet, so the entries there are missing"
+        return "not counted yet, so these figures omit the entries there"
     if report.is_lacking:
         return "some entries are in a failed tier, or still being copied"
     return None

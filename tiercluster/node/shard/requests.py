@@ -594,9 +594,7 @@ _HANDOFF = Admission(
 )
 _STALE_MAP = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
 _FENCED = Admission(Status.FENCED, "quorum is lost")
-_NO_ROOM = Admission(
-    Status.SHED, "it has reached the number of connections that its open file limit allows"
-)
+_NO_ROOM = Admission(Status.SHED, "this node has as many connections as its open file limit allows")
 
 
 class RequestGate:

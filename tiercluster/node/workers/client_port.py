@@ -457,7 +457,9 @@ class KeyAuthorizer:
         remedy = f"kill -HUP {os.getpid()}"  # makes this process reload its keys
         if not owner:
             owner = "somebody"
-            remedy = f"if you trust it, copy its .key file into {self._directory}, then {remedy}"
+            remedy = (
+                f"if you trust its owner, copy the .key file into {self._directory}, then {remedy}"
+            )
         log.warning("key_not_known", whose=owner, key=key.decode(), remedy=remedy)
 
     def _find_owner_on_disk(self, key: bytes) -> str | None:

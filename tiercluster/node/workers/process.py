@@ -509,7 +509,7 @@ def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMa
     if 2 * len(missing_keys) >= len(required_keys):
         raise WrongSettings(
             f"{settings.credentials}/nodes has no .key of the voters {', '.join(missing_keys)}, "
-            "without which there is no quorum"
+            "and this node cannot reach a quorum without them: copy their .key files there"
         )
     remedy = "replace these voters, or put their .key files back and send SIGHUP"
     log.warning("voters_shut_out", voters=missing_keys, remedy=remedy)
@@ -558,7 +558,7 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
 
     if keys.old_folders:
         folders = [str(settings.credentials / folder) for folder in keys.old_folders]
-        remedy = "after `keygen --rotate finish`, delete these folders and send SIGHUP"
+        remedy = "after `tiercluster keygen --rotate finish`, delete these folders and send SIGHUP"
         log.warning("old_keys_still_accepted", folders=folders, remedy=remedy)
     return keys
 

@@ -54,7 +54,7 @@ class Guard:
 
     def __post_init__(self) -> None:
         if not 0 <= self.max_unavailable <= 1:
-            raise ValueError(f"max_unavailable is {self.max_unavailable}; 0 to 1")
+            raise ValueError(f"max_unavailable must be from 0 to 1, not {self.max_unavailable}")
 
     @classmethod
     def of(cls, tier_map: TierMap) -> Guard:

@@ -84,7 +84,7 @@ def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: StagedC
     cluster.commit(stopped("n3"))
     what_to_do = (
         "add a node and run `tiercluster node replace n3 NODE`, "
-        "or remove it as a voter with `voter remove n3`"
+        "or remove it as a voter with `tiercluster voter remove n3`"
     )
     assert what_to_do in run("doctor").out
     ran = run("node", "remove", "n3")

@@ -112,7 +112,10 @@ def _spelled(value: Any) -> str:
         (f"weight = {10**400}", "0 is out of range"),
         ("insecure = 1", "insecure (FILE): expected true or false, got 1"),
         ("[hot]\ntrip_failures = 2.5", "hot.trip_failures (FILE): 2.5 is not a whole number"),
-        ("[detector]\nlease_s = 9", "detector: needs 2 * heartbeat_s <= lease_s < down_after_s"),
+        (
+            "[detector]\nlease_s = 9",
+            "detector: lease_s must be at least twice heartbeat_s, and less than down_after_s",
+        ),
         ('peers = ["n2"]', "peers (FILE): 'n2' is not a valid peer: expected ID=HOST:RAFTPORT"),
         ('map = "http://h:2379/x"', "is not a map location: expected etcd://HOST:2379/NAME"),
         ('map = "etcd://h:2379"', "is not a map location: expected etcd://HOST:2379/NAME"),

@@ -363,7 +363,7 @@ def new_voter_for(tier_map: TierMap, node: str) -> str:
         replacement = f"add a node and run `tiercluster node replace {node} NODE`"
     else:
         replacement = f"run `tiercluster node replace {node} {successor.id}`"
-    return f"{replacement}, or remove it as a voter with `voter remove {node}`"
+    return f"{replacement}, or remove it as a voter with `tiercluster voter remove {node}`"
 
 
 # --- one finding for a machine --------------------------------------------------------------------
@@ -500,7 +500,7 @@ def _merged_advice(machine: Machine, similar: Sequence[Finding], *, affects_all:
 # --- the cluster ----------------------------------------------------------------------------------
 
 _ADVICE_TO_REPORT_BUG = "this should never happen: keep the data directories and report a bug"
-_ADVICE_TO_WAIT = "wait before you stop or drain anything else"
+_ADVICE_TO_WAIT = "wait until this has finished before you stop or drain anything else"
 
 
 def _check_cluster(view: View) -> Iterator[Finding]:
@@ -736,7 +736,7 @@ def _check_raft_configuration(view: View) -> Iterator[Finding]:
         if status.other_voters:
             summary = f"the voters in the Raft log of {node} differ from those in its map"
             text = f"{summary}: {status.other_voters}"
-            advice = f"stop {node}, remove its DATA/raft*, and start it again"
+            advice = f"stop {node}, remove raft* from its --data directory, and start it again"
             yield Finding(FindingKind.OTHER_VOTERS, node, text, advice, summary)
 
     for member in view.map.voters:
@@ -851,7 +851,8 @@ def _check_safe_to_stop(view: View, member: Member) -> Iterator[Finding]:
         yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice, summary=text)
     elif has_lost_vote or is_disk_full:
         reason = (
-            "the node may be unable to save in --data which keys have changed since the disk failed"
+            "the node may be unable to record, in its --data directory, which keys have changed "
+            "since the disk failed"
         )
         yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice, summary=text)
     elif len(machines(view.map)) > 1:
@@ -1119,7 +1120,8 @@ _ADVICE_ON_SLOW_DISK = (
     "check `iostat -x 1` and `dmesg`; the disk may be failing, or a cloud volume may be throttled"
 )
 _PERMISSION_DENIED = _Cause(
-    "the node may not write to DATA/cold", "`chown` it to the user who runs the node"
+    "the node has no permission to write to DATA/cold",
+    "`chown` that directory to the user who runs the node",
 )
 # The meaning of each kind of failure that a node reports.
 _CAUSES = {

@@ -204,7 +204,7 @@ class TierRow {
     const { node, tier, told, view } = this.latest;
     if (!this.facts) {
       const keys = told.has_keys
-        ? h("p", { class: "muted" }, "Pass the operator's credentials with --credentials DIR.")
+        ? h("p", { class: "muted" }, "To run these commands, add --credentials DIR with the operator's credentials.")
         : null;
       this.facts = h("dl", {});
       this.history = h("ol", { class: "events" });

@@ -32,7 +32,7 @@ function show(told) {
   const notes = [
     all.length || told.partial.length ? "" : "The cache is empty.",
     ...all.filter((one) => one.denied).map((one) => `Requests denied in ${one.label}: ${count(one.denied)}.`),
-    told.names_hidden ? "The names of namespaces and functions are hidden, because some applications may use only certain namespaces. To show the names, set http_shows_names." : "",
+    told.names_hidden ? "The names of namespaces and functions are hidden, because some applications are restricted to certain namespaces. To show the names, set http_shows_names = true in the node's configuration." : "",
     told.sampled ? "Entries and sizes are estimated from a sample." : "",
     told.age_s > OLD_S ? `The figures are up to ${duration(told.age_s)} old.` : "",
   ];
