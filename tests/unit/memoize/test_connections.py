@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import re
+import sqlite3
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -56,6 +59,19 @@ class Store:
 """
 
 
+def all_sqlite_connections() -> set[sqlite3.Connection]:
+    return {value for value in gc.get_objects() if type(value) is sqlite3.Connection}
+
+
+@pytest.fixture
+def closed_afterwards() -> Iterator[None]:
+    """Close a program's connections, or Python 3.13 and newer warn of them in a later test."""
+    earlier = all_sqlite_connections()
+    yield
+    for connection in all_sqlite_connections() - earlier:
+        connection.close()
+
+
 def load(project: Project, database: str, options: str = "") -> Any:
     source = program(f"{HEAD}db = {database}", "return db.execute(str(x))", options)
     return project.load(source, LIBRARY)
@@ -92,6 +108,7 @@ def test_an_engine_in_a_large_package_is_not_overlooked(
         assert project.load(program("from shop import read", "return read()"), files).f() == url
 
 
+@pytest.mark.usefixtures("closed_afterwards")
 @pytest.mark.parametrize(
     ("database", "kind"),
     [
@@ -176,7 +193,7 @@ def test_the_database_of_a_model_is_not_overlooked(project: Project) -> None:
         assert project.load(source, LIBRARY | {"driver.py": DRIVER + ORM}).f() == url
 
 
-@pytest.mark.usefixtures("lenient")
+@pytest.mark.usefixtures("lenient", "closed_afterwards")
 @pytest.mark.parametrize("advice", [r"hash_by=\{.*?\}", r"untracked=\[.*?\]"])
 @pytest.mark.parametrize(
     ("above", "read"),
