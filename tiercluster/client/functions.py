@@ -555,7 +555,7 @@ class CachedFunction(_CachedBase, Generic[P, T]):
             >>> tax.explain(100).changed
             ('global __main__.TAX_RATE',)
         """
-        procedure = self._runner.calls.explain_despite_outage(self._prepend_instance(args), kwargs)
+        procedure = self._runner.calls.explain(self._prepend_instance(args), kwargs)
         explanation: Explanation = self._runner.run(procedure)
         return explanation
 
@@ -684,7 +684,7 @@ class AsyncCachedFunction(_CachedBase, Generic[P, T]):
 
     async def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
         """Report whether this call would be a hit, and if not why, without running the function."""
-        procedure = self._runner.calls.explain_despite_outage(self._prepend_instance(args), kwargs)
+        procedure = self._runner.calls.explain(self._prepend_instance(args), kwargs)
         explanation: Explanation = await self._runner.run(procedure)
         return explanation
 

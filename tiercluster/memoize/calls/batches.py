@@ -282,7 +282,7 @@ class BatchedCalls(CachedCalls):
 
     # --- explanations -----------------------------------------------------------------------------
 
-    def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
+    def _explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
         """Say whether all items of a call would hit. If not, explain the first that would miss."""
         batch = self._parameters.parse(args, kwargs)
         bypass_reason = self._why_bypassed() or self._why_not_split(batch)
@@ -337,7 +337,7 @@ class BatchedCalls(CachedCalls):
         have_keys_changed = yield from self._repeat_batch_imports(keys.shared_call, first_batch)
         if have_keys_changed:
             args, kwargs = batch.arguments()
-            return (yield from self.explain(args, kwargs))
+            return (yield from self._explain(args, kwargs))
 
         explanation = yield from self._explainer.explain_miss(missing_calls[0])
         summary = (

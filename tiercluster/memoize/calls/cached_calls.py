@@ -344,7 +344,7 @@ class CachedCalls:
     def _describe_miss(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[str]:
         """Return the reason why a call has found no result, for an error message."""
         try:
-            explanation = yield from self._api.circuit_breaker.guard(self.explain(args, kwargs))
+            explanation = yield from self._api.circuit_breaker.guard(self._explain(args, kwargs))
         except TierclusterError as error:
             return str(error)
 
@@ -863,17 +863,15 @@ class CachedCalls:
 
     # --- explanations and listings ----------------------------------------------------------------
 
-    def explain_despite_outage(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Procedure[Explanation]:
-        """Like `explain`, but if the cache does not answer, give that as the reason for a miss."""
+    def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
+        """Say whether a call would hit, and why not. An outage is one of the possible reasons."""
         try:
-            return (yield from self.explain(args, kwargs))
+            return (yield from self._explain(args, kwargs))
         except (Unavailable, DeadlineExceeded) as error:
             return self._explainer.explanation("unavailable", str(error))
 
-    def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
-        """Say whether a call with these arguments would hit, and why not."""
+    def _explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
+        """Like `explain`, but raise an error if the cache does not answer."""
         bypass_reason = self._why_bypassed()
         if bypass_reason is not None:
             return self._explainer.explanation("bypassed", bypass_reason)
@@ -891,7 +889,7 @@ class CachedCalls:
         # A script may have stored the result before its project was renamed.
         former_functions = yield from self._find_under_former_names()
         for former_function in former_functions:
-            former_explanation = yield from former_function.explain(args, kwargs)
+            former_explanation = yield from former_function._explain(args, kwargs)
             if former_explanation.reason == "hit":
                 return former_explanation
         return explanation
