@@ -119,7 +119,7 @@ def ledger_work(node: SimNode) -> list[str]:
     work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
     stored = {part.name for part, held in store.parts.held_parts.items() if held.is_stored}
     work["other files"] = stored.symmetric_difference(ledger.synced_files() if ledger else ())
-    work["void"] = dict(engine.ledger_writer.counters())["ledger_void"]
+    work["void"] = dict(engine.ledger_writer.counters())["persistence_at_risk"]
     return [f"{name}: {what}" for name, what in work.items() if what]
 
 

@@ -217,7 +217,7 @@ def test_a_new_result_is_cached_during_an_outage(make_caller: MakeCaller) -> Non
     caller.cluster.fail_disks("1")
     caller.cached()
     caller.cached()
-    assert (caller.runs, caller.cluster.count("ledger_void", "1")) == (1, 0)
+    assert (caller.runs, caller.cluster.count("persistence_at_risk", "1")) == (1, 0)
 
 
 def test_a_refresh_during_an_outage_ends_the_old_result(make_caller: MakeCaller) -> None:

@@ -72,7 +72,7 @@ def save_missed_changes(settings: NodeSettings, closed: StoreClosed) -> StoreClo
             "if the disk is out of service now or at the next start, the values on it may be "
             "discarded"
         )
-        log.error("arrears_not_saved", error=str(error), effect=effect)
+        log.error("missed_changes_not_saved", error=str(error), effect=effect)
         with suppress(OSError):  # Remove the partial file, because Raft needs the space.
             path.with_suffix(".new").unlink()
         if is_essential:

@@ -35,7 +35,7 @@ def test_rows_that_wait_for_their_commit_run_the_other_timers_rarely() -> None:
             node.set(number, b"value")
             node.pass_by(TICK_S)
     assert tick.call_count <= 3 + 2  # by FULL_TICK_S, and by TIDY_INTERVAL_S
-    assert node.count("ledger_commits") == 2
+    assert node.count("persistent_database_commits") == 2
 
 
 def test_a_turn_skips_the_ledger_unless_an_answer_waits_for_it() -> None:

@@ -328,8 +328,8 @@ _DISK_GAUGES = {
     ),
     "persistent_entries": "Entries in this node's database of persistent entries",
     "persistent_entries_waiting": "Persistent entries that have not been written to the disk yet",
-    "ledger_bytes": "Size of the database of persistent entries",
-    "ledger_void": "1 while a crash of all nodes would lose this node's persistent entries",
+    "persistent_database_bytes": "Size of the database of persistent entries",
+    "persistence_at_risk": "1 while a crash of all nodes would lose this node's persistent entries",
 }
 _GAUGE_NAMES = {"slots_to_backfill", "prefix_marks", *_DISK_GAUGES}
 _GAUGE_NAMES |= {"complete_slot_bytes", "incomplete_slot_bytes"}  # only for `View.repair`

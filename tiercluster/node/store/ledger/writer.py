@@ -273,9 +273,9 @@ class LedgerWriter(Job):
             ("persistent_entries", table.row_count),
             ("persistent_entries_waiting", len(table.pending) + len(table.displaced)),
             ("not_persisted", table.counts["not_persisted"]),
-            ("ledger_bytes", self._budget.ledger_bytes),
-            ("ledger_commits", self.commits),
-            ("ledger_void", int(table.is_used and not self._rules.is_trusted)),
+            ("persistent_database_bytes", self._budget.ledger_bytes),
+            ("persistent_database_commits", self.commits),
+            ("persistence_at_risk", int(table.is_used and not self._rules.is_trusted)),
         )
 
     # --- states -----------------------------------------------------------------------------------

@@ -99,7 +99,7 @@ def test_a_change_that_is_answered_without_the_disk_voids_the_ledger(
     assert node.status(rid) is None
     node.has_quorum = True
     node.wait(0.2)
-    assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 1)
+    assert (node.status(rid), node.count("persistence_at_risk")) == (Status.OK, 1)
     assert after_crash(node) is None
 
 
@@ -117,7 +117,7 @@ def test_a_change_fails_rather_than_void_last_copies_that_the_map_shows_in_servi
     stop_commits(node, fault)
     rid = node.send(*CHANGES[change][0])
     node.wait(12.0)
-    assert (node.status(rid), node.count("ledger_void")) == (expected, 0)
+    assert (node.status(rid), node.count("persistence_at_risk")) == (expected, 0)
     assert after_crash(node) == b"5"
 
 
@@ -129,11 +129,11 @@ def test_last_copies_stay_valid_until_the_map_shows_that_their_disk_has_failed(n
 
     rid = node.send(*CHANGES["set"][0])
     node.wait(1.0)
-    assert (node.status(rid), node.count("ledger_void")) == (None, 0)
+    assert (node.status(rid), node.count("persistence_at_risk")) == (None, 0)
 
     node.fail(Tier.COLD)
     node.wait(0.2)
-    assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 1)
+    assert (node.status(rid), node.count("persistence_at_risk")) == (Status.OK, 1)
 
 
 def test_last_copies_on_a_disk_that_the_map_shows_as_read_only_give_way_to_a_change(
@@ -143,7 +143,7 @@ def test_last_copies_on_a_disk_that_the_map_shows_as_read_only_give_way_to_a_cha
     rid = node.send(*CHANGES["set"][0])
     node.commit(DiskReadOnly, node="n1", incarnation=node.core.view.incarnation, is_read_only=True)
     node.wait(0.5)
-    assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 1)
+    assert (node.status(rid), node.count("persistence_at_risk")) == (Status.OK, 1)
 
 
 @pytest.mark.slow_after_first
@@ -219,11 +219,11 @@ def test_changes_share_a_commit() -> None:
     for name in range(10):
         node.set(name, b"5")
     node.wait(0.5)
-    before, node.hangs = node.count("ledger_commits"), (ColdCommit,)
+    before, node.hangs = node.count("persistent_database_commits"), (ColdCommit,)
     waiting = [node.send(Delete((key(name),))) for name in range(10)]
     node.resume()
     assert {*map(node.status, waiting)} == {Status.OK}
-    assert node.count("ledger_commits") == before + 2
+    assert node.count("persistent_database_commits") == before + 2
 
 
 def test_an_outage_with_a_change_takes_the_ledger_through_its_states(node: Node) -> None:

@@ -150,7 +150,7 @@ def test_the_ledger_and_the_log_share_the_disk(flags: int, share: float) -> None
     node = Node(cold=2 * MiB)
     write(node, range(70), flags)
     write(node, range(70, 250), flags=0)
-    ledger_bytes = node.count("ledger_bytes")
+    ledger_bytes = node.count("persistent_database_bytes")
     assert ledger_bytes == pytest.approx(share * 2 * MiB, rel=0.05)
     assert 0.8 < node.disk.size_bytes / (2 * MiB - ledger_bytes) <= 1
 
@@ -168,7 +168,7 @@ def test_a_disk_that_is_out_evicts_only_for_a_file_system_that_is_full(
     node.now += 60
     node.disk.failing = None
     if is_measured:
-        node.step(ColdSpace(node.count("ledger_bytes")))
+        node.step(ColdSpace(node.count("persistent_database_bytes")))
     node.wait(0.5)
     node.recover(Tier.COLD)
     node.wait(0.5)
@@ -178,31 +178,31 @@ def test_a_disk_that_is_out_evicts_only_for_a_file_system_that_is_full(
 def test_a_commit_on_a_full_file_system_has_few_rows_however_small_they_are() -> None:
     node = filled(1)
     node.step(ColdSpace(MiB))
-    keys, commits = tuple(map(key, range(1, 65))), node.count("ledger_commits")
+    keys, commits = tuple(map(key, range(1, 65))), node.count("persistent_database_commits")
     node.call(
         Store(int(Mode.SET), keys, (1,) * 64, bytes([PERSISTENT] * 64), (None,), ()), bytes(64)
     )
     node.wait(0.5)
-    assert node.count("ledger_commits") - commits >= 64 // ledger_table.MIN_ROWS
+    assert node.count("persistent_database_commits") - commits >= 64 // ledger_table.MIN_ROWS
     assert node.count("persistent_entries_waiting") == 0
 
 
 def test_the_ledger_follows_its_file_system_in_small_commits() -> None:
     node = filled(20)
     node.step(ColdSpace(MiB))
-    before = node.count("ledger_commits")
+    before = node.count("persistent_database_commits")
     for number in range(20, 60):
         node.set(number, noise(number))
     node.wait(0.5)
     assert node.count("persistent_entries_waiting") == 0
-    assert node.count("ledger_commits") >= before + 20
-    assert 0.8 * MiB < node.count("ledger_bytes") < 15 / 16 * MiB
+    assert node.count("persistent_database_commits") >= before + 20
+    assert 0.8 * MiB < node.count("persistent_database_bytes") < 15 / 16 * MiB
 
 
 def test_the_ledger_gives_way_to_other_programs() -> None:
     node = filled(30)
     node.start()
-    node.step(ColdSpace(node.count("ledger_bytes")))
+    node.step(ColdSpace(node.count("persistent_database_bytes")))
     node.wait(0.5)
     assert node.count("entries") < 30
 
@@ -252,13 +252,13 @@ def test_a_change_outwaits_its_deadline_for_the_commit_of_an_only_disk_that_is_w
     node.is_disk_working = True
     rid = node.send(Delete((key(0),)))
     node.wait(10.0)
-    assert (node.status(rid), node.count("ledger_void")) == (None, 0)
+    assert (node.status(rid), node.count("persistence_at_risk")) == (None, 0)
     assert node.told_to_wait.count(rid) > 90
     node.step(Requested(b"me", replace(node.last_request, retry=True)))
     assert node.status(rid) is None
     node.resume()
     node.wait(0.1)
-    assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 0)
+    assert (node.status(rid), node.count("persistence_at_risk")) == (Status.OK, 0)
 
 
 def test_signs_of_life_for_one_request_end_at_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -333,9 +333,12 @@ def test_many_expired_rows_leave_in_several_commits(
     for name in "abc":
         node.set(name, b"1", ttl=5.0)
     node.wait(0.5)
-    before, node.now = node.count("ledger_commits"), node.now + 60
+    before, node.now = node.count("persistent_database_commits"), node.now + 60
     node.wait(1.5)
-    assert (node.count("persistent_entries"), node.count("ledger_commits")) == (0, before + 3)
+    assert (node.count("persistent_entries"), node.count("persistent_database_commits")) == (
+        0,
+        before + 3,
+    )
 
 
 def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -409,7 +412,7 @@ def test_the_log_makes_way_for_the_last_commit_of_a_stop() -> None:
     node.wait(1.5)
     node.resume()
     node.wait(5.0)
-    assert node.disk.size_bytes + node.count("ledger_bytes") <= 2 * MiB
+    assert node.disk.size_bytes + node.count("persistent_database_bytes") <= 2 * MiB
     (closed,) = (one for one in node.reports if isinstance(one, StoreClosed))
     node.start()
     kept = sum(node.get(number) is not None for number in range(280))

@@ -162,7 +162,7 @@ def test_a_disk_that_is_too_large_waits_only_once_for_a_collector_without_answer
     write_rows("second")
     nodes.wait(MAX_COLLECTION_WAIT_S - 0.1)
     assert nodes.count("large_values_evicted") > evicted > 0
-    assert used_bytes(nodes) + nodes.count("ledger_bytes") <= MiB
+    assert used_bytes(nodes) + nodes.count("persistent_database_bytes") <= MiB
 
 
 @pytest.mark.slow
@@ -311,7 +311,7 @@ def test_files_make_way_for_small_values_on_a_small_file_system(make: Make, pers
         assert one.run(one.api.set(f"s{number}", value(number, 7000), None, (), None, persist))
         one.wait(0.1 * (number % 2))
     one.wait(0.5)
-    assert used_bytes(one) + one.count("ledger_bytes") <= 2 * MiB
+    assert used_bytes(one) + one.count("persistent_database_bytes") <= 2 * MiB
 
 
 @pytest.mark.slow
