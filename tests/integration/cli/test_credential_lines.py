@@ -207,7 +207,7 @@ def test_a_rotation_says_which_secret_for_pickles_it_leaves(
     assert "pickles stays" in run("keygen", "--out=keys", "--rotate=start", "--client=web").err
     assert parse_line(make_line()).hmac_key == old
     monkeypatch.setenv(HMAC_KEY, "the team's own secret")
-    assert f"replace {HMAC_KEY}" in run("keygen", "--out=keys", "--rotate=start").err
+    assert f"set {HMAC_KEY} to a" in run("keygen", "--out=keys", "--rotate=start").err
 
 
 def test_line_is_another_name_for_the_token_option(run: Run, tmp_path: Path) -> None:

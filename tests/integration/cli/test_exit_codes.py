@@ -174,7 +174,7 @@ def test_removing_a_node_that_is_up_exits_6(run: Run) -> None:
     ran = run("node", "remove", "n2")
     assert (ran.code, ran.err) == (
         6,
-        "error: n2 is UP: stop it first, or force the removal\n",
+        "error: n2 is UP: stop it first, or pass --force\n",
     )
 
 

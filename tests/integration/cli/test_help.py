@@ -56,6 +56,13 @@ def test_every_help_has_an_example(name: str, command: object, context: object) 
     assert re.search(rf"Example:\n +tiercluster {name.split()[0]}", text)
 
 
+@pytest.mark.parametrize("group", ["tier", "node", "voter", "fault", "namespace", "config"])
+def test_no_summary_of_a_subcommand_is_cut_off(run: Run, group: str) -> None:
+    summaries = run(group, "--help").out.partition("Commands:")[2]
+    assert summaries
+    assert "..." not in summaries
+
+
 @pytest.mark.parametrize("name", COMMANDS)
 def test_each_command_has_the_name_under_which_it_is_listed(name: str) -> None:
     assert load(COMMANDS[name]).name == name

@@ -202,7 +202,7 @@ def test_all_namespaces_travel_by_default_and_unlisted_ones_are_reported(file: P
 
 def test_an_export_gives_up_if_the_namespaces_are_not_listed(connect: Connect, file: Path) -> None:
     for limit in ("MAX_COUNT_S", "COUNT_TRIES"):
-        with patch.object(scans, limit, 0), pytest.raises(TierclusterError, match=": name th"):
+        with patch.object(scans, limit, 0), pytest.raises(TierclusterError, match="by name"):
             export_archive(connect(0, namespace=""), file)
 
 

@@ -193,6 +193,16 @@ def assert_silent_hit(project: Project, caplog: Log, source: str, argument: str 
 HIDDEN = "class H:\n def __init__(self): self.rows = iter([])\n"
 
 
+def test_a_list_in_place_of_a_generator_ends_the_warning(cache: Client, caplog: Log) -> None:
+    total = cache.cached(lambda numbers: sum(numbers))
+    assert total(number for number in range(3)) == 3
+    assert "Pass a list instead" in caplog.text
+
+    caplog.clear()
+    assert total([0, 1, 2]) == 3
+    assert caplog.messages == []
+
+
 def test_hash_by_gives_a_closure_a_key(project: Project, caplog: Log) -> None:
     source = program(f"{HIDDEN}def make(held): return lambda x: RUNS.append(held)", "pass")
     warnings_of(project, caplog, f"{source}\nf = cache.cached(make(H()))", "0")

@@ -311,7 +311,7 @@ def _diagnose_earlier_losses(
         status = view.statuses.get(node)
         if status is None or not status.count("costly_values_lost"):
             check = Topic.LOSSES.format(node)
-            advice = "`tiercluster events` shows when the values were lost, and how many"
+            advice = "`tiercluster events` shows when the values were lost"
             yield Diagnosis(WARN, check, event.reason, advice)
 
 

@@ -18,6 +18,7 @@ from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.rendering import console, print_json, print_table, styled
 from tiercluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.node.monitoring.health.findings import explain_reason
 from tiercluster.tiermap import Event, NodeState, event_to_json
 
 FOLLOW_S = 5.0  # longest wait for a newer map in one request
@@ -57,7 +58,7 @@ def event_blocks(history: Iterable[Event]) -> Iterator[Group]:
         )
         lines.append(change)
 
-        for detail in (event.reason, _format_evidence(event)):
+        for detail in (explain_reason(event.reason), _format_evidence(event)):
             if detail:
                 lines.append(Padding(detail, (0, 0, 0, INDENT)))
         yield Group(*lines)
@@ -80,7 +81,7 @@ def _format_evidence(event: Event) -> str:
 def event_row(event: Event) -> tuple[object, ...]:
     """Convert an event to a table row for EVENT_COLUMNS, in local time."""
     named = (event.version, _format_local_time(event.time), event.ref, _previous_state(event))
-    return (*named, event.to_state, event.by, event.reason, _format_evidence(event))
+    return (*named, event.to_state, event.by, explain_reason(event.reason), _format_evidence(event))
 
 
 def _format_local_time(seconds: float) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from tiercluster.cli.connections import open_admin
+from tiercluster.cli.groups import CommandGroup
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Number, Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
@@ -19,7 +20,7 @@ DEFAULT_MS = 1000.0
 MAX_FOR_S = 300.0  # the most that a node accepts
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def fault() -> None:
     """Inject faults into a tier's I/O path to test failover.
 

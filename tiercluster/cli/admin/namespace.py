@@ -6,6 +6,7 @@ import click
 
 from tiercluster.cli.connections import open_admin
 from tiercluster.cli.exit_codes import print_note
+from tiercluster.cli.groups import CommandGroup
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
@@ -20,7 +21,7 @@ MIN_LIMIT_BYTES = 2**20  # a forgotten unit must not empty a namespace
 MAX_LIMIT_BYTES = 2**60
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def namespace() -> None:
     """Set or remove the quota of a namespace.
 

@@ -6,6 +6,7 @@ import click
 
 from tiercluster.cli.connections import fetch_view, open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.groups import CommandGroup
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import force_drain_flag, json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
@@ -28,7 +29,7 @@ from .documents import node_list_document
 from .goals import Intent, reasons_nodes_are_needed
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def node() -> None:
     """List, drain, restore, replace and remove nodes.
 

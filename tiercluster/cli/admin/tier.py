@@ -9,12 +9,14 @@ import click
 
 from tiercluster.cli.connections import fetch_view, open_admin, read_view
 from tiercluster.cli.exit_codes import Code
+from tiercluster.cli.groups import CommandGroup
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import force_drain_flag, json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.protocol.last_copies import loss_by
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.common.units import short_size
+from tiercluster.node.monitoring.health.findings import explain_reason
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
     READ_ONLY,
@@ -42,7 +44,7 @@ from .proposals import Target, parse_target
 _TO_OTHER_NODES = "other nodes, which would store them instead"
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def tier() -> None:
     """List, drain, restore, probe and explain individual tiers.
 
@@ -286,7 +288,7 @@ def _summarize_state(explanation: dict[str, Any]) -> list[str]:
     if reason == READ_ONLY:  # Becoming read-only does not update ``since_version``.
         lines.append(READ_ONLY)
     elif reason:
-        lines.append(f"since version {explanation['since_version']}: {reason}")
+        lines.append(f"since version {explanation['since_version']}: {explain_reason(reason)}")
 
     unplaced_version = explanation["unplaced_in"]
     if unplaced_version:

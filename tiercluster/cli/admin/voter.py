@@ -10,6 +10,7 @@ import click
 
 from tiercluster.cli.connections import open_admin, read_statuses, read_view, up_members
 from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.groups import CommandGroup
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import DEFAULT_WAIT_S, Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
@@ -48,7 +49,7 @@ timeout_flag = click.option(
 )
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def voter() -> None:
     """Add, remove and replace Raft voters, one at a time and without downtime.
 

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, get_type_hints
 import click
 
 from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.groups import CommandGroup
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, json_flag
 from tiercluster.cli.rendering import print_json, print_table
@@ -698,7 +699,7 @@ def _to_config_value(setting: Setting, value: Any) -> Any:
 # --- `tiercluster config` -------------------------------------------------------------------------
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def config() -> None:
     """Check a configuration file.
 

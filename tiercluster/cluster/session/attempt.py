@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple, assert_never
 
-from tiercluster.cluster.protocol.messages import PRIOR_S, Kind, Refusal, Reply, Status
+from tiercluster.cluster.protocol.messages import PRIOR_S, Refusal, Reply, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import (
     AccessDenied,
@@ -55,7 +55,7 @@ from tiercluster.operations.interface import Overloaded
 from tiercluster.operations.operations import Operation, Patience
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap
 
-from .operations import KeyIndices, MapOp, kind_of, read_reply, router_of, split
+from .operations import KeyIndices, MapOp, read_reply, router_of, split
 
 MAX_SHED = 3  # SHED answers to one subcall, after which the call fails
 MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, after which it fails
@@ -552,7 +552,7 @@ class Attempt:
                     protocol_error(f"{node} reserved memory that this client did not ask for")
                 )
             case Status.BAD_REQUEST:
-                self._fail_as_bad_request(f"{node} refused the request: {text}")
+                self.fail(self.operation.bad_request(f"{node} refused the request: {text}"))
             case Status.REFUSED:
                 self.fail(Refused(text))
             case Status.NO_QUORUM:
@@ -672,14 +672,6 @@ class Attempt:
         return longest_s * (0.5 + 0.5 * self._jitter())
 
     # --- errors -----------------------------------------------------------------------------------
-
-    def _fail_as_bad_request(self, problem: str) -> None:
-        # Only the node validates an injected fault, so such a refusal is the caller's mistake.
-        is_fault = kind_of(self.operation) is Kind.FAULT
-        if self.operation.bad_request is ProtocolError and not is_fault:
-            self.fail(protocol_error(problem))
-        else:
-            self.fail(self.operation.bad_request(problem))
 
     def _fail_as_unknown(self, reason: str) -> None:
         self.fail(DeadlineExceeded(f"it is not known whether this was applied: {reason}"))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from functools import lru_cache
 from inspect import Parameter
 from pathlib import Path, PurePath
@@ -185,15 +185,22 @@ class ArgumentHasher:
     def no_key_error(self, argument: Argument, reason: object) -> NoKey:
         """Return the error for an argument that cannot be hashed, with advice on how to fix it."""
         kind = type(argument.value)
-        # If a list cannot be hashed, the rule is needed for the class of an item, not for `list`.
-        class_to_list = "CLASS" if module_of(kind) == "builtins" else kind.__name__
+        if isinstance(argument.value, Generator):
+            remedy = "Pass a list instead"
+        else:
+            # If a list cannot be hashed, the rule is needed for an item's class, not for `list`.
+            class_to_list = "CLASS" if module_of(kind) == "builtins" else kind.__name__
+            remedy = (
+                f"Pass hash_by={{{class_to_list}: FUNCTION}}, where FUNCTION returns what "
+                "identifies the object, or give its class a __cache_key__ method"
+            )
+
         first_line = str(reason).partition("\n")[0]
         return NoKey(
             self._settings.name,
             f"its argument {argument.name!r} cannot be hashed",
-            f" ({first_line}). Pass hash_by={{{class_to_list}: FUNCTION}}, where FUNCTION returns "
-            "what identifies the object, or give its class a __cache_key__ method. Pass "
-            f"ignore=[{argument.name!r}] only if the result does not depend on the argument",
+            f" ({first_line}). {remedy}. Pass ignore=[{argument.name!r}] only if the result does "
+            "not depend on the argument",
         )
 
     def _warn_if_seed(self, parameter: str) -> None:

@@ -39,7 +39,7 @@ from .verdicts import (
     with_records,
 )
 
-UNPLACED = "still out of service: other nodes now store its values instead"
+UNPLACED = "out of service for too long, or too often: other nodes now store its values instead"
 PLACED = "refilled: it has its values back, and counts as a replica again"
 
 

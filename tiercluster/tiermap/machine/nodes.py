@@ -371,7 +371,7 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
     if member.state is NodeState.LEFT:
         return noop(f"{member.id} has already left")
     if member.state is NodeState.UP and not command.force:
-        return refused(f"{member.id} is UP: stop it first, or force the removal")
+        return refused(f"{member.id} is UP: stop it first, or pass --force")
 
     if member.has_tier:
         code = ReasonCode.REMOVED_BY_FORCE

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.harness.memory_cluster import failed
@@ -74,6 +76,11 @@ def test_the_table_has_a_row_for_each_event(run: Run, cluster: StagedCluster) ->
     rows = run("events").out.splitlines()
     assert rows[0].split()[:4] == ["VERSION", "TIME", "REF", "FROM"]
     assert "kind=io_error" in rows[-1]
+
+
+def test_a_kind_of_failure_is_shown_with_its_meaning(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(replace(failed("n2/cold"), reason="gone"))
+    assert "gone (its directory is missing)" in run("events").out
 
 
 def test_a_node_that_joins_is_not_said_to_have_left(run: Run) -> None:

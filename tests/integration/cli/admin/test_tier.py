@@ -197,7 +197,7 @@ def test_why_and_status_tell_that_a_disk_has_left_the_placement(
     cluster.commit(DiskUnplaced(id="out", by="n2", node="n2", incarnation="n2-a"))
     said = run("tier", "why", "n2/cold").out
     assert f"since version {cluster.map.version}: other nodes store its values" in said
-    assert "still out of service: other nodes now store its values instead" in said
+    assert "for too long, or too often: other nodes now store its values instead" in said
     assert run("tier", "why", "n2/cold", "--json").json["unplaced_in"] == cluster.map.version
     assert "n2/cold is out of service, so other" in run("status", "--wait", "--timeout", "1").out
 

@@ -41,7 +41,7 @@ def test_the_events_tell_that_a_disk_left_the_placement_and_returned() -> None:
     assert not log.map.unplaced
     assert [(e.ref, e.to_state, e.reason.partition(":")[0]) for e in log.state.events] == [
         ("n2/cold", "DOWN", "eio"),
-        ("n2/cold", "DOWN", "still out of service"),
+        ("n2/cold", "DOWN", "out of service for too long, or too often"),
         ("n2/cold", "UP", "probes succeeded"),
         ("n2/cold", "UP", "refilled"),
     ]

@@ -1119,24 +1119,35 @@ _ADVICE_ON_BUSY_DISK = "check what else is using the disk (`iostat -x 1`)"
 _ADVICE_ON_SLOW_DISK = (
     "check `iostat -x 1` and `dmesg`; the disk may be failing, or a cloud volume may be throttled"
 )
+_ADVICE_ON_MEMORY_TIER = "this tier is in memory, so check the node's log and the machine's RAM"
+_COLD_DIRECTORY = "the cold/ folder in the node's --data directory"
 _PERMISSION_DENIED = _Cause(
-    "the node has no permission to write to DATA/cold",
-    "`chown` that directory to the user who runs the node",
+    "the node has no permission to write to its disk",
+    f"`chown` {_COLD_DIRECTORY} to the user who runs the node",
 )
 # The meaning of each kind of failure that a node reports.
 _CAUSES = {
     "io_error": _Cause("I/O errors", "check `dmesg`, and replace the disk if it has failed"),
-    "no_space": _Cause("its disk is full", "free up space in DATA/cold, or reduce --cold"),
-    "read_only": _Cause("its disk is read-only", "check `dmesg` and the owner of DATA/cold"),
+    "no_space": _Cause("its disk is full", "free up space on that disk, or reduce --cold"),
+    "read_only": _Cause(
+        "its disk is read-only", f"check `dmesg`, and the owner of {_COLD_DIRECTORY}"
+    ),
     "gone": _Cause(
-        "DATA/cold is missing",
-        "remount its disk, or create the directory and remove DATA/cold.mounted",
+        "its directory is missing",
+        f"remount its disk. To give up the values on that disk instead, create {_COLD_DIRECTORY}, "
+        "and delete the file cold.mounted beside it if there is one",
     ),
     "corrupt": _Cause("it returns corrupt data", "replace the faulty disk or memory"),
     "timeout": _Cause("its operations time out", _ADVICE_ON_BUSY_DISK),
     "dead": _Cause("its process died", "search the node's log for cold_process_died"),
     "slow": _Cause("it is much slower than its peers", _ADVICE_ON_SLOW_DISK),
 }
+
+
+def explain_reason(reason: str) -> str:
+    """Add the meaning to a reason that is just a kind of failure, such as ``gone``."""
+    cause = _CAUSES.get(reason)
+    return reason if cause is None else f"{reason} ({cause.text})"
 
 
 def _check_tier(ref: TierRef, record: TierRecord, report: TierReport) -> Iterator[Finding]:
@@ -1232,6 +1243,9 @@ def _failure_cause(record: TierRecord) -> _Cause:
         cause = _CAUSES[kind]
     else:
         cause = _Cause(text=record.reason or "no reason given", advice="check its log")
+
+    if record.tier is not Tier.COLD:  # The usual advice is about disks.
+        cause = cause._replace(advice=_ADVICE_ON_MEMORY_TIER)
 
     detail = dict(record.evidence).get("detail")
     if detail:

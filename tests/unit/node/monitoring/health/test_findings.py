@@ -264,6 +264,13 @@ def test_the_cause_comes_from_the_kind_of_failure_not_from_its_text(
     assert cause in findings(view(cold(health=Health.DOWN, **record)))[0].text
 
 
+def test_a_failed_memory_tier_gets_no_advice_about_disks() -> None:
+    hot = TierRecord(Tier.HOT, Health.DOWN, evidence=(("kind", "io_error"),))
+    (finding,) = findings(view({"tiers": (hot, TierRecord(Tier.WARM), TierRecord(Tier.COLD))}))
+    assert "in memory" in finding.advice
+    assert "disk" not in finding.advice
+
+
 def test_a_repair_has_what_incomplete_slots_lack_of_complete_ones_and_the_parts() -> None:
     counters = {
         "slots_kept": 30,
