@@ -51,6 +51,8 @@ from .goals import Goal, Intent, Step, judge
 MAX_WHO_BYTES = 120  # of user@host; a command takes 128
 CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and probes succeed
 PROGRESS_S = 5.0
+# The nodes report an average rate of copying, which is far too low when the copying has just begun.
+RATE_SETTLES_S = 5.0
 POLL_S = 0.5  # between two checks of the cluster, unless the map changes
 MAX_REASONS = 8  # listed in one message of a waiting command
 # The usual steps after any change. A waiting command lists them only when its time has run out.
@@ -419,7 +421,7 @@ def poll_until_ready(
             raise Stop(code, f"not {wanted} after {timeout_s:.3g} s: {text}")
 
         if has_wait_flag and remaining_s <= print_at_remaining_s:
-            line = _format_progress(reasons, view)
+            line = _format_progress(reasons, view, waited_s=timeout_s - remaining_s)
             if line != last_line:
                 print_note(f"waiting: {line}")
                 last_line = line
@@ -428,7 +430,7 @@ def poll_until_ready(
         _pause(admin, view, min(remaining_s, POLL_S))
 
 
-def _format_progress(reasons: Sequence[str], view: View | None) -> str:
+def _format_progress(reasons: Sequence[str], view: View | None, waited_s: float) -> str:
     """Join the reasons to wait into a line. Routine reasons are replaced by the repair progress."""
     if view is None:  # The nodes may still be starting, so do not word this as an error.
         text = listed(reasons, MAX_REASONS, "; ")
@@ -438,7 +440,7 @@ def _format_progress(reasons: Sequence[str], view: View | None) -> str:
     shown = [reason for reason in reasons if reason not in routine]
     repair = view.repair
     if repair:
-        shown.append(repair.text)
+        shown.append(repair.text if waited_s >= RATE_SETTLES_S else repair.amount_text)
     return listed(shown, MAX_REASONS, "; ") or "the nodes are catching up"
 
 

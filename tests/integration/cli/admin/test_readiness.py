@@ -154,6 +154,25 @@ def test_a_wait_shows_one_figure_for_all_copying(run: Run, cluster: StagedCluste
     assert run("status", "--wait").err == "waiting: about 20.0 MiB left to copy\n"
 
 
+@pytest.mark.parametrize(("settles_s", "estimate"), [(60.0, ""), (0.0, ", 11.0 s at 1.0 MiB/s")])
+def test_a_wait_estimates_its_end_only_once_the_rate_has_settled(
+    run: Run,
+    cluster: StagedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    settles_s: float,
+    estimate: str,
+) -> None:
+    monkeypatch.setattr(proposals, "RATE_SETTLES_S", settles_s)
+    counters = {
+        "parts_to_copy": 1,
+        "part_bytes_to_copy": 10 * 2**20,
+        "copied_bytes_per_second": 2**20,
+    }
+    cluster.said = {"n2": {"counters": counters}}
+    cluster.on_watch = cluster.said.clear
+    assert run("status", "--wait").err == f"waiting: about 10.0 MiB left to copy{estimate}\n"
+
+
 def test_status_wait_goes_on_while_no_member_answers(run: Run, cluster: StagedCluster) -> None:
     cluster.trouble = UNREACHABLE
     ran = run("status", *NOW)

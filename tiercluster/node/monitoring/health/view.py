@@ -155,11 +155,15 @@ class RepairStatus(NamedTuple):
         return self.bytes_left // self.bytes_per_s + 1
 
     @property
+    def amount_text(self) -> str:
+        return f"about {short_size(self.bytes_left)} left to copy"
+
+    @property
     def text(self) -> str:
-        amount = f"about {short_size(self.bytes_left)} left to copy"
         if self.seconds_left is None:
-            return amount
-        return f"{amount}, {short_time(self.seconds_left)} at {short_size(self.bytes_per_s)}/s"
+            return self.amount_text
+        rate = short_size(self.bytes_per_s)
+        return f"{self.amount_text}, {short_time(self.seconds_left)} at {rate}/s"
 
     def document(self) -> dict[str, object]:
         """Return the fields for `status --json` and the dashboard."""
