@@ -72,7 +72,8 @@ def get(
     """
     if to not in (None, "-"):
         raise click.UsageError(
-            f"unexpected argument {to!r}: only '-' (write the exact bytes) may follow the key"
+            f"unexpected argument {to!r}: only '-' (to print the value's exact bytes) may follow "
+            "the key"
         )
 
     with open_client(invocation_of(ctx), namespace, timeout) as client:

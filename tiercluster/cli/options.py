@@ -103,7 +103,9 @@ def integer(text: str) -> int:
         raise click.BadParameter(f"{text!r} is not a whole number.") from None
 
     if not -(2**63) <= number < 2**63:
-        raise click.BadParameter(f"{text} does not fit in 64 bits.")
+        raise click.BadParameter(
+            f"{text} is out of range: it must be between -2**63 and 2**63 - 1."
+        )
     return number
 
 
@@ -236,7 +238,10 @@ deadline_flag = click.option(
     default=5.0,
     show_default=True,
     metavar="S",
-    help="Timeout in seconds for the whole call; for a large value, the time without progress.",
+    help=(
+        "Timeout in seconds for the whole call. A large value times out only if its transfer "
+        "makes no progress for this long."
+    ),
 )
 
 yes_flag = click.option(

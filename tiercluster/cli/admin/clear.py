@@ -36,8 +36,8 @@ CALL_S = 10.0
     envvar="TIERCLUSTER_NAMESPACE",
     metavar="NAME",
     help=(
-        f'Clear this namespace, or with NAME, look for the function only there. "{DEFAULT}" means '
-        "the keys without a namespace. [env: TIERCLUSTER_NAMESPACE]"
+        "Clear this namespace. If you also name a function, clear only its results in this "
+        f'namespace. "{DEFAULT}" means the keys without a namespace. [env: TIERCLUSTER_NAMESPACE]'
     ),
 )
 @click.option("--all", "everything", is_flag=True, help="Clear every namespace.")
@@ -82,7 +82,7 @@ def clear(
     has_namespace_flag = ctx.get_parameter_source("namespace") is ParameterSource.COMMANDLINE
     if everything and (name is not None or namespace is not None):
         raise click.UsageError(
-            "--all cannot be combined with a NAME, --namespace or TIERCLUSTER_NAMESPACE"
+            "--all cannot be combined with a function's NAME, --namespace or TIERCLUSTER_NAMESPACE"
         )
     if name is None and not (everything or has_namespace_flag):
         raise click.UsageError("say what to clear: a function's NAME, --namespace NAME, or --all")

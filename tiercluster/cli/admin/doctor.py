@@ -271,7 +271,9 @@ def file_limit(limit: int) -> Diagnosis:
     """Check whether the limit on open files suffices for a node, which needs two per connection."""
     text = f"{limit} open files allowed on this machine"
     if limit < FEW_FILES:
-        return Diagnosis(FAIL, "file limit", text, f"run `ulimit -n {ENOUGH_FILES}` before `start`")
+        return Diagnosis(
+            FAIL, "file limit", text, f"run `ulimit -n {ENOUGH_FILES}` before `tiercluster start`"
+        )
     if limit < ENOUGH_FILES:
         return Diagnosis(
             WARN, "file limit", text, f"run `ulimit -n {ENOUGH_FILES}` if you expect many clients"
@@ -343,7 +345,9 @@ def _diagnose_clock(events: Iterable[Event], now: float) -> Diagnosis:
     latest = max(events, key=lambda event: event.time, default=None)
     ahead = latest.time - now if latest else 0.0
     if latest is None or ahead < CLOCK_AHEAD_S:
-        return Diagnosis(OK, "clock", "no event has a timestamp in the future")
+        return Diagnosis(
+            OK, "clock", "no event in the cluster is dated ahead of this machine's clock"
+        )
     advice = (
         "run NTP on all machines: expiry across restarts and event times rely on accurate clocks"
     )

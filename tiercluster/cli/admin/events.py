@@ -98,7 +98,7 @@ def _format_local_time(seconds: float) -> str:
     type=click.IntRange(0, MAX_VERSION),
     default=0,
     metavar="VERSION",
-    help="Show only events after this map version.",
+    help="Show only events after this map version (the number at the start of each line).",
 )
 @reach_cluster
 @json_flag

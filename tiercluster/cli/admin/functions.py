@@ -141,7 +141,7 @@ def _prune(
         if count:
             print_note(f"{escape_unprintable(function.name)}: {count}")
     fate = "that would be deleted" if is_dry else "deleted"
-    print_note(f"unused results of earlier code {fate}: {total}")
+    print_note(f"unused results of earlier code versions {fate}: {total}")
 
 
 def _print_functions(client: Client, *, everywhere: bool, as_json: bool) -> None:

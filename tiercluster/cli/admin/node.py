@@ -130,7 +130,7 @@ def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: b
 @click.option(
     "--force",
     is_flag=True,
-    help="Remove the node even if it is UP or a voter, or values may be lost.",
+    help="Remove the node even if it is UP or a voter, and even if values may be lost.",
 )
 @voter.timeout_flag
 @reach_cluster
@@ -278,7 +278,7 @@ def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> N
         )
         raise Stop(Code.REFUSED, text)
     if old_member.votes and new_member.votes:
-        raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not")
+        raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not a voter")
 
     neither_votes = not old_member.votes and not new_member.votes
     if neither_votes and not _is_half_replaced(admin, tier_map, old):

@@ -152,7 +152,11 @@ def _watch_shutdown(admin: Admin, tier_map: TierMap, version: int, deadline: flo
     while tier_map.version < version or any(member.stopping for member in tier_map.members):
         if monotonic() > deadline:
             busy = [member.id for member in tier_map.up if not tier_map.stop.report_of(member)]
-            raise Stop(Code.TIMED_OUT, f"still saving: {', '.join(busy)}; the shutdown continues")
+            raise Stop(
+                Code.TIMED_OUT,
+                "timed out, but the shutdown continues; nodes that are still saving: "
+                f"{', '.join(busy)}",
+            )
 
         try:
             newer = admin.watch(tier_map.version, proposals.POLL_S)

@@ -350,7 +350,11 @@ def _wait_for_votes(admin: Admin, intents: Intents, version: int, timeout: float
                 _test_quorum(admin) if progress.step is Step.PROBE else "; ".join(progress.reasons)
             )
             if progress.step is Step.FAIL:
-                raise Stop(Code.FAILED, f"another change was made in the meantime: {problem}")
+                raise Stop(
+                    Code.FAILED,
+                    "another change was made to the cluster while this command was waiting: "
+                    f"{problem}",
+                )
         except (Unavailable, DeadlineExceeded) as error:
             problem = str(error)
 

@@ -383,7 +383,8 @@ def trace_keys(file: Path) -> Iterator[str]:
             while line := lines.readline(_LINE_BYTES + 1):
                 if len(line) > _LINE_BYTES:  # The path could be an endless device.
                     raise OSError(
-                        f"{file} is corrupt or not a trace: a key exceeds {MAX_KEY_BYTES} bytes"
+                        f"{file} is corrupt, or does not have one key per line: a key exceeds "
+                        f"{MAX_KEY_BYTES} bytes"
                     )
                 key = line.strip().decode(errors="surrogateescape")
                 if key:

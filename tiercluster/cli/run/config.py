@@ -738,7 +738,10 @@ def check(ctx: click.Context, file: Path, as_json: bool) -> None:
         print_table(("setting", "value", "origin"), cells)
 
     for address in exposed_addresses(effective.settings):
-        print_note(f"note: {address} is open to the network: start will require credentials")
+        print_note(
+            f"note: {address} is open to the network, so `tiercluster start` will "
+            "require --credentials"
+        )
 
 
 def load_or_stop(file: Path | None, flags: Mapping[str, object]) -> Effective:

@@ -420,13 +420,19 @@ def _plan_node(index: int, voters: range, port: int, data: Path, extra: Sequence
     "--data",
     type=Location(file_okay=False),
     metavar="DIR",
-    help="Data directory, kept on exit with its tier sizes. [default: a temporary directory]",
+    help=(
+        "Data directory. It is kept on exit, and the next run reuses its tier sizes. [default: a "
+        "temporary directory]"
+    ),
 )
 @click.option(
     "--shards",
     type=click.IntRange(1, MAX_SHARDS),
     metavar="N",
-    help="Processes per node; the tier sizes are divided among them. [default: none]",
+    help=(
+        "Processes per node; the tier sizes are divided among them. [default: one process, "
+        "without shards]"
+    ),
 )
 @click.option("--hot", metavar="SIZE", help="Size of each hot tier (memory). [default: 64MiB]")
 @click.option("--warm", metavar="SIZE", help="Size of each warm tier (memory). [default: 64MiB]")
@@ -498,7 +504,8 @@ def dev(
     layout = replace(_choose_layout(nodes, hosts, zones), kept_voters=_count_previous_voters(data))
     if not port and layout.kept_voters > 1:  # each voter remembers the others' addresses
         raise Stop(
-            Code.USAGE, f"the cluster in {data} cannot change ports: use the port of its first run"
+            Code.USAGE,
+            f"the cluster in {data} cannot change ports: pass the same --port as on its first run",
         )
     if port == 0:
         offsets = port_offsets(nodes, has_shards=shards is not None)

@@ -72,8 +72,9 @@ def _check_data_disk(node: NodeSettings, machine: NodeSettings) -> None:
         holds_data_directory = machine.data.absolute().is_relative_to(disk.absolute())
         if holds_data_directory and disk not in node.cold_dirs:
             raise ForeignDisk(
-                f"{node.cold_directory} holds values, but {machine.data} is new: check that "
-                f"{disk} is mounted, or empty {node.cold_directory} to start with an empty cache"
+                f"{node.cold_directory} holds values, but the data directory {machine.data} is "
+                f"new: check that {disk} is mounted, or empty {node.cold_directory} to start with "
+                "an empty cache"
             )
 
 
@@ -99,6 +100,6 @@ def _check_not_swapped(node: NodeSettings, layout: Layout) -> None:
         if uses_other_disk.get(name) and (disk / name / MEMBER).exists():
             raise ForeignDisk(
                 f"{disk} holds the values of {name}, and no longer those of {node.id}: check which "
-                f"disk is mounted there, or create {node.cold_directory} to start {node.id} "
-                "without its values"
+                f"disk is mounted there, or create the empty directory {node.cold_directory} to "
+                f"start {node.id} without its values"
             )

@@ -118,7 +118,10 @@ class OutOfOrder(Exception):
     "--export",
     type=Location(file_okay=False),
     metavar="NEW",
-    help="Also write NEW/ID for every node, with only the files that this node needs.",
+    help=(
+        "Also create the directory NEW, with a subdirectory for each node that holds only the "
+        "files that this node needs."
+    ),
 )
 @click.option(
     "--token", "--line", is_flag=True, help="Print the --client's credentials as a one-line token."
@@ -172,7 +175,11 @@ def keygen(
       tiercluster keygen --out credentials --rotate start
     """
     if not zmq.has("curve"):
-        raise Stop(Code.FAILED, "this libzmq was built without CURVE; install pyzmq's own wheel")
+        raise Stop(
+            Code.FAILED,
+            "the installed pyzmq uses a libzmq without CURVE encryption, which credentials need; "
+            "reinstall pyzmq from its wheel on PyPI",
+        )
     if export is not None and export.exists():
         # Writing over an earlier export would leave revoked credentials in it.
         raise Stop(Code.REFUSED, f"{export} already exists: remove it, or --export to another path")
@@ -243,8 +250,8 @@ def _create_missing_keys(
             file = _public_key_file(out / CLIENTS / name / CLIENT)
             replace_file(file, with_rights(file.read_bytes(), rights))
             print_note(
-                f"the rights of {name} were written to {file}: copy that file to every node, and "
-                "send each node SIGHUP"
+                f"the access rights of {name} were written to {file}: copy that file to every "
+                "node, and send each node SIGHUP"
             )
     return made, [stem for stem in wanted if stem not in made]
 
@@ -262,9 +269,14 @@ def _print_created_keys(
 
     cluster_existed = SERVER in kept
     if made and cluster_existed:
-        print_note("running nodes accept new credentials after they get the .key file and SIGHUP")
+        print_note(
+            "to make running nodes accept the new credentials, copy the new .key files to every "
+            "node, and send each node SIGHUP"
+        )
     if token:
-        print_note(f"keep this token secret; a client reads it from {VARIABLE}:")
+        print_note(
+            f"keep this token secret; to use it, put it in the environment variable {VARIABLE}."
+        )
         click.echo(token)
         return
 
@@ -301,7 +313,7 @@ def _load_hmac_key(out: Path) -> bytes:
     try:
         return checked_secrets(read_or_create(out / HMAC_KEY), "its content")[0]
     except ValueError as error:
-        raise ValueError(f"the secret {out / HMAC_KEY} cannot be used: {error}") from None
+        raise ValueError(f"the secret file {out / HMAC_KEY} cannot be used: {error}") from None
 
 
 def _rotate(
@@ -332,10 +344,14 @@ def _rotate(
     print_note("now distribute the credentials (see --export) and send SIGHUP to every node")
     if step == START:
         print_note(
-            "then replace every client's --token: older tokens stop working after `--rotate switch`"
+            "then give each client that uses a token a new one (--client NAME --token): older "
+            "tokens stop working after `--rotate switch`"
         )
     if step == FINISH:
-        print_note("replace each node's directory: copying over it would keep the old keys valid")
+        print_note(
+            "replace each node's credentials directory as a whole: copying the new files into it "
+            "would keep the old keys valid"
+        )
 
 
 def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
@@ -348,21 +364,21 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
     if not is_full:
         if file.exists():
             print_note(
-                "the secret for pickles stays the same; if a token has leaked, rotate all "
-                "credentials"
+                "the secret that signs pickles stays the same; if a token has leaked, rotate all "
+                "credentials (--rotate without --node or --client)"
             )
         return
 
     if find_secret(None, os.environ) is not None:
         print_note(
             "set TIERCLUSTER_HMAC_KEY to a new secret yourself; otherwise, new tokens contain the "
-            "old secret for pickles"
+            "old secret for signing pickles"
         )
     if file.exists():
         file.unlink()
         print_note(
-            "new tokens get a new secret for pickles: pickled results are computed again, and "
-            "the caches of web frameworks start empty; all other values are kept"
+            "new tokens get a new secret for signing pickles: pickled results are computed again, "
+            "and the caches of web frameworks start empty; all other values are kept"
         )
 
 
@@ -409,7 +425,11 @@ def _refuse_revoked(stem: Path) -> None:
     public = _public_key_file(stem)
     secret = public.with_suffix(SECRET)
     if secret.exists() and not public.exists():
-        raise Stop(Code.REFUSED, f"{public} is missing: to create a new pair, delete {secret} too")
+        raise Stop(
+            Code.REFUSED,
+            f"the public key {public} is missing: to create a new key pair, delete {secret} and "
+            "run this command again",
+        )
 
 
 def _create_pair_if_missing(stem: Path) -> bool:
@@ -523,7 +543,10 @@ def _finish_rotation(out: Path) -> list[Path]:
         gone += [folder / file.stem for file in key_files(out, folder / OLD)]
         _remove_key_folder(out, folder / OLD)
     if not gone:
-        raise OutOfOrder("there are no old credentials to remove")
+        raise OutOfOrder(
+            "there are no old credentials to remove: `--rotate finish` must follow "
+            "`--rotate switch`"
+        )
     return gone
 
 

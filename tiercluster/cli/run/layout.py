@@ -194,7 +194,9 @@ def _check_data_directory(settings: NodeSettings, disks: Mapping[int, str]) -> N
     for number, disk in disks.items():
         cold = Path(disk, _shard_id(settings, number))
         if disk != BELOW_DATA and data.is_relative_to(cold):
-            raise ValueError(f"{cold} is reserved for a cold tier: choose another --data")
+            raise ValueError(
+                f"{cold} is reserved for a cold tier: choose a --data directory outside it"
+            )
 
 
 def _derive_shard_settings(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
@@ -215,7 +217,9 @@ def _derive_shard_settings(settings: NodeSettings, number: int, disk: str) -> No
 
     node = _shard_id(settings, number)
     if len(node) > MAX_NODE_ID_CHARS:
-        raise ValueError(f"{node} would exceed {MAX_NODE_ID_CHARS} characters: shorten --id")
+        raise ValueError(
+            f"the shard ID {node} would exceed {MAX_NODE_ID_CHARS} characters: shorten --id"
+        )
     return replace(
         first,
         id=node,

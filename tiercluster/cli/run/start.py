@@ -127,7 +127,7 @@ def _collect_flags(params: dict[str, Any]) -> dict[str, Any]:
     metavar="N|auto",
     help=(
         "Number of processes, or auto for one per core. The tier sizes are divided among them. "
-        "[default: none]"
+        "[default: one process, without shards]"
     ),
 )
 @click.option(
@@ -144,7 +144,9 @@ def _collect_flags(params: dict[str, Any]) -> dict[str, Any]:
     "--zone", metavar="NAME", help="Rack or availability zone; replicas are spread across zones."
 )
 @click.option(
-    "--weight", metavar="W", help="This node's relative share of the keys. [default: --cold in GiB]"
+    "--weight",
+    metavar="W",
+    help="This node's relative share of the keys. [default: the size of --cold, in GiB]",
 )
 @replicas_flag
 @click.option(

@@ -309,7 +309,11 @@ def test_rotation_steps_out_of_order_are_refused_in_one_line(run: Run, keys: Pat
         6,
         "error: no rotation is in progress: begin with `--rotate start`\n",
     )
-    assert rotate("finish") == (6, "error: there are no old credentials to remove\n")
+    assert rotate("finish") == (
+        6,
+        "error: there are no old credentials to remove: `--rotate finish` must follow "
+        "`--rotate switch`\n",
+    )
     assert rotate("start", "--node", "n9")[0] == 6
     rotate("start")
     rotate("switch")

@@ -157,7 +157,7 @@ def test_a_disk_without_a_shard_does_not_pass_its_size_on_to_the_others() -> Non
 @pytest.mark.parametrize(("data", "shards"), [("x/n1", ""), ("x/n1/data", "1"), ("x/n1.1", "2")])
 def test_the_data_directory_may_not_lie_in_that_of_a_cold_tier(data: str, shards: str) -> None:
     flags = {"data": data, "cold_dir": ["x"]} | ({"shards": shards} if shards else {})
-    with pytest.raises(ConfigError, match="choose another --data"):
+    with pytest.raises(ConfigError, match="choose a --data directory outside it"):
         load(None, {}, flags)
 
 
