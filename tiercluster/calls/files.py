@@ -67,7 +67,8 @@ def open_file(
         raise ValueError(f"mode must be 'rb' or 'wb', not {mode!r}")
     if api.values.signs:
         raise SerializationError(
-            "a file cannot be signed, so a client with hmac_key= must use get() and set() instead"
+            "open() does not support signed values, so a client with hmac_key= must use get() and "
+            "set() instead"
         )
     if mode == "rb":
         return (yield from _open_for_reading(api, key))

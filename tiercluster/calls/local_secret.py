@@ -48,7 +48,7 @@ class LocalSecret(Secret):
             _check_outside_caches(path, self._directory)
             self._keys = checked_secrets(read_or_create(path), "its content")
         except (OSError, ValueError) as error:
-            raise SerializationError(f"the secret {path} cannot be used: {error}") from None
+            raise SerializationError(f"the secret file {path} cannot be used: {error}") from None
         return self._keys
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -99,7 +99,7 @@ def _check_outside_caches(path: Path, directory: LocalDirectory) -> None:
         if real_path.is_relative_to(cache) and not home.is_relative_to(cache):
             raise ValueError(
                 f"it is inside the cache directory {cache}, so anyone with a copy of the cache "
-                "would have it"
+                "would have the secret; set XDG_STATE_HOME to a directory outside the cache"
             )
 
 

@@ -210,8 +210,8 @@ class Unconfirmed:
             return
 
         raise NotRemembered(
-            f"{error}; the old value may remain and cannot be deleted later ({reason}): repeat "
-            "this call when the cluster is reachable"
+            f"{error}; the old value may remain, and the client cannot retry deleting it "
+            f"({reason}): repeat this call when the cluster is reachable"
         ) from error
 
     def _record_request(self, delete_id: _DeleteId, version: int | None = None) -> None:
@@ -290,7 +290,10 @@ class Unconfirmed:
             if not any(self.hides(key) for key in keys):
                 return
             if monotonic() >= until:
-                raise DeadlineExceeded("an earlier delete of this key is not confirmed yet")
+                raise DeadlineExceeded(
+                    "this call timed out while waiting for the cluster to confirm an earlier "
+                    "delete of the same key"
+                )
             yield Pause(PAUSE_S)
 
     # --- retries --------------------------------------------------------------------------------

@@ -147,7 +147,9 @@ class Admin:
             except Unavailable as error:
                 last_error = error
 
-        raise last_error or DeadlineExceeded("no member reached a decision in time")
+        raise last_error or DeadlineExceeded(
+            "timed out before any node confirmed or refused the change"
+        )
 
     def status_of(self, node: str) -> NodeStatus | None:
         """Fetch a node's status report.

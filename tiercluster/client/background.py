@@ -101,7 +101,11 @@ class LockKeeper:
         try:
             self._thread.start(self._has_work, self._maintain_locks)
         except RuntimeError as error:  # no more threads, or the interpreter is shutting down
-            _log.warning("locks cannot be renewed, so values may be computed twice: %s", error)
+            _log.warning(
+                "the thread that renews locks could not be started, so values may be computed "
+                "twice: %s",
+                error,
+            )
 
     def _has_work(self) -> bool:
         return bool(self.locks) and not self._is_closed

@@ -117,7 +117,10 @@ def export_archive(
 
 def require_blocking_client(cache: object) -> None:
     if not isinstance(cache, Client):
-        raise TypeError(f"archives need a blocking Client, not {type(cache).__name__}")
+        raise TypeError(
+            "exporting or importing an archive needs a blocking Client (tiercluster.Client), not "
+            f"{type(cache).__name__}"
+        )
 
 
 def _as_string_list(items: Iterable[Key], *, argument: str) -> list[str]:

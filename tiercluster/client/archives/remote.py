@@ -86,7 +86,9 @@ class RemoteFile:
                 upload.close()
 
                 if self._fs.size(temporary_path) != size_bytes:
-                    raise ArchiveError(f"cannot write {self.name}: the upload is incomplete")
+                    raise ArchiveError(
+                        f"cannot write {self.name}: the upload is incomplete; try the export again"
+                    )
                 self._fs.mv(temporary_path, self._path)
             except BaseException:
                 self._discard_upload(upload, temporary_path)

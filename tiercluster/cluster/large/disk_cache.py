@@ -371,7 +371,7 @@ class _LocalCopy:
         """Remove a stopped process's download, so that later reads do not wait for it, and fail."""
         with self._open_folder() as folder:
             (folder / self._partial_name).unlink(missing_ok=True)
-        raise OSError("another process that is writing to it makes no progress")
+        raise OSError("another process was downloading the same value, and has stalled")
 
     def write(self, start: int, data: memoryview) -> None:
         assert self._partial is not None
@@ -424,7 +424,9 @@ def _make_room(folder: Path, key_hash: str, needed_bytes: int, limit_bytes: int)
 
     while room_bytes < needed_bytes:
         if not evictable_names:
-            raise OSError("no room for another value: the copies that fill it cannot be deleted")
+            raise OSError(
+                "no room for another value: the files that fill the disk cache cannot be deleted"
+            )
         victim = _choose_victim(folder, evictable_names)
         evictable_names.remove(victim)
         with suppress(PermissionError):  # Windows cannot delete a mapped file

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable
 from struct import Struct
 from typing import Generic, NamedTuple, TypeVar
 
-from tiercluster.errors import ProtocolError
+from tiercluster.errors import protocol_error
 
 # Neither a record of TLS nor a valid frame of the direct port begins like this.
 MAGIC = b"PART\xff\xff\xff\x01"
@@ -50,7 +50,7 @@ class ChannelTicket(NamedTuple):
 def read_ticket(data: bytes) -> ChannelTicket:
     """Parse a packed `ChannelTicket`, raising ProtocolError if it is truncated."""
     if len(data) < _HEAD.size:
-        raise ProtocolError("the ticket for a transfer is cut off")
+        raise protocol_error("the node's reply about the transfer of a large value is truncated")
     port, number, secret = _HEAD.unpack_from(data)
     return ChannelTicket(port, number, secret, fingerprint=data[_HEAD.size :])
 

@@ -106,7 +106,9 @@ def check_directory(directory: str | os.PathLike[str]) -> None:
     if is_line(text):
         raise ValueError("a node needs a credentials directory, but this is a client's token")
     if _is_key(text.encode(errors="replace")) and not os.path.exists(text):
-        raise ValueError("expected a credentials directory, but this looks like a key")
+        raise ValueError(
+            "expected a credentials directory, but got what looks like the text of a key"
+        )
 
 
 def load_client_keys(credentials: str | os.PathLike[str]) -> CurveKeys:
@@ -259,7 +261,10 @@ def _describe_unreadable(path: Path, error: OSError) -> ValueError:
     if isinstance(error, PermissionError):
         return ValueError(f"cannot read {path}: permission denied; check its owner")
     why = error.strerror or "no such file"  # zmq calls a missing file invalid
-    return ValueError(f"cannot read {path}: {why}; run tiercluster keygen")
+    return ValueError(
+        f"cannot read {path}: {why}; check the path, or create credentials with `tiercluster "
+        "keygen`"
+    )
 
 
 def read_pair(path: Path) -> tuple[bytes, bytes]:
@@ -293,11 +298,13 @@ def _read_certificate(path: Path) -> tuple[bytes, bytes | None]:
     except OSError as error:
         raise _describe_unreadable(path, error) from None
     except (ValueError, IndexError):
-        raise ValueError(f"{path} is not a key file; run tiercluster keygen") from None
+        raise ValueError(
+            f"{path} is not a key file: use a file that `tiercluster keygen` has created"
+        ) from None
 
     if not all(_is_key(key) for key in (public, secret) if key is not None):
         raise ValueError(
-            f"{path} is not a key file: a key has {KEY_CHARACTERS} characters of Z85. "
+            f"{path} is not a key file: a key has {KEY_CHARACTERS} characters in the Z85 encoding. "
             "Use a file that `tiercluster keygen` has created"
         )
     return public, secret

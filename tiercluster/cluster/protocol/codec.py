@@ -150,12 +150,17 @@ def _described_body_bytes(kind: Kind, slow: Slow, body: bytes) -> int:
     """Return the size of the body that a request's fields describe, even if it is left out."""
     if slow.body_of:  # The request reuses the body of an earlier request.
         if body or kind is not Kind.STORE:
-            raise WireError("only a store without a body can reuse the body of another request")
+            raise WireError(
+                "only a Store request without a body can reuse the body of another request"
+            )
         return slow.body_bytes
 
     if slow.asked_bytes:  # The request only asks the node to reserve memory for its body.
         if body or slow.asked_bytes > MAX_BODY_BYTES:
-            raise WireError("a request can only ask for room for a body that it could bring")
+            raise WireError(
+                "a request to reserve memory has a body, or asks for more than the maximum body "
+                "size"
+            )
         return slow.asked_bytes
     return len(body)
 
@@ -231,7 +236,7 @@ def decode_plain(data: bytes) -> Any:
 def _decode_header(frames: Sequence[bytes], lengths: tuple[int, ...]) -> tuple[Any, ...]:
     """Decode the header of a request or a reply, and validate the fields common to both."""
     if not 0 < len(frames) <= 2:
-        raise WireError(f"{len(frames)} frames instead of 1 or 2")
+        raise WireError(f"a message has {len(frames)} frames instead of 1 or 2")
     data = frames[0]
     if len(data) > MAX_HEADER_BYTES or len(frames[-1]) > MAX_BODY_BYTES:
         raise WireError("a frame exceeds the size limit")
@@ -268,7 +273,7 @@ def _header_error(header: Any, lengths: tuple[int, ...]) -> WireError:
 
     if len(header) not in lengths:
         return WireError(f"a header of {len(header)} fields")
-    return WireError("a header field is not an integer in range")
+    return WireError("a header field is not an integer, or is out of range")
 
 
 def _raise_unknown_kind(number: int) -> NoReturn:

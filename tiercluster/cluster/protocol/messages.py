@@ -232,7 +232,7 @@ def _joined_keys(max_keys: int) -> Form:
         else:
             raise WireError("invalid field of keys")
         if len(keys) > max_keys:
-            raise WireError(f"this message has at most {max_keys} keys")
+            raise WireError(f"this message may have at most {max_keys} keys")
 
         # If all namespaces are equally long, it is enough to check the shortest and longest key.
         by_size = sorted(keys, key=len)
@@ -731,7 +731,7 @@ class Get(Fields):
 
     def check(self, body_bytes: int) -> None:
         if self.claims and len(self.claims) != len(self.keys):
-            raise WireError("a get whose lists differ in length")
+            raise WireError("the lists in a Get request differ in length")
 
 
 @message
@@ -766,22 +766,25 @@ class Store(Fields):
         ttl_count = len(self.ttls)
         has_valid_ttls = ttl_count > 0 and ttl_count in (1, key_count)
         if not (key_count == len(self.sizes) == len(self.flags) and has_valid_ttls):
-            raise WireError("a store whose lists differ in length")
+            raise WireError("the lists in a Store request differ in length")
 
         if not _add_up(self.sizes, body_bytes):
-            raise WireError("a store whose sizes do not match its body")
+            raise WireError("the sizes in a Store request do not match its body")
         if body_bytes > MAX_VALUE_BYTES:
-            raise WireError(f"a store has at most {MAX_VALUE_BYTES} bytes of values")
+            raise WireError(f"a Store request may have at most {MAX_VALUE_BYTES} bytes of values")
 
         expected_version_count = key_count if self.mode == _CAS else 0
         if len(self.versions) != expected_version_count:
-            raise WireError("a store has a version for each key if it is a CAS, else none")
+            raise WireError(
+                "a Store request must have a version for each key if it is a compare-and-set, and "
+                "no versions otherwise"
+            )
 
         if self.attached_keys:
             lengths = {len(self.attached_keys), len(self.attached_values), len(self.attached_ttls)}
             if self.mode == Mode.SET or lengths != {key_count}:
                 raise WireError(
-                    "only a conditional store can write extra entries, one for each key"
+                    "only a conditional Store request can write extra entries, one for each key"
                 )
 
 
@@ -858,7 +861,7 @@ class Retire(Fields):
 
     def check(self, body_bytes: int) -> None:
         if not len(self.keys) == len(self.versions) == len(self.ttls):
-            raise WireError("a retirement whose lists differ in length")
+            raise WireError("the lists in a request to retire entries differ in length")
 
 
 @message
@@ -1192,22 +1195,26 @@ class Replicate(Fields):
         count = len(self.keys)
         lists_with_item_per_key = (self.kinds, self.versions, self.sizes, self.flags, self.ttls)
         if set(map(len, lists_with_item_per_key)) != {count}:
-            raise WireError("a replicate whose lists differ in length")
+            raise WireError("the lists in a Replicate request differ in length")
         if not _add_up(self.sizes, body_bytes):
-            raise WireError("a replicate whose sizes do not match its body")
+            raise WireError("the sizes in a Replicate request do not match its body")
         if count and (max(self.kinds) > _LAST_OP_KIND or min(self.versions) < 0):
-            raise WireError("a replicate with an unknown kind or invalid version")
+            raise WireError("a Replicate request has an unknown operation or an invalid version")
         if len(self.idempotency_keys) not in (0, count * IDEMPOTENCY_KEY_BYTES):
-            raise WireError("a replicate whose idempotency keys do not match")
+            raise WireError("a Replicate request has the wrong number of idempotency keys")
 
         if self.kept or self.kept_spans or self.kept_ttls:
             # Each span is four numbers, of which the last is its count of versions.
             version_counts = self.kept_spans[3::4]
             are_spans_complete = len(self.kept_spans) % 4 == 0
             if not (are_spans_complete and _add_up(version_counts, len(self.kept))):
-                raise WireError("a replicate whose kept versions do not match their spans")
+                raise WireError(
+                    "the fields kept and kept_spans of a Replicate request do not match"
+                )
             if len(self.kept) != len(self.kept_ttls):
-                raise WireError("a replicate whose kept versions do not match their times")
+                raise WireError(
+                    "the fields kept and kept_ttls of a Replicate request differ in length"
+                )
 
 
 @message
@@ -1241,7 +1248,7 @@ class HasFetched(Fields):
 
 def _check_worths(keys: tuple[bytes, ...], worths: tuple[int, ...]) -> None:
     if len(worths) != len(keys) or not all(0 <= worth <= 0xFFFF for worth in worths):
-        raise WireError("each key needs a worth of 16 bits")
+        raise WireError("each key needs an eviction priority from 0 to 65535")
 
 
 @message

@@ -466,7 +466,7 @@ def test_kept_versions_must_match_their_times_and_spans(
     empty = wire.Replicate("n2", "", "", 1, 1, b"", (), (), (), b"", (), b"", 0)
     fields = replace(empty, kept=(7,), kept_ttls=ttls, kept_spans=spans)
     request = Request(Kind.REPLICATE, 1, 1, 0, b"12345678", False, fields)
-    with pytest.raises(WireError, match="kept versions"):
+    with pytest.raises(WireError, match="the fields kept and kept_"):
         decode_request(encode_request(request))
 
 
