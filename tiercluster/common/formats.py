@@ -63,7 +63,8 @@ def check_formats(directory: str | os.PathLike[str]) -> Mapping[str, int]:
         if version < OLDEST_FORMATS.get(name, 0):
             raise UnreadableFormat(
                 f"it was written by a development version of tiercluster (format {name!r} is at "
-                f"version {version}), which no release reads: empty it, or use another directory"
+                f"version {version}), which no release can read: empty the directory, or use "
+                "another one"
             )
     return versions
 

@@ -251,7 +251,11 @@ class TierclusterFileSystem(ChainedFileSystem):
         if len(data) == version.size:  # A web server may ignore the range, and send the whole file.
             data = data[start:end]
         if len(data) != end - start:
-            raise OSError(errno.EIO, f"asked for {end - start} bytes, and got {len(data)}", path)
+            raise OSError(
+                errno.EIO,
+                f"the underlying file system returned {len(data)} bytes instead of {end - start}",
+                path,
+            )
 
         return [data[offset : offset + BLOCK_BYTES] for offset in range(0, len(data), BLOCK_BYTES)]
 

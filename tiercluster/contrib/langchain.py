@@ -95,7 +95,10 @@ class TierclusterCache(BaseCache):
         try:
             encoded = self._encode(list(return_val))
             if self._decode_generations(encoded) != list(return_val):
-                raise ValueError("it would not be equal to the original when read back")
+                raise ValueError(
+                    "this cache stores responses as JSON, and the copy rebuilt from JSON does not "
+                    "equal the original response; the model will be called again for this prompt"
+                )
 
             # A response has been paid for, so it survives a crash unless the client opts out.
             run(api.set(key, encoded, self._ttl, persist=api.options.persist is not False))
@@ -142,7 +145,9 @@ class TierclusterCache(BaseCache):
 
         is_pydantic_model = hasattr(value_type, "model_json_schema")
         advice = (
-            "list that class in schemas=" if is_pydantic_model else "use cached() for this call"
+            "list that class in schemas="
+            if is_pydantic_model
+            else "call the model from a function that is decorated with cached() instead"
         )
         raise TypeError(f"it contains an instance of {value_type.__qualname__}; {advice}")
 

@@ -163,7 +163,8 @@ def client_for_bytes(
         client = connect({"timeout": BULK_TIMEOUT_S, **arguments})
     elif options:
         raise TypeError(
-            f"{min(options)!r} cannot be combined with an existing client: set it on the client"
+            f"{min(options)!r} cannot be combined with an existing client: pass that option when "
+            "you create the client"
         )
     else:
         client = nodes

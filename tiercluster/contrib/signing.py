@@ -143,8 +143,8 @@ class _InheritedSecret(Secret):
         self._keys = self._keys or _inherited_keys()
         if not self._keys:
             raise SerializationError(
-                "this client signs its values, so a copy of it in another process needs the "
-                f"secret in {VARIABLE}"
+                "this client was copied from another process without the secret that signs its "
+                f"values: set {VARIABLE} to that secret in this process"
             )
         return self._keys
 

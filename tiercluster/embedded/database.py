@@ -137,7 +137,8 @@ class Database:
             raise CorruptionError("its database has unexpected tables")
         if self.read_state().commit_number < synced_commit:
             raise CorruptionError(
-                "it has lost changes that were on disk, or was copied during a write"
+                "its database has lost changes that had been saved to disk, or was copied while "
+                "it was being written"
             )
 
         self.adjust_log_limit()
@@ -321,7 +322,7 @@ def _verify_opened_files(*paths: Path) -> None:
     substituted different files.
     """
     if not has_open(paths):
-        raise FileNotFoundError("it was replaced while it was being opened")
+        raise FileNotFoundError("its database was replaced while it was being opened")
 
 
 def _pack_commit_number(commit_number: int) -> bytes:

@@ -58,7 +58,9 @@ class Marker:
             self._file.close()
             time.sleep(LOCK_RETRY_INTERVAL_S)
 
-        raise BlockingIOError(errno.EAGAIN, "another process keeps a new file locked")
+        raise BlockingIOError(
+            errno.EAGAIN, "another process keeps locking or removing a file that this one creates"
+        )
 
     def remove(self) -> None:
         self._file.close()

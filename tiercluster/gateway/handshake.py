@@ -50,7 +50,8 @@ async def quit_(session: Session, *arguments: bytes) -> Reply:
 async def select(session: Session, database: bytes) -> Reply:
     if integer(database) != 0:
         raise CommandError(
-            "ERR DB index is out of range: use database 0, and a gateway for each --namespace"
+            "ERR DB index is out of range: only database 0 exists. To keep data apart, run "
+            "another gateway with a different --namespace"
         )
     return "OK"
 

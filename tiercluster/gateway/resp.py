@@ -140,7 +140,8 @@ def _parse_length(line: bytes, prefix: bytes, limit: int) -> int:
 
     length = int(header["length"])
     if length > limit:
-        raise BadRequest(f"the request is too large: a length of {length}, where {limit} would fit")
+        unit = "arguments" if prefix == b"*" else "bytes in one argument"
+        raise BadRequest(f"the request is too large: {length} {unit}, but only {limit} would fit")
     return length
 
 

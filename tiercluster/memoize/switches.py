@@ -32,7 +32,9 @@ def mode() -> str:
     if setting == ONLY:
         return ONLY
     if setting not in (ON, OFF, REFRESH, STRICT):
-        raise ValueError(f"{VARIABLE} must be only, on, off, refresh or strict, not {setting!r}")
+        raise ValueError(
+            f"{VARIABLE} must be 'only', 'on', 'off', 'refresh' or 'strict', not {setting!r}"
+        )
 
     if setting == STRICT:  # it caches like `ON`, and only changes which errors are raised
         setting = ON

@@ -65,8 +65,8 @@ class RecoverySettings:
     def __post_init__(self) -> None:
         if self.successes < 1:
             raise ValueError(
-                "successes must be at least 1: a tier returns to service only after a successful "
-                "probe"
+                "successes must be at least 1: a tier returns to service only after it passes a "
+                "health check"
             )
         if self.hold_down_s <= 0 or self.latch_window_s <= 0:
             raise ValueError("hold_down_s and latch_window_s must be above 0")

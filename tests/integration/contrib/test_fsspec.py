@@ -206,7 +206,7 @@ def test_a_target_that_ignores_the_range_spoils_nothing(fs: Any, path: str, sent
     if sent == DATA:
         assert fs.cat_file(path, 20, 40) == DATA[20:40]
     else:
-        with pytest.raises(OSError, match="asked for 32 bytes, and got 3"):
+        with pytest.raises(OSError, match="returned 3 bytes instead of 32"):
             fs.cat_file(path, 20, 40)
 
 

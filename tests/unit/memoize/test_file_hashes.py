@@ -90,7 +90,7 @@ def test_a_frozen_program_without_python_runs_uncached(
     monkeypatch.setattr(sys, "base_exec_prefix", str(file.parent))
     drawn = cache.cached(lambda path: os.urandom(8))
     assert drawn(file) != drawn(file)
-    assert "no Python process could hash it" in caplog.text
+    assert "the helper process that hashes files could not be started, or failed" in caplog.text
 
 
 def test_a_file_is_read_once_on_a_machine_for_each_stamp(

@@ -25,7 +25,7 @@ def only(spelling: str = "only") -> AbstractContextManager[Any]:
 def assert_refused(reason: str, call: Callable[..., Any], *args: Any) -> None:
     with only(), pytest.raises(NotCached, match=reason):
         call(*args)
-    with only("olny"), pytest.raises(ValueError, match=r"must be only, .* not 'olny'"):
+    with only("olny"), pytest.raises(ValueError, match=r"must be 'only', .* not 'olny'"):
         call(*args)
 
 

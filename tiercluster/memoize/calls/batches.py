@@ -217,8 +217,8 @@ class BatchedCalls(CachedCalls):
 
         if misused_names:
             raise ValueError(
-                f"ignore= and depends_on= cannot use {min(misused_names)!r}, which holds the "
-                "items; use hash_by= to choose what identifies an item"
+                f"ignore= and depends_on= cannot use {min(misused_names)!r}, because that "
+                "argument has a value for each item; use hash_by= to choose what identifies an item"
             )
 
     # --- the operations of `CachedCalls` ----------------------------------------------------------
@@ -590,7 +590,7 @@ class BatchedCalls(CachedCalls):
                 "gives equal items the same result, although it uses random numbers from {}",
                 subject=source,
                 remedy="To get different samples for an item, pair each copy of the item with a "
-                "different number",
+                "different number, as in [(item, 0), (item, 1)]",
                 name=source,
             )
             self.caveats.add(caveat)

@@ -370,7 +370,8 @@ class Explainer:
         details = []
         if any(record.is_sample for record in self._recent_records):
             details.append(
-                "or no longer stored (tiercluster keeps no history for most items of a fast batch)"
+                "or the result was computed before and is no longer stored (tiercluster cannot "
+                "tell, because it keeps no history for most items of a quickly computed batch)"
             )
         if changed:
             details.append(f"the most similar call differs in {listed(changed)}")

@@ -199,7 +199,9 @@ class DefaultKeyRun:
         """
         if self._watch.interruption is not None:
             raise SerializationError(
-                f"{self._watch.interruption} while it was running, so its inputs are unknown"
+                f"{self._watch.interruption} while the function was running, so tiercluster could "
+                "not record all the files and other inputs that the function read, and would not "
+                "notice when they change"
             )
         self._watch.has_workers = self._workers.have_workers_existed()
 

@@ -596,7 +596,7 @@ class Description:
         kind = type(mapping)
         is_in_library_object = self._context.holder is not Holder.USER
         if is_in_library_object and kind is dict and "__builtins__" in mapping:
-            raise TypeError("it holds all globals of a module")
+            raise TypeError("it refers to a module's whole globals() dictionary")
 
         keys = self._describe_items(mapping, max_depth)
         values = self._describe_items(mapping.values(), max_depth)

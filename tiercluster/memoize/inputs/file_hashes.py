@@ -121,7 +121,8 @@ def _hash_in_helper(
     except (OSError, EOFError) as error:
         first_path = next(iter(files))
         raise UncheckableInput(
-            f"the file {first_path} cannot be checked: no Python process could hash it ({error})"
+            f"the file {first_path} cannot be checked: the helper process that hashes files could "
+            f"not be started, or failed ({error})"
         ) from error
 
     digests = {}

@@ -25,8 +25,8 @@ from .key_settings import KeySettings
 
 _MISSING_FILE = "depends on the file {}, which does not exist"
 _CALLEE_NEEDS_ARGUMENTS = Caveat(
-    "calls a cached function whose depends_on= takes arguments, and will not notice changes to "
-    "those dependencies",
+    "calls a cached function whose depends_on= varies with its arguments, and will not notice "
+    "changes to those dependencies",
     remedy="List the same dependencies in this function's own depends_on=",
 )
 

@@ -366,8 +366,8 @@ class _LossCheckingPickler(_Pickler):
         ids_in_user_data = self._anonymous_object_ids - ids_only_in_libraries
         if ids_in_user_data:
             raise WouldBeLost(
-                "a copy of a plain object() would not equal the original; assign the object to a "
-                "global variable"
+                "it holds a plain object(), and a stored copy would not equal the original; define "
+                "the object as a global, as in `MISSING = object()`, so that it is stored by name"
             )
 
     def _reduce_with_overrides(self, item: Any) -> Any:

@@ -83,7 +83,7 @@ def _need_to_move(request: MovePart) -> Need:
     # Evicting that part would make all nodes drop the other value.
     expected_id = value_id(part.key, random=part.id)  # reuses the id's random half
     if part.id != expected_id:
-        raise SerializationError("the id of the part was not made for its key")
+        raise SerializationError("this part of a large value has an id that does not match its key")
     return _WRITE, (part.key,)
 
 

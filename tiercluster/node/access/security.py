@@ -181,7 +181,8 @@ def _load_applications(files: list[Path]) -> dict[bytes, Credential]:
             first_with_key = credentials.setdefault(public_key, credential)
             if first_with_key.rights != credential.rights:
                 raise ValueError(
-                    f"{file} has the key of {first_with_key.name}, but other rights: delete one"
+                    f"{file} has the same key as the credential {first_with_key.name}, but "
+                    "different rights: delete one of the two credentials"
                 )
 
     return credentials

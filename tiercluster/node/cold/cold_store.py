@@ -276,7 +276,9 @@ class ColdStore:
             missing_bytes = max(1, len(index) - written_bytes)
             log.append((), capacity_bytes=max(0, log.size_bytes - missing_bytes))
             if log.size_bytes == 0:
-                raise OSError(errno.ENOSPC, "no room for the marker file beside any block")
+                raise OSError(
+                    errno.ENOSPC, "no room for the marker file, even after evicting all blocks"
+                )
 
     def release(self) -> None:
         """Close all files without flushing the log. Only closing SQLite may wait for the disk."""

@@ -96,7 +96,7 @@ class ColdDirectory:
     def check(self) -> None:
         """Raise FileNotFoundError if the directory was unmounted, moved away or emptied."""
         if self._read_inodes() != self._inodes:
-            raise gone(f"{self._directory} is not the directory that was opened")
+            raise gone(f"{self._directory} was unmounted, moved or emptied while in use")
 
     def _read_inodes(self) -> tuple[Inode, Inode]:
         directory = os.stat(self._directory)
@@ -214,7 +214,7 @@ def _find_own_disk(directory: Path, data: Path) -> _MountedDisk | None:
         problem = "is not mounted"
         if is_mounted(str(recorded.point)):
             problem += ", and another directory is in its place"
-        raise gone(f"its disk {problem}; to run without it, remove {data / MOUNTED}")
+        raise gone(f"its disk {problem}; to run without that disk, remove {data / MOUNTED}")
 
     # Look for the nearest mount point that does not also contain the data directory.
     for path in (directory, *directory.parents):

@@ -89,7 +89,11 @@ class AdminRequests:
         """
         request_id = event.request_id
         if self._count_pending() >= REQUESTS_LIMIT:
-            return _refusal(request_id, Status.SHED, "too many requests are waiting for a decision")
+            return _refusal(
+                request_id,
+                Status.SHED,
+                "too many administrative requests are pending: try again shortly",
+            )
 
         match event.request.fields:
             case Propose(command=frame):

@@ -118,7 +118,9 @@ def test_rights_last_through_a_rotation_until_they_are_replaced(tmp_path: Path) 
     assert run_keygen(out, "--client=ci --write=*") == 0
     assert not load_node_keys(out, "n1").restrictions
     shutil.move(tmp_path / "copy", out / "clients")
-    with pytest.raises(ValueError, match="has the key of ci, but other rights"):
+    with pytest.raises(
+        ValueError, match="has the same key as the credential ci, but different rights"
+    ):
         load_node_keys(out, "n1")
 
 

@@ -181,7 +181,7 @@ def _tier_health_metrics(stats: ShardStats) -> Iterator[Metric]:
     stats_by_tier = dict(zip(TIERS, stats.tiers, strict=True))
     yield _gauge(
         "disk_waiting_ratio",
-        "Share of the last few seconds in which the disk has kept work waiting",
+        "Share of the last few seconds in which work was waiting for the disk",
         stats_by_tier[Tier.COLD].waiting_share or 0.0,
     )
     yield _gauge(
@@ -192,7 +192,7 @@ def _tier_health_metrics(stats: ShardStats) -> Iterator[Metric]:
 
     restrictions = GaugeMetricFamily(
         "tiercluster_tier_remedied",
-        "1 while a tier is read-only or shrunk",
+        "1 while a tier is read-only, or its capacity is lowered for lack of space",
         labels=("tier", "note"),
     )
     for tier, tier_stats in stats_by_tier.items():
@@ -344,7 +344,7 @@ def _shard_gauges(counters: dict[str, int]) -> Iterator[Metric]:
 
     wait_reasons = GaugeMetricFamily(
         "tiercluster_backfill_waits",
-        "1 for the reason why copying replicas is waiting, otherwise 0",
+        "1 while the copying of replicas is waiting for this reason, otherwise 0",
         labels=("reason",),
     )
     for reason in WaitReason:
