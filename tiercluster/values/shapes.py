@@ -757,9 +757,14 @@ def register_type(
     """
     are_functions = callable(encode) and callable(decode)
     if not isinstance(cls, type) or not are_functions or type(version) is not int:
-        raise TypeError("register_type takes a class, two functions and an integer version")
+        raise TypeError(
+            "register_type() needs a class, functions for encode and decode, and an integer version"
+        )
     if _has_built_in_format(cls):
-        raise ValueError(f"{cls.__qualname__} has a built-in format; wrap it in a class of yours")
+        raise ValueError(
+            f"{cls.__qualname__} has a built-in format, which cannot be replaced; wrap the value "
+            "in a class of your own, and register that class"
+        )
 
     shape = checked_shape(parts, encode, decode)
     _register_shape(cls, _with_version(shape, version))
@@ -1055,7 +1060,10 @@ def _check_flag_bits(cls: Any, bits: Any) -> None:
     # Python calls ``_missing_`` for any value that is not a declared member.
     overrides_missing = getattr(cls._missing_, "__module__", None) != Flag.__module__
     if overrides_missing and all(member.value != bits for member in cls.__members__.values()):
-        raise ValueError(f"{cls.__qualname__} overrides _missing_; store the value of this flag")
+        raise ValueError(
+            f"{cls.__qualname__} overrides _missing_, so only its declared members are supported; "
+            "store the flag's .value instead"
+        )
 
 
 def _make_flag(cls: Any, bits: Any) -> Any:
@@ -1077,8 +1085,8 @@ def _make_flag(cls: Any, bits: Any) -> Any:
     is_int_flag = issubclass(cls, int)
     if not is_int_flag and len(cached_flags) >= MAX_FLAG_VALUES:
         raise ValueError(
-            f"this process has made {MAX_FLAG_VALUES} combinations of {cls.__qualname__}; make it "
-            "an IntFlag, or store its value"
+            f"this process has reached the limit of {MAX_FLAG_VALUES} combinations of "
+            f"{cls.__qualname__} flags; make the class an IntFlag, or store the flag's .value"
         )
 
     # Calling the class itself would run its metaclass, which the application may have replaced.

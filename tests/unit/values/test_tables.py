@@ -484,7 +484,9 @@ def test_a_long_frequency_is_refused_unparsed():
         (named("pandas.Period", 1, freq), "i8"),
         (named("pandas.PeriodArray", ARRAY, freq), "i8"),
     ):
-        with pytest.raises(SerializationError, match="a frequency has more than"):
+        with pytest.raises(
+            SerializationError, match="freq of a pandas index or period is longer than"
+        ):
             read(value, npy(numpy.zeros(1, dtype)))
 
 
@@ -508,7 +510,7 @@ def test_a_frequency_is_read_without_hashing_the_labels_or_stepping_through_them
 )
 def test_labels_must_fit_their_frequency(freq, days):
     labels = numpy.array(days, "M8[D]").astype("M8[s]")
-    with pytest.raises(SerializationError, match="do not fit the frequency"):
+    with pytest.raises(SerializationError, match="do not follow its freq"):
         read(named("pandas.DatetimeIndex", ARRAY, None, freq, None), npy(labels))
 
 
@@ -539,7 +541,7 @@ def test_frequencies_do_not_pile_up_in_the_caches_of_pandas(monkeypatch):
         read(named("pandas.PeriodArray", ARRAY, f"{days}D"), npy(numpy.zeros(1, "i8")))
     assert len(vars(pandas.PeriodDtype)["_cache_dtypes"]) <= 3
     index = named("pandas.DatetimeIndex", ARRAY, None, "REQ-N-JAN-MON-001", None)
-    with pytest.raises(SerializationError, match="not the name of a frequency"):
+    with pytest.raises(SerializationError, match="not a valid freq for a pandas index"):
         read(index, npy(numpy.zeros(0, "M8[s]")))
 
 

@@ -106,7 +106,9 @@ def validate_and_measure_padding(stream: Iterable[Buffer]) -> int:
     totals = _count_reading_work(_read_messages(reader))
 
     if totals.dictionary_bytes > MAX_DICTIONARY_READS * reader.size_bytes:
-        raise ValueError("too many chunks share a large dictionary; call combine_chunks() first")
+        raise ValueError(
+            "too many chunks of Arrow data share a large dictionary; call combine_chunks() first"
+        )
 
     required_bytes = totals.cell_count // MAX_CELLS_PER_BYTE
     return max(0, required_bytes - reader.size_bytes)

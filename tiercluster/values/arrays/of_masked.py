@@ -76,9 +76,15 @@ def _decode(data: Any, mask: Any, fill_value: Any, is_hard_mask: bool) -> Any:
     # be huge even though the array is empty.
     is_structured = bool(data.dtype.names)
     if is_structured and (fill_value is None or fill_value.dtype != data.dtype):
-        raise ValueError("the fill value does not fit its array; set fill_value")
+        raise ValueError(
+            "the fill_value of a masked array does not fit the array; set it to a single value of "
+            "the array's dtype"
+        )
     if fill_value is not None and fill_value.ndim > 0:
-        raise ValueError("the fill value does not fit its array; set fill_value")
+        raise ValueError(
+            "the fill_value of a masked array does not fit the array; set it to a single value of "
+            "the array's dtype"
+        )
 
     mask_dtype = ma.make_mask_descr(data.dtype)
     if mask is not None and (mask.shape != data.shape or mask.dtype != mask_dtype):

@@ -84,7 +84,10 @@ def _require_1d_array(values: Any, *, kinds: str) -> Any:
     """Return ``values`` if it is a 1-D numpy array whose ``dtype.kind`` is one of ``kinds``."""
     require_type(numpy.ndarray, values)
     if values.ndim != 1 or values.dtype.kind not in kinds:
-        raise ValueError(f"a column has the dtype {values.dtype!s:.100}; convert it with astype()")
+        raise ValueError(
+            f"a column has the dtype {values.dtype!s:.100}, which is not supported; convert it "
+            "with astype()"
+        )
     return values
 
 
@@ -200,7 +203,7 @@ def _decode_frame(
 
     column_count = sum(_count_columns(block) for block in blocks)
     if column_count != len(columns) or any(len(block) != len(index) for block in blocks):
-        raise ValueError("the columns of a frame do not fit its labels")
+        raise ValueError("the shape of a DataFrame's data does not match its index and columns")
 
     if create_dataframe_from_blocks is None:
         frame = _assemble_frame_in_pandas_2(blocks, index, columns)
@@ -518,7 +521,10 @@ def _check_label_dtype(dtype: Any) -> None:
     is_nested = arrow_type.num_fields > 0
     is_dictionary = hasattr(arrow_type, "index_type")
     if is_nested or is_dictionary:
-        raise ValueError(f"an index has the dtype {dtype!s:.100}; convert it with astype()")
+        raise ValueError(
+            f"an index has the dtype {dtype!s:.100}, which is not supported; convert it with "
+            "astype()"
+        )
 
 
 def _unify_nans(label: Any) -> Any:
@@ -776,7 +782,7 @@ def _build_time_index(utc_values: Any, zone: tzinfo | None, freq_name: Any) -> A
     if not has_freq and zone is not None:
         has_freq = _labels_have_freq(index.tz_localize(None), freq)
     if not has_freq:
-        raise ValueError(f"the labels do not fit the frequency {freq_name}")
+        raise ValueError(f"the times in a pandas index do not follow its freq, {freq_name}")
 
     # Bypass the setter of ``freq``, whose check puts the labels into a hash table, where untrusted
     # labels can be made to collide.
@@ -830,9 +836,11 @@ def _are_steps_apart(first: Any, last: Any, *, step_count: int, freq: Any) -> bo
 def _require_safe_freq_name(name: Any) -> Any:
     """Return the untrusted name of a frequency; raise ValueError if it is costly to parse."""
     if len(require_type(str, name)) > MAX_FREQ_CHARS:
-        raise ValueError(f"the name of a frequency has more than {MAX_FREQ_CHARS} characters")
+        raise ValueError(
+            f"the freq of a pandas index or period is longer than {MAX_FREQ_CHARS} characters"
+        )
     if _LONG_FREQ_SUFFIX.search(name):  # pandas caches each suffix that it has parsed, forever.
-        raise ValueError(f"{name} is not the name of a frequency")
+        raise ValueError(f"{name} is not a valid freq for a pandas index or period")
     return name
 
 

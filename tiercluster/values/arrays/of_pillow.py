@@ -80,7 +80,10 @@ def _reduce_for_pickle(image: Any) -> Any:
     Otherwise return NotImplemented, so that Pillow's own pickle is used.
     """
     if getattr(image, "is_animated", False):
-        raise WouldBeLost("all but the current frame of the image would be lost; store its copy()")
+        raise WouldBeLost(
+            "all but the current frame of the image would be lost; if that frame is enough, store "
+            "image.copy()"
+        )
 
     # Subclasses, such as those of opened files, have further attributes of their own.
     if type(image) is Image.Image:

@@ -353,7 +353,10 @@ def _with_offsets_from_zero(array: Any) -> Any:
 
     # Concatenating does not copy a dictionary, so it cannot repair the offsets inside one.
     if _has_nonzero_first_offset(compact_copy):
-        raise TypeError("a dictionary has offsets that do not start at 0; call dictionary_decode()")
+        raise TypeError(
+            "the dictionary of an Arrow array has offsets that do not start at 0, which is not "
+            "supported; call dictionary_decode() on the array"
+        )
     return compact_copy
 
 
@@ -412,7 +415,10 @@ def _types_inside_dictionaries(
 
         if types.is_dictionary(arrow_type):
             if types.is_dictionary(arrow_type.value_type):
-                raise TypeError("nested dictionaries are not supported; call dictionary_decode()")
+                raise TypeError(
+                    "nested dictionary-encoded Arrow arrays are not supported; call "
+                    "dictionary_decode() on the array"
+                )
             yield from _types_inside_dictionaries([arrow_type.value_type], in_dictionary=True)
         else:
             children = _child_types(arrow_type)

@@ -77,7 +77,7 @@ def _check_dtype_entries(attrs: Any, encoding: Any) -> None:
     xarray passes those entries to numpy when it writes or reads a file.
     """
     if not isinstance(encoding.get("dtype"), str | None):
-        raise ValueError("the dtype in an encoding must be a dtype of numpy, or its name")
+        raise ValueError("encoding['dtype'] of an xarray object must be a numpy dtype, or its name")
 
     for dtype_name in (attrs.get("dtype"), encoding.get("dtype")):
         if isinstance(dtype_name, str):
