@@ -78,7 +78,8 @@ def check_node_id(text: str) -> None:
     """Raise ValueError unless the text is a valid node id."""
     if not _NODE_ID.fullmatch(text):
         raise ValueError(
-            f"{text[:80]!r} is not a node id: 1 to {MAX_NODE_ID_CHARS} letters, digits, . _ -"
+            f"{text[:80]!r} is not a node id: use 1 to {MAX_NODE_ID_CHARS} letters, digits, dots, "
+            "underscores or hyphens, starting with a letter or digit"
         )
 
 
@@ -86,7 +87,8 @@ def check_domain_name(text: str) -> None:
     """Raise ValueError unless the text is empty, or a valid name for a host or zone."""
     if not _DOMAIN.fullmatch(text):
         raise ValueError(
-            f"{text[:80]!r} is not a name: up to {MAX_ID_BYTES} letters, digits, . _ -"
+            f"{text[:80]!r} is not a valid name: use up to {MAX_ID_BYTES} letters, digits, dots, "
+            "underscores or hyphens"
         )
 
 
@@ -103,7 +105,7 @@ def _check_evidence(facts: Evidence) -> None:
 
     for name, value in facts:
         if not isinstance(value, str) and abs(value) > MAX_COUNT:
-            raise ValueError(f"evidence {name[:80]!r} is too large a number")
+            raise ValueError(f"the number {name[:80]!r} in the evidence of a report is too large")
 
 
 NodeId = Annotated[str, check_node_id]
@@ -404,7 +406,7 @@ def first_member_of(node: str) -> str:
 
 def _check_tiers(records: tuple[TierRecord, ...]) -> None:
     if tuple([record.tier for record in records]) != TIERS:
-        raise ValueError("a member needs the three tiers in their order")
+        raise ValueError("a member must list the tiers hot, warm and cold, in that order")
 
 
 TierRecords = Annotated[tuple[TierRecord, ...], Size(len(TIERS)), _check_tiers]

@@ -219,5 +219,5 @@ def test_h18_an_option_that_the_library_does_not_know_is_refused() -> None:
 def test_h18_ticking_by_the_library_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(ValueError, match="own thread ticks"):
+    with pytest.raises(ValueError, match="drives pysyncobj from its own thread"):
         Bench("hardened", "A", tmp_path, monkeypatch, autoTick=True)

@@ -62,7 +62,10 @@ from .verdicts import (
 def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
     """Add a new member to the tier map, or record that a known member has restarted or rejoined."""
     if tier_map.cluster and command.cluster != tier_map.cluster:
-        return refused(f"this is cluster {tier_map.cluster}, not {command.cluster or 'a new one'}")
+        return refused(
+            f"this is cluster {tier_map.cluster}, but the node asked to join "
+            f"{command.cluster or 'a new cluster'}"
+        )
 
     # The first voter to join tells the map which voters are configured.
     if not tier_map.raft_voters:
@@ -208,13 +211,13 @@ def _describe_ignored_settings(tier_map: TierMap, command: NodeJoined) -> list[s
     if cluster_limit != node_limit:
         notices.append(
             f"the cluster uses max_unavailable = {cluster_limit}; "
-            f"this node's {node_limit} is ignored"
+            f"this node's setting of {node_limit} is ignored"
         )
 
     if tier_map.replicas != command.replicas:
         notices.append(
             f"the cluster uses replicas = {tier_map.replicas}; "
-            f"this node's {command.replicas} is ignored"
+            f"this node's setting of {command.replicas} is ignored"
         )
     return notices
 

@@ -76,7 +76,8 @@ def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
     #   4. NodeBackfilled is committed. C would now own those keys with their older values.
     if member.out_of_sync_version > command.known:
         return stale(
-            f"{member.id} was cut off from an owner in version {member.out_of_sync_version}"
+            f"{member.id} may have missed writes: it lost contact with the owner of some keys "
+            f"in map version {member.out_of_sync_version}"
         )
     # If keys have changed owner, their replicas may have had to start over.
     if tier_map.ring_version > command.known:
@@ -94,7 +95,7 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
     which the proposer saw that all copies were complete.
     """
     if not tier_map.old_ring:
-        return noop("all keys are already placed by the current ring")
+        return noop("all keys are already assigned to the current members")
     for member in tier_map.members:
         if member.changed_in > command.known:
             return stale(f"{member.id} has changed since version {command.known}")

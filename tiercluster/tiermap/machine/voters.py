@@ -118,7 +118,11 @@ def abandon_step(tier_map: TierMap, command: AbandonStep) -> Verdict:
 
     removal = VoterChange(since=tier_map.version + 1, node=second_voter, is_automatic=True)
     after = replace(tier_map, voter_change=removal, autopilot=AutopilotState(second=second_voter))
-    return done(after, f"{second_voter} will lose its vote, because no third voter has followed")
+    return done(
+        after,
+        f"{second_voter} will lose its vote, because no third voter was added, and two voters "
+        "are less reliable than one",
+    )
 
 
 def _begin_or_cancel_change(tier_map: TierMap, member: Member, command: ChangeVoters) -> Verdict:
@@ -262,7 +266,7 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
     if not command.raft:
         return refused(f"{new_voter.id} needs a Raft address")
     if tier_map.version != command.known:
-        return stale(f"its map has version {tier_map.version}, not {command.known}")
+        return stale(f"the map has version {tier_map.version}, not {command.known}")
 
     # A member without a Raft address has no vote.
     non_voters = tuple(replace(member, raft="") for member in tier_map.members)
@@ -288,7 +292,10 @@ def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdic
 
     rival_version = command.known
     if rival_version > MAX_SPLIT_BRAIN_VERSION:
-        return refused(f"no forced reconfiguration goes past version {MAX_SPLIT_BRAIN_VERSION}")
+        return refused(
+            "the split brain cannot be resolved, because the other side's map version is above "
+            f"the limit of {MAX_SPLIT_BRAIN_VERSION}"
+        )
 
     reason = "emptied, because the cluster's history has forked (split brain, or a restored backup)"
     return _force_reconfiguration(

@@ -179,7 +179,10 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         first_request_id: int,
     ) -> None:
         if conf.dynamicMembershipChange or conf.autoTick:
-            raise ValueError("voters are fixed (H4) and the worker's own thread ticks (H18)")
+            raise ValueError(
+                "dynamicMembershipChange and autoTick must be off: voters are fixed, and the "
+                "Raft worker drives pysyncobj from its own thread"
+            )
 
         self._links = links
         self._journal = journal
@@ -788,7 +791,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         except Exception:  # Raising here would block the log on every member forever.
             self.failed_frames += 1
             log.critical(
-                "entry %d could not be applied, on this member or on any other",
+                "internal error: Raft log entry %d could not be applied, so every member skips it",
                 index,
                 exc_info=True,
             )
@@ -829,7 +832,10 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             try:
                 state = self._application.decode(snapshot.state)
             except ValueError:
-                log.critical("the leader's snapshot at %d cannot be read here", snapshot.index)
+                log.critical(
+                    "this node cannot decode the leader's snapshot of the map (Raft log entry %d)",
+                    snapshot.index,
+                )
                 return
             self._snapshots.write(snapshot)
             self._restore(snapshot, state)
@@ -848,7 +854,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         first_index = self._journal.first_index
         if first_index > index_of(required_entry):
             raise DamagedError(
-                f"the log starts at entry {first_index}, its snapshot is missing; {REJOIN}"
+                f"the Raft log starts at entry {first_index}, but the snapshot of the earlier "
+                f"entries is missing; {REJOIN}"
             )
         if snapshot is None:
             return
@@ -995,12 +1002,16 @@ class Digests:
         self.mismatches += 1
         self._differing_peers.add(peer)
         log.critical(
-            "after entry %d: digest %s here, %s at %s", index, own_digest, peer_digest, peer
+            "the copies of the map differ after Raft log entry %d: digest %s here, %s at %s",
+            index,
+            own_digest,
+            peer_digest,
+            peer,
         )
 
         if 2 * len(self._differing_peers) > self._voters:
             peers = sorted(self._differing_peers)
             raise DigestError(
-                f"the state after entry {index} differs from that of {peers}: "
-                "it is dropped, and this member rejoins without a vote until it has caught up"
+                f"this member's map after Raft log entry {index} differs from that of {peers}: "
+                "this member discards its copy, and rejoins without a vote until it has caught up"
             )

@@ -90,7 +90,10 @@ class DataDirectory:
 
         if stored is None:
             if log_files:
-                raise DamagedError(f"{self.path} holds a log but no marker of its owner; {REJOIN}")
+                raise DamagedError(
+                    f"{self.path} holds a Raft log, but not the file that says which node the log "
+                    f"belongs to; {REJOIN}"
+                )
             self._write(self._marker)
             return
 
@@ -109,8 +112,9 @@ class DataDirectory:
         ours = self._marker
         if stored.cluster != ours.cluster or stored.node != ours.node:
             raise DamagedError(
-                f"{self.path} belongs to node {stored.node!r} of cluster {stored.cluster!r}, this "
-                f"is node {ours.node!r} of cluster {ours.cluster!r}: give it its own directory"
+                f"{self.path} belongs to node {stored.node!r} of cluster {stored.cluster!r}, but "
+                f"this is node {ours.node!r} of cluster {ours.cluster!r}: give this node its own "
+                "--data directory"
             )
 
     def _check_can_keep_voting(self, stored: Marker, log_files: set[str]) -> None:
@@ -122,15 +126,15 @@ class DataDirectory:
         if stored.voters != self._marker.voters:
             raise DamagedError(
                 f"{self.path} was created with the voters {stored.voters}, but --peer lists "
-                f"{self._marker.voters}: start it with the same voters as before, and change them "
-                "while they are running, with `tiercluster voter`"
+                f"{self._marker.voters}: start this node with the same --peer as before. To "
+                "change the voters, run `tiercluster voter` while the cluster is running"
             )
 
         missing_files = sorted(_LOG_FILES - log_files)
         if missing_files:
             raise DamagedError(
-                f"{self.path} lacks {' and '.join(missing_files)}: this "
-                f"member may have voted and forgotten it; {REJOIN}"
+                f"{self.path} lacks {' and '.join(missing_files)}, so the record of this "
+                f"member's votes in Raft elections may be lost; {REJOIN}"
             )
 
     def _write(self, marker: Marker) -> None:

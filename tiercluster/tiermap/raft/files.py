@@ -69,7 +69,7 @@ def unseal(path: Path, magic: bytes, data: bytes) -> bytes:
         DamagedError: The file is of another kind, or corrupt.
     """
     if len(data) < _SEAL.size or not data.startswith(magic):
-        raise DamagedError(f"{path} is not a file of this kind; {REJOIN}")
+        raise DamagedError(f"{path} is damaged, or is not the expected kind of Raft file; {REJOIN}")
 
     _, checksum = _SEAL.unpack_from(data)
     body = data[_SEAL.size :]

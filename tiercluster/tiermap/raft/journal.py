@@ -151,12 +151,16 @@ class Journal(JournalInterface):  # type: ignore[misc]
         if data is not None:
             if vote is None:
                 raise DamagedError(
-                    f"{self._path} has no vote file beside it: it may have voted already; {REJOIN}"
+                    f"{self._path} exists, but the file that records this member's votes in Raft "
+                    f"elections is missing; {REJOIN}"
                 )
             return vote, data
 
         if vote is not None and vote != Vote():
-            raise DamagedError(f"{self._path} is missing, its vote file is there; {REJOIN}")
+            raise DamagedError(
+                f"the Raft log {self._path} is missing, although the vote file beside it shows "
+                f"that this member has run before; {REJOIN}"
+            )
 
         # Write the vote first. After a crash in between, an empty vote alone is accepted above.
         write_vote(self._vote_path, Vote(), self._fsync)

@@ -196,7 +196,9 @@ class Links(Transport):  # type: ignore[misc]
             self.refused += 1
             return
         if are_different_clusters(hello.founded, self.status().founded):
-            self._refuse_peer(peer, "it belongs to another cluster of this name")
+            self._refuse_peer(
+                peer, "that node belongs to a different cluster that has the same name"
+            )
             return
 
         if hello.address:

@@ -92,11 +92,14 @@ class RaftSettings:
     def _check_limits(self) -> None:
         """Raise ValueError if the timeouts or the size limits do not fit together."""
         if self.election_min_s <= 3 * self.heartbeat_s:
-            raise ValueError("election_min_s must be more than three heartbeats")
+            raise ValueError("election_min_s must be more than 3 times heartbeat_s")
         if not self.election_min_s < self.election_max_s <= self.link_timeout_s:
             raise ValueError("election_min_s < election_max_s <= link_timeout_s must hold")
 
         if self.compact_entries < 2 or self.inbox_limit < 1:
             raise ValueError("compact_entries must be at least 2, inbox_limit at least 1")
         if not MAX_FRAME_BYTES < self.batch_bytes <= MAX_MESSAGE_BYTES // 2:
-            raise ValueError("batch_bytes must hold a frame and fit a message twice")
+            raise ValueError(
+                f"batch_bytes must be from {MAX_FRAME_BYTES + 1} to {MAX_MESSAGE_BYTES // 2}, "
+                f"not {self.batch_bytes}"
+            )

@@ -97,8 +97,8 @@ def _spelled(value: Any) -> str:
         ("[hot]\nwindow_s = 0", "hot: window_s and deadline_s must be above 0"),
         ("[detector]\nstall_s = 0", "detector: heartbeat_s and stall_s must be above 0"),
         ("id = 3", "id (FILE): expected a string, got 3"),
-        ('zone = "eu west"', "zone (FILE): 'eu west' is not a name: up to 128 letters"),
-        (f'host = "{"h" * 129}"', "is not a name: up to 128 letters"),
+        ('zone = "eu west"', "zone (FILE): 'eu west' is not a valid name: use up to 128 letters"),
+        (f'host = "{"h" * 129}"', "is not a valid name: use up to 128 letters"),
         (
             'host = "0.0.0.0"',
             "host (FILE): this setting takes the name of the machine, not an address; "

@@ -96,7 +96,7 @@ def test_a_node_whose_setting_is_not_used_is_told() -> None:
     outcome = outcome_of(cluster.one_state(), "join-n2")
     assert outcome is not None
     assert outcome.reason == (
-        "joined; the cluster uses max_unavailable = 0.2; this node's 0.9 is ignored"
+        "joined; the cluster uses max_unavailable = 0.2; this node's setting of 0.9 is ignored"
     )
 
 

@@ -156,7 +156,7 @@ def test_a_member_that_joins_later_with_another_limit_is_told_and_changes_nothin
     first = joined(expected="", cluster=cluster, max_unavailable=0.25)
     second = joined(id="d", node="n2", expected="", cluster=cluster, max_unavailable=0.5)
     after = apply(apply(MapState(), first), second)
-    told = "joined; the cluster uses max_unavailable = 0.25; this node's 0.5 is ignored"
+    told = "joined; the cluster uses max_unavailable = 0.25; this node's setting of 0.5 is ignored"
     outcome, event = after.outcomes[-1], after.events[-1]
     assert after.map.max_unavailable == 0.25
     assert (outcome.code, outcome.reason) == (OutcomeCode.DONE, told)

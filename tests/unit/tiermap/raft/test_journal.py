@@ -288,5 +288,5 @@ def test_a_log_without_a_marker_is_refused(tmp_path: Path) -> None:
     closed(filled(tmp_path))
     (tmp_path / "member").unlink()
 
-    with pytest.raises(DamagedError, match="no marker of its owner"):
+    with pytest.raises(DamagedError, match="not the file that says which node the log belongs to"):
         DataDirectory(tmp_path, Marker("c", "n1"))
