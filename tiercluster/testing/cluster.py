@@ -65,7 +65,7 @@ class Cluster(Nodes):
 
         flags = ["--allow-faults", *flags]
         if any(flag.startswith("--shards") for flag in flags):
-            raise ValueError("a test cluster has no ports for shards: use more nodes instead")
+            raise ValueError("a test cluster does not support --shards: use more nodes instead")
 
         temporary_directory = Path(
             tempfile.gettempdir(), f"tiercluster-test-{secrets.token_hex(6)}"
@@ -218,7 +218,10 @@ class Cluster(Nodes):
         will_have_majority = len(starting) + len(running) > len(self.ids) / 2
         if not will_have_majority:
             dead = ", ".join(repr(node) for node in self.ids if node not in running)
-            raise ValueError(f"a node cannot start without a quorum: call restart_node({dead})")
+            raise ValueError(
+                "a node can start only if more than half of the nodes will then be running: "
+                f"restart the stopped nodes together, with restart_node({dead})"
+            )
 
         self._check_open()
         self.launch(*starting)

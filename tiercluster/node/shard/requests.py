@@ -90,7 +90,10 @@ _MISSED_WRITES = "this node has not seen all writes of the key since the first a
 _OVER_QUOTA = (
     "the namespace is above its quota, and new values arrive faster than old ones can be evicted"
 )
-_REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"))
+_REFUSED_BEFORE = SavedAnswer(
+    Status.RETRY,
+    Refusal("this write was not applied: the node has already refused an earlier copy of it"),
+)
 _WAITING = Refusal("")
 
 # Hot path: a module's constant is faster to look up than an enum's member.
@@ -207,7 +210,8 @@ class Requests:
                 origin,
                 write,
                 Status.UNKNOWN_OUTCOME,
-                "too many recent writes are being tracked in case they are retried",
+                "this node cannot tell whether an earlier attempt of this write was applied, "
+                "because it has received too many writes to keep a record of them all",
                 now,
             )
             return None
@@ -588,7 +592,10 @@ _NO_LEASE = Admission(
     Status.RETRY,
     "this node may not serve at the moment, because too few of its peers have renewed its lease",
 )
-_MAP_NOT_APPLIED = Admission(Status.RETRY, "this node has not applied that map yet")
+_MAP_NOT_APPLIED = Admission(
+    Status.RETRY,
+    "this node has not applied that map yet (the request uses a newer version of the cluster map)",
+)
 _HANDOFF = Admission(
     Status.RETRY, "this node is taking over these keys and is waiting for its peers"
 )

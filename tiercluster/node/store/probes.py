@@ -40,7 +40,10 @@ PROBE_KEY = b"\xfeprobe"  # no wire key begins like this
 PROBE_VALUE = bytes(range(256)) * 4
 CLOSING_S = 1.0  # until a probe is tried again, of a tier that a drain is closing
 
-_LATE = Failure(FailureKind.TIMEOUT, "the probe took longer than an operation is allowed to")
+_LATE = Failure(
+    FailureKind.TIMEOUT,
+    "the disk's health check took longer than the setting cold.deadline_s allows",
+)
 _STILL_SLOW = Failure(FailureKind.TIMEOUT, "the disk is slow, and has yet to pass a speed test")
 _BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
 _WRONG_DATA = Failure(FailureKind.CORRUPT, "the probe read back different data")

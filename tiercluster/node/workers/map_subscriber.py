@@ -144,8 +144,9 @@ class MapSubscriberWorker:
         if isinstance(link.refusal, Unauthorized) and now >= self._next_key_error_at:
             self._next_key_error_at = now + LOG_INTERVAL_S
             log.error(
-                "%s does not know the key of %s: unless it was revoked, copy nodes/%s.key into "
-                "the credentials directory of every member, then send each of them SIGHUP",
+                "%s does not know the key of %s: unless you have revoked that key, copy "
+                "nodes/%s.key into the credentials directory of every member, then send each "
+                "member SIGHUP",
                 link.address,
                 self._node,
                 self._node,

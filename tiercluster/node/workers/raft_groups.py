@@ -356,8 +356,8 @@ def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> R
         log.error(
             "key_not_known",
             node=node,
-            remedy=f"unless you have revoked it, copy nodes/{node}.key into the --credentials "
-            "directory, then send this process SIGHUP",
+            remedy=f"unless you have revoked that node's key, copy nodes/{node}.key into the "
+            "--credentials directory, then send this process SIGHUP",
         )
         peer_keys.append((node, NO_KEY))
 

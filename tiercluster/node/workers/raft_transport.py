@@ -304,7 +304,9 @@ class ZmqWire:
             user_id = key
         else:
             self.denied += 1
-            log.warning("a connection with an unknown key was refused")
+            log.warning(
+                "refused a Raft connection, because its public key is not that of a known peer"
+            )
             status = ZAP_DENIED
             user_id = b""
 

@@ -50,7 +50,10 @@ NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
 _NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
 _MAY_BE_APPLIED = (
     Status.UNKNOWN_OUTCOME,
-    Refusal("a replica had a write from the key's previous owner"),
+    Refusal(
+        "the key has just moved to this node, which cannot tell whether the previous owner "
+        "applied an earlier attempt of this write"
+    ),
     b"",
 )
 

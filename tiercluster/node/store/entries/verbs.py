@@ -103,7 +103,11 @@ _ABSENT = OK, Counter(found=False, integer=True, value=0, version=0), b""
 _OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b""
 _NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
 # Not RETRY: the client would wait for a tier that does not come back within its deadline.
-_NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
+_NO_TIER = (
+    Status.SHED,
+    Refusal("the counter cannot be stored, because this node's tiers are out of service"),
+    b"",
+)
 DISK_BEHIND = Status.RETRY, Refusal("a disk cannot keep up with the writes"), b""
 _NO_CURSOR = Status.BAD_REQUEST, Refusal("the cursor of the scan is not valid"), b""
 _MISPLACED = (
@@ -113,7 +117,10 @@ _MISPLACED = (
 )
 _MANY_TOMBSTONES = (
     Status.RETRY,
-    Refusal("too many deletes are waiting for a disk or an unavailable node"),
+    Refusal(
+        "this delete was refused for now, because too many earlier deletes are still waiting "
+        "for a disk or an unavailable node"
+    ),
     b"",
 )
 

@@ -365,19 +365,28 @@ class PartService(Job):
 
         is_too_large = is_relayed and range_bytes > bytes_of(RELAYED_PIECES)
         if not part.has_range(args.start, args.end) or is_too_large:
-            raise SerializationError("not a range of whole pieces, or too many for one message")
+            raise SerializationError(
+                "the requested byte range of a large value is misaligned, out of bounds, or too "
+                "long for one message"
+            )
 
         expected_body_bytes = range_bytes if is_relayed and args.is_write else 0
         if len(body) != expected_body_bytes:
-            raise SerializationError("the body does not match the range of the part")
+            raise SerializationError(
+                "the size of the request body does not match the requested range of a large value"
+            )
 
         if args.is_write and part.size_bytes > bytes_of(PART_PIECES):
-            raise SerializationError(f"a part has at most {bytes_of(PART_PIECES)} bytes")
+            raise SerializationError(
+                f"one part of a large value can have at most {bytes_of(PART_PIECES)} bytes"
+            )
 
         value = self._table.values.get(part.id)
         is_new_part = args.is_write and part not in self._table.held_parts
         if is_new_part and value and (value.key != part.key or value.has_part(part.number)):
-            raise SerializationError("the part contradicts another of the same value")
+            raise SerializationError(
+                "this part of a large value conflicts with a part that the node already has"
+            )
         return part
 
     def _handle_transfer_request(self, request: _TransferRequest, now: float) -> Answer | None:

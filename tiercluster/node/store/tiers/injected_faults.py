@@ -52,11 +52,15 @@ class FaultPlan:
         if self.kind not in FAULT_KINDS:
             raise ValueError(f"unknown fault {self.kind!r}: use one of {', '.join(FAULT_KINDS)}")
         if not 0 <= self.ms <= MAX_FAULT_MS:
-            raise ValueError(f"a fault takes 0 to {MAX_FAULT_MS:g} ms per operation")
+            raise ValueError(f"the delay of an injected fault must be 0 to {MAX_FAULT_MS:g} ms")
         if not 0 <= self.rate <= 1:
-            raise ValueError("the rate of a fault must be 0 to 1")
+            raise ValueError(
+                "the rate of an injected fault (the fraction of operations affected) must be 0 to 1"
+            )
         if not 0 <= self.for_ms <= MAX_FAULT_FOR_MS:
-            raise ValueError(f"a fault lasts at most {MAX_FAULT_FOR_MS / 1000:g} s")
+            raise ValueError(
+                f"the duration of an injected fault must be 0 to {MAX_FAULT_FOR_MS / 1000:g} s"
+            )
 
     def ends_at(self, now: float) -> float:
         """Return when the fault ends if it begins ``now``; inf if it lasts until it is cleared."""
