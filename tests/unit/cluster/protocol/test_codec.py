@@ -64,6 +64,7 @@ ONE: dict[Any, st.SearchStrategy[Any]] = {
     Int32: st.integers(-(2**31), 2**31 - 1),
     wire.LedgerLag: st.deferred(lambda: messages(wire.LedgerLag)),
     wire.SlotHistory: st.just(SAMPLES[wire.SlotHistory]),
+    wire.Slowness: st.deferred(lambda: messages(wire.Slowness)),
 }
 
 

@@ -117,7 +117,7 @@ def test_a_journal_without_its_vote_file_says_what_to_do(tmp_path: Path) -> None
     closed(filled(tmp_path))
     (tmp_path / "vote").unlink()
 
-    with pytest.raises(DamagedError, match=r"may have voted already.*move its raft directory away"):
+    with pytest.raises(DamagedError, match=r"elections is missing.*move its raft directory away"):
         Journal(tmp_path)
 
 
