@@ -304,7 +304,7 @@ class SlowSyncs(Site):
         super().__init__(directory)
         self.disks: dict[str, SickDisk] = {}
         for node in self.ids:
-            (self.data(node) / "cold").mkdir(parents=True)
+            (self.data(node) / "cold").mkdir(parents=True, exist_ok=True)
             self.disks[node] = SickDisk(directory / f"{node}.disk", self.data(node) / "cold")
             self.disks[node].set(Call.SYNC, delay_s=0.08)
 
@@ -314,7 +314,9 @@ class SlowSyncs(Site):
 
 @pytest.mark.linux
 @pytest.mark.skipif(not shutil.which("gcc"), reason="the shim is compiled")
+@pytest.mark.usefixtures("disk")
 def test_a_slow_disk_returns_with_its_data_when_it_is_as_fast_as_the_others(tmp_path: Path) -> None:
+    """n2 has a device of its own. On a shared one, the others' work would excuse its waiting."""
     with SlowSyncs(tmp_path) as site, site.client() as client:
         keys = cycle(site.values)
 

@@ -272,6 +272,7 @@ def test_lost_voters_return_after_others_have_taken_their_ids(cluster: ClusterUn
         log = cluster.directory / f"log-of-old-{node}"
         cluster.processes[f"old-{node}"] = NodeProcess(command, log, cluster.environment(node))
     for node in lost:
-        assert cluster.processes[f"old-{node}"].wait() == 1
-        assert f"another {node} is now running at" in cluster.log(f"old-{node}")
+        process = cluster.processes[f"old-{node}"]
+        assert process.wait() == 1
+        assert f"another {node} is now running at" in process.err.read_text()
     assert read(cluster) == dict.fromkeys(KEYS, "new")
