@@ -409,7 +409,7 @@ def test_the_refresh_switch_leaves_no_older_result_in_another_slot(
     assert len(load.results()) == 1
 
 
-@pytest.mark.parametrize("project", [{}, NAMED], ids=["alone", "relative either to the project"])
+@pytest.mark.parametrize("project", [{}, NAMED], ids=["alone", "in one project"])
 @pytest.mark.parametrize(
     ("options", "read"),
     [
