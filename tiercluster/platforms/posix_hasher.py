@@ -84,7 +84,10 @@ class Hasher:
     def ask(self, questions: list[Question]) -> list[Answer]:
         """Hash each file. Raise OSError or EOFError if a new `Hasher` is needed."""
         if self._identity_now() != self._identity:
-            raise OSError("the connection is closed, or the program has changed its user")
+            raise OSError(
+                "the connection to the process that hashes files is closed, or this program now "
+                "runs as a different user"
+            )
         self._link.sendall(framed(questions), NO_SIGNAL)
         answers: list[Answer] = marshal.loads(receive(self._link))
         if self._is_single_use:

@@ -244,7 +244,7 @@ FILE_CASES = {
     "from another file": FileCase(
         "duckdb.sql(pathlib.Path('query.sql').read_text())", "depends_on=['data/1.csv']"
     ),
-    "changed while it was running": FileCase(
+    "changed while the function was running": FileCase(
         "(path := pathlib.Path('stamp.txt')).write_text(path.read_text() + '1')",
         "untracked=['stamp.txt']",
     ),

@@ -405,7 +405,7 @@ def test_no_result_is_stored_if_a_file_leaves_a_folder_meanwhile(project: Projec
     app = defined(project, "meanwhile()", "untracked=['meanwhile']")
     app.meanwhile = lambda: os.remove("data/a1.csv")
     app.f(Path("data"))
-    assert "changed while it was running" in app.f.explain(Path("data")).detail
+    assert "changed while the function was running" in app.f.explain(Path("data")).detail
 
 
 def test_each_folder_of_a_batch_counts_only_for_its_item(project: Project) -> None:
@@ -538,7 +538,7 @@ def test_a_file_that_arrives_during_a_run_is_not_taken_for_its_output(project: P
     app = defined(project, body, "untracked=['meanwhile']")
     app.meanwhile = lambda: os.link("data/a1.csv", "data/arrived.csv")
     app.f(Path("data"))
-    assert "changed while it was running" in app.f.explain(Path("data")).detail
+    assert "changed while the function was running" in app.f.explain(Path("data")).detail
 
 
 @pytest.mark.parametrize(

@@ -137,7 +137,7 @@ def test_no_result_is_stored_for_an_input_that_changed_meanwhile(
     cache.cached(lambda path: path.write_text(path.read_text() + "er"))(file)
     cache.cached(by_others)(file.parent)
     assert not list(cache.scan())
-    assert f"{file} changed while it was running" in caplog.text
+    assert f"{file} changed while the function was running" in caplog.text
 
 
 def test_a_log_that_it_appends_to_does_not_count(cache: Client, file: Path, caplog: Log) -> None:

@@ -316,7 +316,7 @@ def test_a_change_during_the_run_is_noticed(project: Project, key: str, old: obj
     app = project.load(program(above, f"meanwhile()\nreturn G[{key}]", decorator))
     assert app.f() == 5
     run(f"G = dict(a={old})\ndef meanwhile(): ...", app)
-    assert "changed while it was running" in app.f.explain().detail
+    assert "changed while the function was running" in app.f.explain().detail
     assert app.f() == old
 
 

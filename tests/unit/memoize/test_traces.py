@@ -446,7 +446,7 @@ def test_no_result_is_stored_if_a_file_changes_during_the_run(project: Project, 
     app.meanwhile = lambda: (time.sleep(0.02), os.truncate("data/a1.csv", 1))
     app.f()
     assert app.f.explain().reason == "not stored"
-    assert "data/a1.csv changed while it was running" in app.f.explain().detail
+    assert "data/a1.csv changed while the function was running" in app.f.explain().detail
 
 
 @pytest.mark.parametrize(

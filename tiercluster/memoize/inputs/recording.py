@@ -191,8 +191,8 @@ class Recording:
             depends_on_contents = file.kind in (Kind.FILE, Kind.SIZE_AND_TIME)
             if depends_on_contents and self._rules.changes.has_changed(path):
                 raise SerializationError(
-                    f"the file {file.name} changed while it was running; if that cannot change the "
-                    f"result, pass untracked=[{os_path.basename(file.name)!r}]"
+                    f"the file {file.name} changed while the function was running; if that cannot "
+                    f"change the result, pass untracked=[{os_path.basename(file.name)!r}]"
                 )
 
     def _read_state(self, file: FileInput) -> bytes:

@@ -339,4 +339,6 @@ def _changed_during_run(call: Call, changed: Sequence[Symbol]) -> SerializationE
     imported_modules = [module for module in pending_modules if is_loaded(module)]
     if imported_modules:
         return ImportedLate(imported_modules, changed)
-    return SerializationError(f"the {listed(changed)} changed while it was running. {USE_CONSTANT}")
+    return SerializationError(
+        f"the {listed(changed)} changed while the function was running. {USE_CONSTANT}"
+    )

@@ -180,8 +180,8 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
 
     if changed:
         raise SerializationError(
-            f"the {listed(changed)} changed while it was running; call the function again once its "
-            "inputs have stopped changing"
+            f"the {listed(changed)} changed while the function was running; call the function "
+            "again once its inputs have stopped changing"
         )
 
 

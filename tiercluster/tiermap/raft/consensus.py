@@ -791,7 +791,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         except Exception:  # Raising here would block the log on every member forever.
             self.failed_frames += 1
             log.critical(
-                "internal error: Raft log entry %d could not be applied, so every member skips it",
+                "internal error: Raft log entry %d could not be applied, so every member skips "
+                "it; please report this as a bug",
                 index,
                 exc_info=True,
             )

@@ -112,8 +112,8 @@ def _check_exif_is_unedited(image: Any) -> None:
     restored.info = image.info
     if restored.getexif().tobytes() != current_exif.tobytes():
         raise WouldBeLost(
-            "the changes to its EXIF data would be lost; set "
-            "image.info['exif'] = image.getexif().tobytes(), and use image.copy()"
+            "the changes to the image's EXIF data would be lost; first set "
+            "image.info['exif'] = image.getexif().tobytes(), and then store image.copy()"
         )
 
 
