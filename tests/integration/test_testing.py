@@ -136,7 +136,7 @@ def test_a_call_that_cannot_work_says_what_to_do(tiercluster_node: Cluster) -> N
         tiercluster_node.fail_tier("n1")
     with pytest.raises(ValueError, match=r"call kill_node\('n1'\) first"):
         tiercluster_node.restart_node("n1")
-    with pytest.raises(ValueError, match=r"call restart_node\('n1', 'n2', 'n3'\)"):
+    with pytest.raises(ValueError, match=r"with restart_node\('n1', 'n2', 'n3'\)"):
         Cluster(3).restart_node("n1")
     for call in (Cluster.kill_node, Cluster.restart_node, Cluster.log):
         with pytest.raises(RuntimeError, match="use it in a `with` block"):

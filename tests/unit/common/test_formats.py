@@ -28,7 +28,7 @@ def test_a_higher_version_or_an_unknown_format_is_refused(tmp_path: Path, text: 
 def test_a_format_that_was_never_released_is_refused(tmp_path: Path) -> None:
     text = '{"index": 1, "map": 1}'
     (tmp_path / FORMATS_FILE).write_text(text)
-    with pytest.raises(UnreadableFormat, match=r"development version.*empty it"):
+    with pytest.raises(UnreadableFormat, match=r"development version.*empty the directory"):
         record_formats(tmp_path)
     assert (tmp_path / FORMATS_FILE).read_text() == text
 

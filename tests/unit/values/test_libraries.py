@@ -166,7 +166,7 @@ def test_sizes_that_no_bytes_pay_for_are_not_read():
     image = image_file("PNG").copy()
     assert_unread(image, {1: 10**5, 2: 10**5}, "as many pixels")
     assert_unread(image, {1: 0, 2: 10**9, 3: numpy.zeros(0, "u1")}, "as many pixels")
-    assert_unread(numpy.ma.array([]), {0: numpy.zeros(0, [("a", "f8", 10**8)])}, "fill value")
+    assert_unread(numpy.ma.array([]), {0: numpy.zeros(0, [("a", "f8", 10**8)])}, "fill_value")
     assert_unread(numpy.ma.array(GRID), {1: numpy.zeros(3, bool)}, "mask")
 
 
@@ -241,6 +241,6 @@ def test_lazy_data_and_coordinates_that_do_not_fit_are_refused():
 @pytest.mark.parametrize("dtype", ["M8[s/0]", ("M8[s/0]", 1)])
 def test_an_encoding_names_no_dtype_that_numpy_crashes_on(dtype):
     variable = pytest.importorskip("xarray").Variable("x", [1])
-    assert_unread(variable, {3: ({}, {"dtype": dtype}, None)}, "the dtype")
+    assert_unread(variable, {3: ({}, {"dtype": dtype}, None)}, "must be a numpy dtype")
     variable.encoding["dtype"] = dtype
     assert_refused(variable, "the dtype")

@@ -29,7 +29,7 @@ def test_a_node_that_differs_from_a_majority_gives_up() -> None:
     digests = Digests(voters=3)
     digests.record_own(5, "x")
     digests.record_peer("b", 5, "y")
-    with pytest.raises(DigestError, match="after entry 5"):
+    with pytest.raises(DigestError, match="after Raft log entry 5"):
         digests.record_peer("c", 5, "y")
 
 
