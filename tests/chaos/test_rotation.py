@@ -209,7 +209,7 @@ def test_the_key_of_a_stolen_voter_is_revoked_without_a_restart(tmp_path: Path) 
             thief.get("k")
         (keys / "nodes" / "n2.key").unlink()  # one too many
         cluster.processes["n1"].send(signal.SIGHUP)
-        wait_until(lambda: "there is no quorum" in cluster.log("n1"), "n1 keeps its keys")
+        wait_until(lambda: "cannot reach a quorum" in cluster.log("n1"), "n1 keeps its keys")
         with cluster.client(credentials=keys) as client:
             assert client.get("k") == 1
 
