@@ -238,9 +238,11 @@ def test_lazy_data_and_coordinates_that_do_not_fit_are_refused():
 
 
 @slow
-@pytest.mark.parametrize("dtype", ["M8[s/0]", ("M8[s/0]", 1)])
-def test_an_encoding_names_no_dtype_that_numpy_crashes_on(dtype):
+@pytest.mark.parametrize(
+    ("dtype", "why"), [("M8[s/0]", "the dtype"), (("M8[s/0]", 1), "must be a numpy dtype")]
+)
+def test_an_encoding_names_no_dtype_that_numpy_crashes_on(dtype, why):
     variable = pytest.importorskip("xarray").Variable("x", [1])
-    assert_unread(variable, {3: ({}, {"dtype": dtype}, None)}, "must be a numpy dtype")
+    assert_unread(variable, {3: ({}, {"dtype": dtype}, None)}, why)
     variable.encoding["dtype"] = dtype
-    assert_refused(variable, "the dtype")
+    assert_refused(variable, why)
