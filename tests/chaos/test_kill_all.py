@@ -80,8 +80,7 @@ def test_a_power_cut_of_all_members_loses_no_decision(tmp_path: Path) -> None:
     def cut(_: ClusterUnderTest) -> None:
         disk.cut_power()
         kill_all(cluster)
-        wait_until(lambda: not disk.is_in_use, "the nodes' disk processes have ended, too")
-        disk.unplug()
+        wait_until(disk.try_to_unplug, "the nodes' disk processes have ended, too")
         disk.plug_in()
 
     with cluster:

@@ -14,7 +14,6 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
-from glob import glob
 from pathlib import Path
 
 from tiercluster.tiermap.raft.files import RESERVE_FILE
@@ -82,14 +81,20 @@ class Ext4Disk:
         finally:
             os.close(handle)
 
-    @property
-    def is_in_use(self) -> bool:
-        """Whether any process has a file open on it."""
-        links = glob("/proc/[0-9]*/fd/*")
-        return any(_target(link).startswith(str(self.where)) for link in links)
-
     def unplug(self) -> None:
         _run("umount", str(self.where))
+
+    def try_to_unplug(self) -> bool:
+        """Unplug the disk, or return False if it is busy.
+
+        A process that is being killed keeps the disk busy for a moment after it has vanished from
+        /proc, so only the attempt can tell.
+        """
+        try:
+            self.unplug()
+        except subprocess.CalledProcessError:
+            return False
+        return True
 
     def reattach(self) -> None:
         """Bring the disk back as another device, while files may still be open on the old one."""
@@ -98,13 +103,6 @@ class Ext4Disk:
         _run("cp", "--sparse=always", str(self.image), str(copy))
         copy.replace(self.image)
         self.plug_in()
-
-
-def _target(link: str) -> str:
-    try:
-        return os.readlink(link)
-    except OSError:  # closed meanwhile
-        return ""
 
 
 def _run(*command: str) -> None:

@@ -542,8 +542,7 @@ def test_the_size_survives_a_power_cut(place: Path, tmp_path: Path) -> None:
         with local(place, size="64MiB") as cache:
             cache.set("k", 1, persist=True)
             disk.cut_power()
-        wait_until(lambda: not disk.is_in_use)
-        disk.unplug()
+        wait_until(disk.try_to_unplug)
         disk.plug_in()
         assert status(place)["limit_bytes"] == 64 * 2**20
     finally:

@@ -100,8 +100,7 @@ def powerless(stage: Stage) -> Iterator[frozenset[str]]:
     disk = stage.get("disk", Ext4Disk)
     disk.cut_power()
     stage.cluster.kill(*stage.cluster.ids)
-    wait_until(lambda: not disk.is_in_use, "the nodes' disk processes have ended, too")
-    disk.unplug()
+    wait_until(disk.try_to_unplug, "the nodes' disk processes have ended, too")
     disk.plug_in()
     stage.cluster.start_all()
     yield NOBODY
