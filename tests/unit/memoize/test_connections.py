@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 import re
-import sqlite3
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -17,8 +14,6 @@ from tiercluster.memoize.reach import packages
 from .programs import program
 
 Log = pytest.LogCaptureFixture
-# The programs leave their connections open.
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 DRIVER = """
 import os, time
@@ -50,6 +45,14 @@ class Sessions:
     def execute(self, query): return self().execute(query)
 """
 LIBRARY = {"driver.py": DRIVER, "driver.dist-info/RECORD": "driver.py,,"}
+# The connection is closed at once, or Python 3.13 and newer would warn of it in some later test.
+SQLITE = """
+import sqlite3
+def connect():
+    connection = sqlite3.connect(":memory:")
+    connection.close()
+    return connection
+"""
 HEAD = """
 import driver
 from driver import *
@@ -57,19 +60,6 @@ class Store:
     def __init__(self, url): self.engine = Engine(url)
     def execute(self, query): return self.engine.execute(query)
 """
-
-
-def all_sqlite_connections() -> set[sqlite3.Connection]:
-    return {value for value in gc.get_objects() if type(value) is sqlite3.Connection}
-
-
-@pytest.fixture
-def closed_afterwards() -> Iterator[None]:
-    """Close a program's connections, or Python 3.13 and newer warn of them in a later test."""
-    earlier = all_sqlite_connections()
-    yield
-    for connection in all_sqlite_connections() - earlier:
-        connection.close()
 
 
 def load(project: Project, database: str, options: str = "") -> Any:
@@ -108,21 +98,20 @@ def test_an_engine_in_a_large_package_is_not_overlooked(
         assert project.load(program("from shop import read", "return read()"), files).f() == url
 
 
-@pytest.mark.usefixtures("closed_afterwards")
 @pytest.mark.parametrize(
     ("database", "kind"),
     [
-        ("sqlite3.connect(':memory:')", "sqlite3.Connection"),
+        ("connect()", "sqlite3.Connection"),
         ("driver.Engine('')", "driver.Engine"),
         ("driver.Sessions({'bind': driver.Engine('')})", "driver.Engine"),
-        ("driver.Table(sqlite3.connect(':memory:'))", "sqlite3.Connection"),
+        ("driver.Table(connect())", "sqlite3.Connection"),
     ],
 )
 def test_a_connection_in_a_large_package_needs_the_advice(
     project: Project, monkeypatch: pytest.MonkeyPatch, database: str, kind: str
 ) -> None:
     monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
-    module = f"import driver, sqlite3\ndb = {database}\ndef read(): return bool(db)"
+    module = f"import driver{SQLITE}db = {database}\ndef read(): return bool(db)"
 
     def key_with(options: str) -> object:
         source = program("import driver, sqlite3\nfrom shop import read", "return read()", options)
@@ -193,22 +182,22 @@ def test_the_database_of_a_model_is_not_overlooked(project: Project) -> None:
         assert project.load(source, LIBRARY | {"driver.py": DRIVER + ORM}).f() == url
 
 
-@pytest.mark.usefixtures("lenient", "closed_afterwards")
+@pytest.mark.usefixtures("lenient")
 @pytest.mark.parametrize("advice", [r"hash_by=\{.*?\}", r"untracked=\[.*?\]"])
 @pytest.mark.parametrize(
     ("above", "read"),
     [
-        ("db = sqlite3.connect(':memory:')", "db"),
+        ("db = connect()", "db"),
         ("import itertools\nNUMBERS = itertools.cycle([1])", "next(NUMBERS)"),
-        ("import queue\nPOOL = [queue.Queue(), sqlite3.connect(':memory:')]", "len(POOL)"),
-        ("class Store: db = sqlite3.connect(':memory:')", "Store()"),
+        ("import queue\nPOOL = [queue.Queue(), connect()]", "len(POOL)"),
+        ("class Store: db = connect()", "Store()"),
     ],
 )
 def test_the_advice_for_an_unknown_database_works_when_pasted(
     project: Project, caplog: Log, above: str, read: str, advice: str
 ) -> None:
     def count_runs(options: str) -> int:
-        app = project.load(program(f"import sqlite3\n{above}", f"return bool({read})", options))
+        app = project.load(program(SQLITE + above, f"return bool({read})", options))
         assert app.f() == app.f()
         return len(app.RUNS)
 
