@@ -113,17 +113,18 @@ def drain(
 ) -> None:
     """Take tiers out of service for maintenance.
 
-    A DRAINING tier accepts no new entries but stays readable while its entries are moved; then it
-    becomes DRAINED. If entries would be left behind, which is always the case for cold, the tier
-    stays DRAINING until the other nodes have all the replicas they need (for at most 30 s if the
-    tier has failed). The values of a cold tier are copied to other nodes. The cluster refuses (exit
-    code 6) if too little would remain in service, or if the last copy of an expensive or frequently
-    read value would be lost. --force overrides the refusal; if a forced drain makes no progress for
-    60 s, it discards what the other nodes have not copied. Draining a drained tier does nothing and
-    exits with code 0.
+    A DRAINING tier accepts no new entries, but can still be read. Entries in memory move to another
+    tier of the same node where possible, and entries on disk are copied to other nodes. The tier
+    becomes DRAINED once the other nodes have the copies that they need. If the tier has failed, the
+    drain waits at most 30 s for those copies. Draining a drained tier does nothing, and exits with
+    code 0.
 
-    --wait reports progress and any entries left behind, and returns once the tier is DRAINED. It is
-    then safe to remove the disk.
+    The cluster refuses (exit code 6) if too little would remain in service, or if the last copy of
+    an expensive or frequently read value would be lost. --force overrides the refusal. If a forced
+    drain makes no progress for 60 s, it discards what the other nodes have not copied.
+
+    --wait shows the progress, and returns once the tier is DRAINED. It is then safe to remove the
+    disk. If the drain had to give up any entries, --wait says how many.
 
     --dry-run shows what would move where, and the tier's share of its node's hits.
 
