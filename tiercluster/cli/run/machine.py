@@ -264,7 +264,11 @@ class Machine:
                 try:
                     _write_record(self._settings.data, record)
                 except OSError as error:  # a restart from the older record has the same result
-                    log.error("shards_not_recorded", error=str(error))
+                    log.error(
+                        "shards_not_recorded",
+                        error=str(error),
+                        remedy="check that the --data directory is writable and has free space",
+                    )
             case supervision.Announce(is_voter):
                 self._announce(is_voter)
                 self._systemd.notify("READY=1")
@@ -291,7 +295,12 @@ class Machine:
             with blocked(signal.SIGINT, signal.SIGHUP):
                 pid = self._children.spawn(settings.id, command, env=environment, bufsize=0)
         except OSError as error:
-            log.error("shard_not_started", shard=settings.id, error=str(error))
+            log.error(
+                "shard_not_started",
+                shard=settings.id,
+                error=str(error),
+                remedy="check this machine's limits on memory, processes and open files",
+            )
             self._events.tell(Ended(settings.id, member.Exit.CANNOT_START))
             return
 
@@ -380,5 +389,11 @@ class Machine:
         for directory in (settings.cold_directory, settings.data):
             shutil.rmtree(directory, ignore_errors=True)
             if os.path.exists(directory):
-                log.warning("directory_not_removed", shard=settings.id, directory=str(directory))
+                log.warning(
+                    "directory_not_removed",
+                    shard=settings.id,
+                    directory=str(directory),
+                    remedy="the shard has been removed, so delete this directory yourself to free "
+                    "its space",
+                )
         self._children.report(Deleted(number))

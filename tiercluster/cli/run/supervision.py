@@ -302,7 +302,14 @@ class Supervision:
                 actions += self._handle_map(tier_map, now)
             case AskingFailed(why) if not self.is_stopping and now >= self._warn_at:
                 self._warn_at = now + REMIND_S
-                actions.append(log("warning", "supervisor_got_no_answer", why=why))
+                line = log(
+                    "warning",
+                    "supervisor_got_no_answer",
+                    why=why,
+                    effect="this machine cannot add or remove shards until the cluster answers",
+                    remedy="if this repeats, run `tiercluster doctor`",
+                )
+                actions.append(line)
             case Deleted(number):
                 disks = {n: disk for n, disk in self._record.disks.items() if n != number}
                 actions += self._update_record(replace(self._record, disks=disks))
@@ -401,13 +408,26 @@ class Supervision:
         _schedule_restart(process, now, is_retiring=is_retiring)
         if was_asked_to_stop:
             return []
-        return [
-            log("error", "shard_died", shard=process.node, why=reason, restart_s=process.backoff_s)
-        ]
+        line = log(
+            "error",
+            "shard_died",
+            shard=process.node,
+            why=reason,
+            restart_s=process.backoff_s,
+            effect="the shard's process has ended unexpectedly, and is restarted automatically",
+        )
+        return [line]
 
     def _handle_dismissal(self, process: _Process, why: str) -> list[Action]:
         """Log that an operator has removed a shard, and shut down if no joined shard remains."""
-        actions: list[Action] = [log("error", "shard_dismissed", shard=process.node, why=why)]
+        line = log(
+            "error",
+            "shard_dismissed",
+            shard=process.node,
+            why=why,
+            effect="the shard is no longer a member of the cluster, so it is not restarted",
+        )
+        actions: list[Action] = [line]
         kept = (process for process in self._processes.values() if process.has_joined)
         if all(other.state is _State.GONE for other in kept):
             self._record_failure(Code.FAILED, why)
@@ -458,7 +478,13 @@ class Supervision:
                     actions.append(AskIfAlive(node))
             else:
                 process.missed_checks = None
-                actions += [log("error", "shard_hangs", shard=node), Signal(node, SIGKILL)]
+                line = log(
+                    "error",
+                    "shard_hangs",
+                    shard=node,
+                    effect="the shard's process does not respond, so it is killed and restarted",
+                )
+                actions += [line, Signal(node, SIGKILL)]
         return actions
 
     def _wanted_processes(self) -> list[_Process]:

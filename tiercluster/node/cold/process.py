@@ -196,6 +196,7 @@ class ColdWorker:
             ("ms", fault.ms),
             ("rate", fault.rate),
             ("for_ms", fault.for_ms),
+            ("because", "a simulated disk fault was injected or cleared, for testing"),
         )
         self._send(ColdNote("warning", "cold_fault", fields))
 
@@ -421,7 +422,12 @@ class ColdWorker:
             return
 
         if opened.note is not None:
-            self._send(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
+            fields = (
+                ("note", opened.note),
+                ("effect", "entries on this disk may have been lost"),
+                ("remedy", "check `dmesg`, and replace the disk if it reports errors"),
+            )
+            self._send(ColdNote("error", "cold_store_damaged", fields))
         encoded_ledger = cbor2.dumps(opened.ledger) if opened.ledger else b""
         self._send(
             ColdOpened(
@@ -487,7 +493,12 @@ class ColdWorker:
         failure = self._store.check()
         self._directory_failure = failure
         if failure is not None and not was_already_reported:
-            self._send(ColdNote("error", "cold_store_gone", (("error", failure.detail),)))
+            fields = (
+                ("error", failure.detail),
+                ("effect", "this node cannot use its disk"),
+                ("remedy", "check that the disk is still mounted at the cold directory"),
+            )
+            self._send(ColdNote("error", "cold_store_gone", fields))
             self._send(ColdFailed(UNASKED, failure, took_s=0.0))
 
         is_store_open = self._store.check_open() is None

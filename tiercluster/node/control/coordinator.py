@@ -501,6 +501,7 @@ class Coordinator:
             goes=will_be_taken_out,
             stays_because=report.stays_because or "",
             evidence=dict(evidence_of_slowness(report)),
+            remedy="check the disk with `iostat -x 1` and `dmesg`, and replace it if it is failing",
         )
 
     def _warn_about_last_copies(self) -> None:
@@ -585,6 +586,8 @@ class Coordinator:
             version=ping.map_version,
             mine=self._state.map.digest,
             theirs=ping.digest,
+            effect="this node and its peer disagree about the state of the cluster",
+            remedy="save the logs and the raft directories of all nodes, and report this as a bug",
         )
 
     def _on_admin_request(self, event: AdminRequested, now: float) -> None:
@@ -612,7 +615,14 @@ class Coordinator:
         self._send_answers([answer])
 
         if new_state is not self._state:
-            self._log("critical", "voters_recovered", by=command.by, kept=command.survivors)
+            self._log(
+                "critical",
+                "voters_recovered",
+                by=command.by,
+                kept=command.survivors,
+                effect="`tiercluster voter recover` has made this node the only voter",
+                remedy="add voters again with `tiercluster voter add`",
+            )
             self._adopt_state(new_state, now, is_forced_by_us=True)
 
     def _send_answers(self, answers: list[AdminAnswer]) -> None:
@@ -861,7 +871,14 @@ class Coordinator:
         """Count and log the stall of a worker; 0 seconds means that there was none."""
         if stalled_s:
             self.counters["stalls"] += 1
-            self._log("warning", "stalled", worker=worker, seconds=round(stalled_s, 3))
+            self._log(
+                "warning",
+                "stalled",
+                worker=worker,
+                seconds=round(stalled_s, 3),
+                effect="this node paused for a while, so requests may have waited",
+                remedy="if this repeats, check whether the machine is short of CPU or memory",
+            )
 
     def _check_identity(self, now: float) -> None:
         """Stop the node if its data directory has proved to be foreign or outdated."""
@@ -959,6 +976,8 @@ def _make_log_line(report: TierTripped | RecoveryAttempted | DrainDone | Serving
                 kind=kind,
                 generation=generation,
                 evidence=dict(evidence),
+                effect="the tier has failed, and requests avoid it until it works again",
+                remedy="run `tiercluster doctor` for advice on this kind of failure",
             )
         case RecoveryAttempted(tier, strategy, failure, ok, evidence):
             return log(

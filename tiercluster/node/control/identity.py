@@ -377,7 +377,15 @@ class Identity:
         if member is None or member.state is NodeState.LEFT or node in self._foreign_incarnations:
             return []
         self._foreign_incarnations[node] = member.incarnation
-        return [log("critical", "stranger_met", member=node, address=member.address)]
+        line = log(
+            "critical",
+            "stranger_met",
+            member=node,
+            address=member.address,
+            effect="the node at this member's address belongs to a different cluster",
+            remedy="stop that node, empty its --data, and start it with --join",
+        )
+        return [line]
 
     def on_barrier_done(self, result: BarrierDone, tier_map: TierMap) -> list[Action]:
         """Use the result of a barrier (a no-op commit) to finish a pending test of the Raft log.

@@ -418,7 +418,14 @@ class Lifecycle:
         self._next_log_at = now + LOG_INTERVAL_S
 
         remaining_s = self._caught_up_at + self._disk_wait_s - now
-        return [log("warning", "waits_for_disk", left_s=round(remaining_s))]
+        line = log(
+            "warning",
+            "waits_for_disk",
+            left_s=round(remaining_s),
+            effect="this node waits for its disk before it joins, to keep the values on that disk",
+            remedy="check that the disk is mounted and readable",
+        )
+        return [line]
 
     def _log_missing_disk(self, now: float) -> list[Action]:
         """Log once that this node joins without its disk, which did not open in time."""
@@ -725,12 +732,24 @@ class Lifecycle:
 
     def _log_failed_handover(self, missing_slots: dict[str, int], can_commit: bool) -> list[Action]:
         """Warn that this node stops although other members have not copied all its entries."""
-        lines: list[Action] = [
-            log("warning", "others_lack_copies", slots=missing_slots, quorum=can_commit)
-        ]
+        line = log(
+            "warning",
+            "others_lack_copies",
+            slots=missing_slots,
+            quorum=can_commit,
+            effect="this node stops before other nodes have copied all of its entries, so some "
+            "entries may be lost",
+        )
+        lines: list[Action] = [line]
         uncopied_parts = self._shard_report.sole_parts
         if uncopied_parts:
-            lines.append(log("warning", "others_may_lack_parts", parts=uncopied_parts))
+            line = log(
+                "warning",
+                "others_may_lack_parts",
+                parts=uncopied_parts,
+                effect="some large values may have no copy on another node, so they may be lost",
+            )
+            lines.append(line)
         return lines
 
     def _stop_serving(self, now: float) -> list[Action]:
@@ -899,7 +918,14 @@ class Lifecycle:
         was_ordered_to_stop = self._shard_stop_deadline is not None
         if error is not None or not was_ordered_to_stop:
             reason = "stopped" if error is None else error
-            actions.append(log("critical", "shard_ended", reason=reason))
+            line = log(
+                "critical",
+                "shard_ended",
+                reason=reason,
+                effect="the thread that serves requests has ended unexpectedly, so this node exits",
+                remedy="start the node again, and report this as a bug",
+            )
+            actions.append(line)
             self._shard_stop_deadline = now
             self._counters["shard_failures"] += 1
 

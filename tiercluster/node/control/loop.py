@@ -164,4 +164,11 @@ class ControlLoop:
         was_delivered = self._shell.tell_shard(order)
         if not was_delivered:
             self._coordinator.resend_essential_orders()
-            self._shell.log(log("error", "shard_inbox_full", order=type(order).__name__))
+            line = log(
+                "error",
+                "shard_inbox_full",
+                order=type(order).__name__,
+                effect="the thread that serves requests is not keeping up",
+                remedy="check whether the machine is short of CPU or memory",
+            )
+            self._shell.log(line)

@@ -141,7 +141,14 @@ class QuorumStatus:
         self.split_brain = conflict
         if is_known:
             return []
-        return [log("critical", "split_brain_detected", its_version=conflict.version)]
+        line = log(
+            "critical",
+            "split_brain_detected",
+            its_version=conflict.version,
+            effect="two parts of the cluster have run separately, so the cache is emptied to "
+            "prevent stale reads",
+        )
+        return [line]
 
     def _on_log_unusable(self, reason: str, state: MapState) -> list[Action]:
         """Get maps from another member, because the local Raft worker cannot use its log."""
@@ -154,7 +161,14 @@ class QuorumStatus:
         else:
             # There is no map with members' addresses yet, so begin at the configured address.
             subscribe = SubscribeToFeed(state, first=self._seed)
-        return [log("error", "out_of_voting", reason=reason), subscribe]
+        line = log(
+            "error",
+            "out_of_voting",
+            reason=reason,
+            effect="this node does not vote, so the cluster tolerates one failure less",
+            remedy="run `tiercluster doctor` for advice",
+        )
+        return [line, subscribe]
 
     def _stall_log_line(self) -> Action:
         """Return the log line for a Raft worker that has stalled or resumed.
@@ -166,7 +180,12 @@ class QuorumStatus:
             return log("info", "raft_resumed")
         if not self.is_caught_up:
             return log("info", "waits_for_raft")
-        return log("warning", "raft_stalled")
+        return log(
+            "warning",
+            "raft_stalled",
+            effect="this node cannot vote until its Raft thread responds again",
+            remedy="check whether the disk with its --data directory is stuck",
+        )
 
     def _follow_recovered_cluster(
         self, address: str, version: int, state: MapState, now: float
@@ -183,10 +202,15 @@ class QuorumStatus:
         self.missed_recovery_version = version
         self._resubscribed_at = now
         self._next_barrier_at = now
-        return [
-            log("warning", "voters_were_recovered", map_version=version, at=address),
-            SubscribeToFeed(state, first=address, anew=True),
-        ]
+        line = log(
+            "warning",
+            "voters_were_recovered",
+            map_version=version,
+            at=address,
+            effect="`tiercluster voter recover` was run without this node, which now follows the "
+            "new voters",
+        )
+        return [line, SubscribeToFeed(state, first=address, anew=True)]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
         """Record a warning for `status` if the Raft worker and the map keep naming other voters."""
@@ -276,7 +300,12 @@ class QuorumStatus:
         """
         self._log_error = None
         self._use_status(self._worker_status, now)
-        return [log("warning", "voting_again"), LeaveFeed()]
+        line = log(
+            "warning",
+            "voting_again",
+            effect="this node has recovered, and takes part in votes again",
+        )
+        return [line, LeaveFeed()]
 
     def _set_stalled(self, is_stalled: bool, now: float) -> None:
         """Record that the Raft worker has begun to hang, or has resumed."""
@@ -324,10 +353,26 @@ class QuorumStatus:
         was_cut_off = self._is_cut_off
         self._is_cut_off = self._detect_cut_off(map_version, now)
         if self._is_cut_off != was_cut_off:
-            event = "left_behind" if self._is_cut_off else "hears_the_leader_again"
-            actions.append(log("warning", event, map_version=map_version))
+            actions.append(self._cut_off_log_line(map_version))
 
         return actions + self._switch_map_source(state, now)
+
+    def _cut_off_log_line(self, map_version: int) -> Action:
+        """Return the log line for a Raft worker that has lost or regained its quorum."""
+        if self._is_cut_off:
+            return log(
+                "warning",
+                "left_behind",
+                map_version=map_version,
+                effect="this node no longer hears from the Raft leader",
+                remedy="check that the other voters are running, and their Raft ports are open",
+            )
+        return log(
+            "warning",
+            "hears_the_leader_again",
+            map_version=map_version,
+            effect="this node is no longer cut off from the other voters",
+        )
 
     def _finish_following_recovery(self) -> list[Action]:
         """End the subscription that has delivered a forced change of voters, unless it's needed."""

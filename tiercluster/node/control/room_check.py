@@ -110,7 +110,14 @@ class RoomCheck:
             member for member in others if member.serves and has_working_disk(member)
         ]
         if tier_map.is_stopped or not members_with_disk:
-            return [log("warning", "room_not_checked", because="no other disk is in service")]
+            line = log(
+                "warning",
+                "room_not_checked",
+                because="no other disk is in service",
+                effect="this node joins without checking that the disks can hold their shares of "
+                "the keys",
+            )
+            return [line]
 
         machine_of = tier_map.started_as()
         one_per_machine = {machine_of[member.id]: member for member in members_with_disk}
@@ -157,13 +164,14 @@ class RoomCheck:
             if member.id in statuses and _disk_size_of(statuses[member.id]) > 0
         }
         if not sample:
-            return [
-                log(
-                    "warning",
-                    "room_not_checked",
-                    because="no member has reported the size of its disk",
-                )
-            ]
+            line = log(
+                "warning",
+                "room_not_checked",
+                because="no member has reported the size of its disk",
+                effect="this node joins without checking that the disks can hold their shares of "
+                "the keys",
+            )
+            return [line]
 
         # With this weight, this node's disk would be as full as the sampled ones.
         proportional_weight = self._size_bytes * _weight_per_byte(sample)

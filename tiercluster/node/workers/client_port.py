@@ -330,7 +330,13 @@ class ClientPort:
     def _drop(self, descriptor: int, reason: str, held_bytes: int) -> None:
         """Disconnect a client whose buffered messages take too much memory, and log why."""
         self._counters[f"clients_dropped_{reason}"] += 1
-        log.warning("client_dropped", reason=reason, held_bytes=held_bytes)
+        log.warning(
+            "client_dropped",
+            reason=reason,
+            held_bytes=held_bytes,
+            effect="a client was disconnected, because its messages took up too much memory on "
+            "this node",
+        )
         self.connections.shut(descriptor)
 
 

@@ -194,7 +194,12 @@ class ColdProcess:
         try:
             return _Child(self._store)
         except OSError as error:
-            log.error("cold_process_not_started", error=str(error))
+            log.error(
+                "cold_process_not_started",
+                error=str(error),
+                effect="this node cannot use its disk",
+                remedy="check this machine's limits on memory, processes and open files",
+            )
             return None
 
     def _reap(self, child: _Child) -> ColdDied:
@@ -212,7 +217,13 @@ class ColdProcess:
         if child.cause_of_death:
             reason += f": {child.cause_of_death}"
         if exit_code != 0:
-            log.error("cold_process_died", reason=reason)
+            log.error(
+                "cold_process_died",
+                reason=reason,
+                effect="the process that accesses the disk has died, and is restarted "
+                "automatically",
+                remedy="check `dmesg` for an out-of-memory kill",
+            )
         return ColdDied(reason)
 
     def _update_poller(self) -> None:

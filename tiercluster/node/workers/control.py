@@ -140,7 +140,11 @@ class ControlWorker:
         try:
             self._run_loop()
         except Exception:
-            log.exception("control_ended")
+            log.exception(
+                "control_ended",
+                effect="this node exits because of an internal error",
+                remedy="start the node again, and report this as a bug",
+            )
         finally:
             self.inbox.close()
             self._on_end()

@@ -384,7 +384,11 @@ class DirectPort:
             except BlockingIOError:
                 return
             except OSError as error:  # most likely out of file descriptors
-                log.warning("direct_client_not_accepted", error=str(error))
+                log.warning(
+                    "direct_client_not_accepted",
+                    error=str(error),
+                    remedy="check the limit on open files (LimitNOFILE= or `ulimit -n`)",
+                )
                 self._watch_listener(0)
                 self._is_accept_paused = True
                 return
@@ -474,6 +478,7 @@ class DirectPort:
                 address=client.address,
                 reason=reason,
                 held_bytes=client.counted_bytes,
+                effect="a client was disconnected, because it exceeded one of this node's limits",
             )
         self._drop(client)
 

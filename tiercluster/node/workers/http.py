@@ -152,7 +152,12 @@ class HttpPort(ThreadingHTTPServer):
         """Log a handler's exception in one line, unless it only means that the client is gone."""
         error = sys.exception()
         if not isinstance(error, OSError):
-            log.error("http_failed", error=repr(error))
+            log.error(
+                "http_failed",
+                error=repr(error),
+                effect="an HTTP request to this node has failed",
+                remedy="please report this as a bug",
+            )
 
 
 class HttpServer(HttpPort):

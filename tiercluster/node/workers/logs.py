@@ -138,4 +138,9 @@ def _log_uncaught(raised: threading.ExceptHookArgs | sys.UnraisableHookArgs) -> 
     """Log an uncaught exception as a structured line, instead of Python's plain traceback."""
     if raised.exc_type is not SystemExit:
         thread = threading.current_thread().name
-        structlog.get_logger().error("uncaught_exception", thread=thread, exc_info=raised.exc_value)
+        structlog.get_logger().error(
+            "uncaught_exception",
+            thread=thread,
+            exc_info=raised.exc_value,
+            remedy="please report this as a bug",
+        )

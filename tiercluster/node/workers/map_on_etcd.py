@@ -98,7 +98,9 @@ class MapOnEtcd:
             except EtcdError as error:
                 self._report_failure_and_back_off(str(error))
             except Exception as error:  # log it, and try again
-                log.critical("the map on etcd failed", exc_info=True)
+                log.critical(
+                    "internal error while using etcd; please report this as a bug", exc_info=True
+                )
                 self._report_failure_and_back_off(f"internal error: {error!r}")
             else:
                 self._report_success_and_wait()
@@ -136,7 +138,11 @@ class MapOnEtcd:
         try:
             self._map_log.compact()
         except EtcdError as error:
-            log.warning("cannot compact the map's log in etcd: %s", error)
+            log.warning(
+                "old versions of the tier map could not be removed from etcd, and still take up "
+                "space there: %s",
+                error,
+            )
 
     def _report_success_and_wait(self) -> None:
         """Report that etcd works, and sleep until a command, a change or the next regular read."""

@@ -159,7 +159,7 @@ class MapSubscriberWorker:
                 reply = link.receive(now)
             except OtherProtocol as error:
                 reason = other_protocol(link.address, error.version, "this node")
-                log.error("cannot subscribe at this member: %s", reason)
+                log.error("cannot fetch the tier map from another node: %s", reason)
                 continue
             except (ValueError, ProtocolError):  # ignore an invalid reply
                 continue

@@ -36,7 +36,13 @@ def read_missed_changes(data: Path) -> bytes:
     except FileNotFoundError:
         return b""
     except JournalError:
-        log.warning("damage_found", what=f"{path} is damaged")
+        log.warning(
+            "damage_found",
+            what=f"{path} is damaged",
+            effect="the file is removed, and persistent values on this node's disk may be "
+            "discarded",
+            remedy="check `dmesg` for disk errors",
+        )
         path.unlink()
         return b""
 

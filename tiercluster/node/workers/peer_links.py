@@ -285,7 +285,9 @@ class PeerLinks:
         """Log that a member speaks another protocol version, once for each member and version."""
         if self._logged_protocols.get(node) != version:
             self._logged_protocols[node] = version
-            log.error("no link: %s", other_protocol(node, version, "this node"))
+            log.error(
+                "cannot connect to another node: %s", other_protocol(node, version, "this node")
+            )
 
     def close(self) -> None:
         _keep_only(self._links, {})

@@ -237,7 +237,11 @@ class Node:
         _refuse_duplicate_id(settings, saved_state.map, link_keys)
 
         if on_disk.damage:
-            log.warning("damage_found", what=on_disk.damage)
+            log.warning(
+                "damage_found",
+                what=on_disk.damage,
+                remedy="check `dmesg` for disk errors, and run `tiercluster doctor`",
+            )
         if not saved_state.map.members:
             forget(settings.data)
 
@@ -327,7 +331,13 @@ class Node:
                 _check_keeps_quorum(self._settings, keys, self.control.view().map)
         except StartError as error:
             self._shard.orders.tell(KeysNotRenewed())
-            log.error("keys_not_renewed", error=str(error))
+            log.error(
+                "keys_not_renewed",
+                error=str(error),
+                effect="this node keeps its old credentials, and still accepts any that you have "
+                "just revoked",
+                remedy="fix the error, and send SIGHUP again",
+            )
             return
         if keys is None:  # The node runs without keys.
             return

@@ -105,7 +105,11 @@ def _read_last_known_state(settings: RaftSettings) -> MapState | None:
             return None
         return decode_state(encoded_state)
     except (JournalError, ValueError) as error:
-        log.error("last_map_not_read", error=str(error))
+        log.error(
+            "last_map_not_read",
+            error=str(error),
+            remedy="check `dmesg` for disk errors, and run `tiercluster doctor`",
+        )
         return None
 
 
@@ -114,7 +118,12 @@ def _give_up_vote(switch_group: Callable[[], None]) -> None:
     try:
         switch_group()
     except JournalError as error:
-        log.error("old_log_not_removed", error=str(error))
+        log.error(
+            "old_log_not_removed",
+            error=str(error),
+            effect="this node is no longer a voter, but its old Raft log is still on its disk",
+            remedy="check that the --data directory is writable and has free space",
+        )
 
 
 class _Thread(Protocol):

@@ -305,7 +305,8 @@ class ZmqWire:
         else:
             self.denied += 1
             log.warning(
-                "refused a Raft connection, because its public key is not that of a known peer"
+                "refused a Raft connection from an unknown key: if you have added a node, copy its "
+                "key into this node's credentials directory, and send this node SIGHUP"
             )
             status = ZAP_DENIED
             user_id = b""

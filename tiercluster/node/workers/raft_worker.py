@@ -162,7 +162,9 @@ class RaftWorker(Generic[S]):
             except JournalError as error:
                 self._on_failure(str(error))
             except Exception as error:  # a bug: log it, stop voting, and try again
-                log.critical("the Raft worker failed", exc_info=True)
+                log.critical(
+                    "internal error in the Raft worker; please report this as a bug", exc_info=True
+                )
                 self._on_failure(f"internal error: {error!r}")
 
             uptime_s = monotonic() - started_at
@@ -246,7 +248,7 @@ class RaftWorker(Generic[S]):
         events = self._driver.after_tick(member, monotonic())
         has_recovered = previous_problem and not self._driver.sick
         if has_recovered:
-            log.warning("voting again; the problem was: %s", previous_problem)
+            log.warning("this node is voting again; the problem was: %s", previous_problem)
         self._deliver_all(events)
 
     def _on_failure(self, reason: str) -> None:
@@ -255,7 +257,7 @@ class RaftWorker(Generic[S]):
         with self._lock:
             events = self._driver.on_failure(reason)
         if is_new_reason:
-            log.error("stopped voting: %s", reason)
+            log.error("this node has stopped voting, and will try to resume: %s", reason)
         self._deliver_all(events)
 
     def _set_directory_aside(self) -> None:
@@ -267,7 +269,12 @@ class RaftWorker(Generic[S]):
         try:
             directory.rename(directory.with_name(f"{directory.name}.differs-{time.time_ns()}"))
         except OSError as error:
-            log.error("cannot set %s aside: %s", directory, error)
+            log.error(
+                "%s disagrees with the other voters, and could not be renamed (%s): stop this "
+                "node, empty its --data, and start it with --join",
+                directory,
+                error,
+            )
 
     def _pause(self, pause_s: float) -> None:
         """Sleep for ``pause_s`` or until stopped, and meanwhile fail the barriers that time out."""

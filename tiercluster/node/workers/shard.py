@@ -170,7 +170,12 @@ class ShardWorker:
             self._turn_until_stopped()
         except Exception as error:
             failure = f"{type(error).__name__}: {error}"
-            log.critical("shard worker ended", error=failure, exc_info=error)
+            log.critical(
+                "shard worker ended",
+                error=failure,
+                remedy="please report this as a bug",
+                exc_info=error,
+            )
         finally:
             self._close()
             self.tell_control(ShardStopped(failure))

@@ -834,7 +834,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
                 state = self._application.decode(snapshot.state)
             except ValueError:
                 log.critical(
-                    "this node cannot decode the leader's snapshot of the map (Raft log entry %d)",
+                    "this node cannot decode the leader's snapshot of the map (Raft log entry %d); "
+                    "check that all nodes run the same version of tiercluster",
                     snapshot.index,
                 )
                 return
@@ -1003,7 +1004,8 @@ class Digests:
         self.mismatches += 1
         self._differing_peers.add(peer)
         log.critical(
-            "the copies of the map differ after Raft log entry %d: digest %s here, %s at %s",
+            "the copies of the map differ after Raft log entry %d: digest %s here, %s at %s; "
+            "save the logs and the raft directories of all nodes, and report this as a bug",
             index,
             own_digest,
             peer_digest,

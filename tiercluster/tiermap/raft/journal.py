@@ -178,7 +178,12 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
         torn_bytes = file_bytes - self._end
         if torn_bytes > 0:
-            log.warning("%s: removing an incomplete last write of %d bytes", self._path, torn_bytes)
+            log.warning(
+                "%s ends with an incomplete write, which is normal after a crash; removing those "
+                "%d bytes",
+                self._path,
+                torn_bytes,
+            )
 
     def _open(self) -> None:
         """Open the log file for writing, and cut off anything after the last valid record."""

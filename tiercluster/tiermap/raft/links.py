@@ -275,7 +275,7 @@ class Links(Transport):  # type: ignore[misc]
         peer.session = 0
         if not peer.is_mismatch_logged:
             peer.is_mismatch_logged = True
-            log.error("no link to %s: %s", peer.node.id, why)
+            log.error("cannot connect to the voter %s: %s", peer.node.id, why)
 
     def _on_other_group(self, peer: _Peer, group: int) -> None:
         """Handle a hello from a peer with an older or newer set of voters, without connecting."""
@@ -369,7 +369,10 @@ def _decode_or_log(peer: _Peer, data: bytes) -> PeerHello | Raft | None:
         # Log a version mismatch only once: the peer says hello several times a second.
         if not peer.is_mismatch_logged:
             peer.is_mismatch_logged = True
-            log.error("no link: %s", other_protocol(peer.node.id, error.version, "this node"))
+            log.error(
+                "cannot connect to another voter: %s",
+                other_protocol(peer.node.id, error.version, "this node"),
+            )
     except ValueError as error:
         log.debug("from %s: %s", peer.node.id, error)
     return None

@@ -223,7 +223,9 @@ def call_back(callback: Callable[..., None] | None, result: Any, reason: int) ->
     try:
         callback(result, reason)
     except Exception:  # whatever the caller's code does
-        log.critical("a callback failed", exc_info=True)
+        log.critical(
+            "internal error in a Raft callback; please report this as a bug", exc_info=True
+        )
 
 
 # Importing pysyncobj replaces this function, in the whole process, by one that works only on

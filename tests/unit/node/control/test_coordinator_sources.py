@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import ANY
 
 import pytest
 
@@ -351,7 +352,9 @@ def test_a_hand_over_waits_for_parts_while_they_become_fewer(left: int) -> None:
     world.run(0.7 * HAND_OVER_S)
     assert world.of(StopServing)
     assert bool(world.of(HandedOver)) is (not left)
-    assert world.logged("others_may_lack_parts") == ([{"parts": left}] if left else [])
+    assert world.logged("others_may_lack_parts") == (
+        [{"parts": left, "effect": ANY}] if left else []
+    )
 
 
 @pytest.mark.slow
@@ -361,7 +364,9 @@ def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:
     assert world.logged("waits_for_copies")[-1] == {"slots": {"n2": 100}}
     world.run(0.25 * HAND_OVER_S)
     assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s)]
-    assert world.logged("others_lack_copies") == [{"slots": {"n2": 100}, "quorum": True}]
+    assert world.logged("others_lack_copies") == [
+        {"slots": {"n2": 100}, "quorum": True, "effect": ANY}
+    ]
 
 
 def test_a_node_that_has_just_joined_hands_over_before_it_is_told_of_the_quorum() -> None:
@@ -377,7 +382,7 @@ def test_a_node_that_has_just_joined_hands_over_before_it_is_told_of_the_quorum(
     world.run(0.5 * MAX_ELECTION_S)
     assert not world.of(StopServing)
     world.run(MAX_ELECTION_S)
-    assert world.logged("others_lack_copies") == [{"slots": {}, "quorum": False}]
+    assert world.logged("others_lack_copies") == [{"slots": {}, "quorum": False, "effect": ANY}]
 
 
 def test_an_abandoned_voter_yields_to_its_successor_however_it_learns_of_the_recovery() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import product
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -198,7 +199,9 @@ def test_a_stranger_is_reported_until_its_member_is_back_or_removed(end: str) ->
     for _ in range(3):
         world.tell(ClusterHeard(replace(OTHER, expects=""), "n4"))
     assert world.of(ConsensusReport)[-1].strangers == ("n4",)
-    assert world.logged("stranger_met") == [{"member": "n4", "address": "n4:1"}]
+    assert world.logged("stranger_met") == [
+        {"member": "n4", "address": "n4:1", "effect": ANY, "remedy": ANY}
+    ]
     removal = RemoveNode(id="r", by="operator", node="n4", force=True)
     world.commit(join("n4", 2, "n4-t#1") if end == "joins" else removal)
     assert world.of(ConsensusReport)[-1].strangers == ()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import pytest
 
@@ -66,4 +66,6 @@ def test_a_slow_raft_worker_is_a_warning_only_after_the_start() -> None:
     assert quorum.handle(Stalled(is_stalled=False), MapState(), 2.0) == [
         log("info", "raft_resumed")
     ]
-    assert quorum.handle(stalled, MapState(), 9.0) == [log("warning", "raft_stalled")]
+    assert quorum.handle(stalled, MapState(), 9.0) == [
+        log("warning", "raft_stalled", effect=ANY, remedy=ANY)
+    ]

@@ -180,7 +180,9 @@ def test_a_peer_that_speaks_another_version_gets_no_link_and_is_named_once(
     assert (b.log, b.links.refused) == ([], 3)
     (record,) = caplog.records
     versions = f"protocol {PROTOCOL + 1}, this node {PROTOCOL}"
-    assert record.message == f"no link: a speaks {versions}: upgrade this node"
+    assert (
+        record.message == f"cannot connect to another voter: a speaks {versions}: upgrade this node"
+    )
 
 
 def test_a_quiet_link_is_kept_warm(a: End, b: End) -> None:

@@ -175,9 +175,8 @@ def test_h18_a_loop_that_ends_by_a_bug_says_so_and_restarts(
     alone.commit("n1", "after")
 
     assert ear.has(Sick, reason="internal error: KeyError('a bug')")
-    assert [r.levelname for r in caplog.records if r.message == "the Raft worker failed"] == [
-        "CRITICAL"
-    ]
+    message = "internal error in the Raft worker; please report this as a bug"
+    assert [r.levelname for r in caplog.records if r.message == message] == ["CRITICAL"]
     assert ear.state == ("before", "after")
 
 
