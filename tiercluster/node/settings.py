@@ -22,7 +22,6 @@ from tiercluster.tiermap import (
 from .memory_budget import AMPLE, MemoryBudget
 
 MiB = 2**20
-MAX_NODE_ID_BYTES = 64
 COLD_TIMEOUT_S = 3.0  # how long a join waits for a cold store that has reported no marker
 COLD_DEADLINES = 12  # or this many times the cold store's deadline, if that is longer
 NOT_CONFIGURABLE = {"is_derived": True}  # `start` fills it in
@@ -242,12 +241,9 @@ class NodeSettings:
 
     def __post_init__(self) -> None:
         """Raise `ValueError` if a setting is invalid, or conflicts with another."""
-        if not _is_valid_node_id(self.id):
-            raise ValueError(
-                f"node id {self.id!r}: must be 1 to 64 letters, digits, '-', '_' or '.'"
-            )
+        check_node_id(self.id)
         for node, _ in self.peers:
-            check_node_id(node)  # The peers' ids are stored in the tier map.
+            check_node_id(node)
         check_domain_name(self.host)
         check_domain_name(self.zone)
 
@@ -267,9 +263,3 @@ class NodeSettings:
 
         if self.weight <= 0:
             raise ValueError("weight must be above 0")
-
-
-def _is_valid_node_id(text: str) -> bool:
-    if not text or len(text.encode()) > MAX_NODE_ID_BYTES:
-        return False
-    return all(character.isalnum() or character in "-_." for character in text)

@@ -57,6 +57,15 @@ def test_the_host_is_the_name_of_the_machine_unless_it_is_given(
     assert [(s.host, s.zone) for s in started] == [("Zo--s-laptop.local", ""), ("h1", "eu-1a")]
 
 
+@pytest.mark.parametrize("node_id", ["_n1", ".n1", "nö1", "n" * 65])
+def test_an_id_that_the_tier_map_cannot_store_is_refused_before_the_node_starts(
+    run: Run, started: list[NodeSettings], node_id: str
+) -> None:
+    ran = run("start", "--id", node_id)
+    assert (ran.code, started) == (2, [])
+    assert "is not a node id" in ran.err
+
+
 def test_a_non_voter_has_no_raft_address(run: Run, started: list[NodeSettings]) -> None:
     out = run("start", "--id", "n9", "--join", "127.0.0.1:7701").out
     assert out == "ready id=n9 listen=127.0.0.1:7701 advertise=127.0.0.1:7701 raft=- http=-\n"
