@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import re
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -193,9 +195,12 @@ def assert_silent_hit(project: Project, caplog: Log, source: str, argument: str 
 HIDDEN = "class H:\n def __init__(self): self.rows = iter([])\n"
 
 
-def test_a_list_in_place_of_a_generator_ends_the_warning(cache: Client, caplog: Log) -> None:
+@pytest.mark.parametrize("make_iterator", [iter, partial(map, int), lambda ns: (n for n in ns)])
+def test_a_list_in_place_of_an_iterator_ends_the_warning(
+    cache: Client, caplog: Log, make_iterator: Callable[[range], Iterator[int]]
+) -> None:
     total = cache.cached(lambda numbers: sum(numbers))
-    assert total(number for number in range(3)) == 3
+    assert total(make_iterator(range(3))) == 3
     assert "Pass a list instead" in caplog.text
 
     caplog.clear()

@@ -271,14 +271,14 @@ def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> N
     """Raise Stop unless node ``new`` can replace the dead voter ``old`` without losing values."""
     old_member = proposals.find_member(tier_map, old)
     new_member = proposals.find_member(tier_map, new)
+    if old_member.votes and new_member.votes:
+        raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not a voter")
     if old_member.state is NodeState.UP:
         text = (
             f"{old} is UP: stop it first, or run `voter replace {old} {new}` to move only its vote "
             "and keep it in the cluster"
         )
         raise Stop(Code.REFUSED, text)
-    if old_member.votes and new_member.votes:
-        raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not a voter")
 
     neither_votes = not old_member.votes and not new_member.votes
     if neither_votes and not _is_half_replaced(admin, tier_map, old):

@@ -505,7 +505,8 @@ def dev(
     if not port and layout.kept_voters > 1:  # each voter remembers the others' addresses
         raise Stop(
             Code.USAGE,
-            f"the cluster in {data} cannot change ports: pass the same --port as on its first run",
+            f"the cluster in {data} cannot change ports: instead of --port 0, pass the port that "
+            "n1 had on its first run, or use a new --data directory",
         )
     if port == 0:
         offsets = port_offsets(nodes, has_shards=shards is not None)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from inspect import Parameter
 from pathlib import Path, PurePath
@@ -185,8 +185,8 @@ class ArgumentHasher:
     def no_key_error(self, argument: Argument, reason: object) -> NoKey:
         """Return the error for an argument that cannot be hashed, with advice on how to fix it."""
         kind = type(argument.value)
-        if isinstance(argument.value, Generator):
-            remedy = "Pass a list instead"
+        if isinstance(argument.value, Iterator):
+            remedy = "Pass a list instead of an iterator, or a path instead of an open file"
         else:
             # If a list cannot be hashed, the rule is needed for an item's class, not for `list`.
             class_to_list = "CLASS" if module_of(kind) == "builtins" else kind.__name__

@@ -113,8 +113,9 @@ def test_a_node_joins_the_voters(run: Run, cluster: StagedCluster) -> None:
 
 
 def test_a_dead_node_is_replaced_by_one_command(run: Run, cluster: StagedCluster) -> None:
-    assert "n2 is UP: stop it first" in run("node", "replace", "n2", "n3").err
+    assert "n3 is already a voter" in run("node", "replace", "n2", "n3").err
     run("voter", "remove", "n3")
+    assert "n2 is UP: stop it first" in run("node", "replace", "n2", "n3").err
     cluster.commit(stopped("n2"))
     assert "n1 is already a voter" in run("node", "replace", "n2", "n1").err
     assert run("node", "replace", "n2", "n3", "--json").json["state"] == "LEFT"

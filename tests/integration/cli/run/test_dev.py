@@ -345,7 +345,7 @@ def test_kept_data_is_not_started_on_ports_that_its_voters_do_not_know(
     marker = Marker("default", "n1", peers=(("n2", "h:2"), ("n3", "h:3")))
     DataDirectory(tmp_path / "n1/raft", marker, fsync=False).close()
     ran = run("dev", "--data", str(tmp_path), "--port", "0")
-    assert (ran.code, "pass the same --port as on its first run" in ran.err) == (2, True)
+    assert (ran.code, "the port that n1 had on its first run" in ran.err) == (2, True)
 
 
 def test_a_node_that_was_started_again_by_hand_stops_with_the_others(

@@ -1120,7 +1120,7 @@ _ADVICE_ON_SLOW_DISK = (
     "check `iostat -x 1` and `dmesg`; the disk may be failing, or a cloud volume may be throttled"
 )
 _ADVICE_ON_MEMORY_TIER = "this tier is in memory, so check the node's log and the machine's RAM"
-_COLD_DIRECTORY = "the cold/ folder in the node's --data directory"
+_COLD_DIRECTORY = "the node's cold directory (under --cold-dir if it is set, else under --data)"
 _PERMISSION_DENIED = _Cause(
     "the node has no permission to write to its disk",
     f"`chown` {_COLD_DIRECTORY} to the user who runs the node",
@@ -1134,8 +1134,8 @@ _CAUSES = {
     ),
     "gone": _Cause(
         "its directory is missing",
-        f"remount its disk. To give up the values on that disk instead, create {_COLD_DIRECTORY}, "
-        "and delete the file cold.mounted beside it if there is one",
+        "remount its disk. To give up the values on that disk instead, create the missing "
+        "directory, and delete the node's cold.mounted file if it has one",
     ),
     "corrupt": _Cause("it returns corrupt data", "replace the faulty disk or memory"),
     "timeout": _Cause("its operations time out", _ADVICE_ON_BUSY_DISK),
