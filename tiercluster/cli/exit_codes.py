@@ -66,14 +66,14 @@ def advice_on(error: Exception) -> str:
     """Return advice for the command line to append to an error's message.
 
     Returns:
-        Text that starts with a punctuation mark, or an empty string if there is no advice.
+        Text that starts with "; ", or an empty string if there is no advice.
     """
     if isinstance(error, errors.Unauthorized):
         return "; pass the operator's credentials with --credentials DIR"
 
     match cause_of(error):
         case ErrorCause.CREDENTIALS_REQUIRED:
-            return ". You can also pass the credentials to this command with --credentials DIR"
+            return "; to give this command the cluster's credentials, pass --credentials DIR"
         case ErrorCause.CREDENTIALS_REJECTED:
             return (
                 "; check whether the credentials were revoked or rotated, or belong to another "

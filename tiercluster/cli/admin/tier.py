@@ -124,7 +124,8 @@ def drain(
     drain makes no progress for 60 s, it discards what the other nodes have not copied.
 
     --wait shows the progress, and returns once the tier is DRAINED. It is then safe to remove the
-    disk. If the drain had to give up any entries, --wait says how many.
+    disk. If any entries could not be moved, --wait says how many. They are lost unless another node
+    has a copy.
 
     --dry-run shows what would move where, and the tier's share of its node's hits.
 

@@ -425,7 +425,7 @@ class Supervision:
             "shard_dismissed",
             shard=process.node,
             why=why,
-            effect="the shard is no longer a member of the cluster, so it is not restarted",
+            effect="the shard was removed or cannot rejoin the cluster, so it is not restarted",
         )
         actions: list[Action] = [line]
         kept = (process for process in self._processes.values() if process.has_joined)

@@ -383,7 +383,8 @@ class Identity:
             member=node,
             address=member.address,
             effect="the node at this member's address belongs to a different cluster",
-            remedy="stop that node, empty its --data, and start it with --join",
+            remedy=f"if that node is {node}, empty its --data and start it with --join; "
+            f"otherwise, start {node} at another address",
         )
         return [line]
 

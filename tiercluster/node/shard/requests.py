@@ -92,7 +92,7 @@ _OVER_QUOTA = (
 )
 _REFUSED_BEFORE = SavedAnswer(
     Status.RETRY,
-    Refusal("this write was not applied: the node has already refused an earlier copy of it"),
+    Refusal("this write was not applied: the node refused it, and the retry too; try again"),
 )
 _WAITING = Refusal("")
 

@@ -220,9 +220,9 @@ class ColdProcess:
             log.error(
                 "cold_process_died",
                 reason=reason,
-                effect="the process that accesses the disk has died, and is restarted "
-                "automatically",
-                remedy="check `dmesg` for an out-of-memory kill",
+                effect="the process that accesses the disk has died; it is restarted unless "
+                "this node is stopping",
+                remedy="check `dmesg` for disk errors or an out-of-memory kill",
             )
         return ColdDied(reason)
 

@@ -305,8 +305,9 @@ class ZmqWire:
         else:
             self.denied += 1
             log.warning(
-                "refused a Raft connection from an unknown key: if you have added a node, copy its "
-                "key into this node's credentials directory, and send this node SIGHUP"
+                "refused a Raft connection from an unknown key: if you have added a voter, copy "
+                "its public key to nodes/ID.key in this node's credentials directory, and send "
+                "this node SIGHUP"
             )
             status = ZAP_DENIED
             user_id = b""

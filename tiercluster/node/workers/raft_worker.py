@@ -271,7 +271,7 @@ class RaftWorker(Generic[S]):
         except OSError as error:
             log.error(
                 "%s disagrees with the other voters, and could not be renamed (%s): stop this "
-                "node, empty its --data, and start it with --join",
+                "node, move that directory elsewhere, and start the node again",
                 directory,
                 error,
             )

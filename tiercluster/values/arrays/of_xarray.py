@@ -180,8 +180,13 @@ def _encode_variables_and_indexes(variables: Any, indexes: Any) -> tuple[dict[st
     # Refuse now what a reader would refuse, or would get back with another dtype.
     decoded_variables, _ = _decode_variables_and_indexes(stored_variables, stored_indexes)
     for name in indexes:
-        if decoded_variables[name].dtype != variables[name].dtype:
-            raise TypeError(f"the dtype of its coordinate {name!r} would change; use astype()")
+        dtype = variables[name].dtype
+        decoded_dtype = decoded_variables[name].dtype
+        if decoded_dtype != dtype:
+            raise TypeError(
+                f"its coordinate {name!r} has the dtype {dtype}, but would be read back as "
+                f"{decoded_dtype}; convert it with astype()"
+            )
     return stored_variables, stored_indexes
 
 
