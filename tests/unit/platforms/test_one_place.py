@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from tests import ROOT
+from tiercluster.platforms import windows_paths
 
 # Each begins with a literal, which makes the search fast.
 ONLY_IN_PLATFORMS = (
@@ -35,3 +36,9 @@ def test_cached_functions_spell_paths_alike_on_all_systems() -> None:
     paths = (ROOT / "tiercluster" / "memoize").rglob("*.py")
     found = [path for path in paths if re.search(r'(?<![`"])os\.(path\.|stat\()', path.read_text())]
     assert not found, "use os_path and system.stat of tiercluster.platforms"
+
+
+def test_windows_has_every_path_function_that_the_package_uses() -> None:
+    sources = (path.read_text() for path in (ROOT / "tiercluster").rglob("*.py"))
+    used = {name for source in sources for name in re.findall(r"os_path\.(\w+)", source)}
+    assert sorted(used - vars(windows_paths).keys()) == []

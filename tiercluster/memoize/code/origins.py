@@ -6,6 +6,7 @@ A *script* is the program's main module. A *notebook* is a script without a file
 from __future__ import annotations
 
 import inspect
+import os
 import re
 import sys
 from collections.abc import Callable, Mapping
@@ -287,7 +288,7 @@ def home_of(function: Any) -> Home:
 
 
 def _home_of_script(script: Mapping[str, Any]) -> Home:
-    return home_at(os_path.abspath(file_of(script) or os_path.curdir))
+    return home_at(os_path.abspath(file_of(script) or os.curdir))
 
 
 def checkout_of(function: Any) -> str:
