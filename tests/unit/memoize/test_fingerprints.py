@@ -341,17 +341,19 @@ def test_a_wrapper_has_its_own_defaults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "why"),
+    ("value", "why", "advice"),
     [
-        (object(), "by identity"),
-        (iter([1]), "consuming"),
-        (memoryview(b""), "memoryview"),
+        (object(), "by identity", "hash_by=.*__cache_key__"),
+        (iter([1]), "consuming", "Pass a list instead"),
+        (memoryview(b""), "memoryview", "hash_by=.*__cache_key__"),
     ],
     ids=range(3),
 )
-def test_a_value_without_a_fingerprint_is_refused_with_advice(value: Any, why: str) -> None:
+def test_a_value_without_a_fingerprint_is_refused_with_advice(
+    value: Any, why: str, advice: str
+) -> None:
     with pytest.raises(
-        SerializationError, match=rf"argument 'x'.*{why}.*hash_by=.*only if"
+        SerializationError, match=rf"argument 'x'.*{why}.*{advice}.*only if"
     ) as told:
         FunctionKeys(times(1), None, (), None).key((value,), {})
     assert "key=" not in str(told.value), "that would stop noticing edits"

@@ -281,7 +281,7 @@ def test_a_call_without_a_key_runs_uncached_and_says_so(
     assert f"runs uncached: {listed.uncached}" in repr(cache.functions())
     if not options:
         (warning,) = caplog.messages
-        assert all(one in warning for one in ("'rows'", "ignore=", "hash_by=", "__cache_key__"))
+        assert all(one in warning for one in ("'rows'", "ignore=", "Pass a list instead"))
 
 
 @pytest.mark.usefixtures("lenient")
