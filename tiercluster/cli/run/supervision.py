@@ -419,7 +419,7 @@ class Supervision:
         return [line]
 
     def _handle_dismissal(self, process: _Process, why: str) -> list[Action]:
-        """Log that an operator has removed a shard, and shut down if no joined shard remains."""
+        """Log that a shard will not be restarted, and shut down if no joined shard remains."""
         line = log(
             "error",
             "shard_dismissed",

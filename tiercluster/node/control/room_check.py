@@ -110,14 +110,7 @@ class RoomCheck:
             member for member in others if member.serves and has_working_disk(member)
         ]
         if tier_map.is_stopped or not members_with_disk:
-            line = log(
-                "warning",
-                "room_not_checked",
-                because="no other disk is in service",
-                effect="this node joins without checking that the disks can hold their shares of "
-                "the keys",
-            )
-            return [line]
+            return [_log_skipped_check(because="no other disk is in service")]
 
         machine_of = tier_map.started_as()
         one_per_machine = {machine_of[member.id]: member for member in members_with_disk}
@@ -164,14 +157,7 @@ class RoomCheck:
             if member.id in statuses and _disk_size_of(statuses[member.id]) > 0
         }
         if not sample:
-            line = log(
-                "warning",
-                "room_not_checked",
-                because="no member has reported the size of its disk",
-                effect="this node joins without checking that the disks can hold their shares of "
-                "the keys",
-            )
-            return [line]
+            return [_log_skipped_check(because="no member has reported the size of its disk")]
 
         # With this weight, this node's disk would be as full as the sampled ones.
         proportional_weight = self._size_bytes * _weight_per_byte(sample)
@@ -294,3 +280,13 @@ def _valuable_bytes(sample: Mapping[Member, NodeStatus], tier_map: TierMap) -> f
 
     sampled_bytes = sum(status.count("valuable_bytes") for status in sample.values())
     return sampled_bytes * SLOTS / max(sampled_slots, 1)
+
+
+def _log_skipped_check(because: str) -> Action:
+    """Return the warning that this node joins although the room could not be checked."""
+    return log(
+        "warning",
+        "room_not_checked",
+        because=because,
+        effect="this node joins without checking that the disks can hold their shares of the keys",
+    )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from signal import SIGKILL, SIGTERM
 from typing import Any
+from unittest.mock import ANY
 
 from tiercluster.cli.run.children import Ended, Ready, Said, StopRequested
 from tiercluster.cli.run.layout import Record, lay_out
@@ -202,7 +203,8 @@ def test_a_supervisor_that_gets_no_answer_says_why_but_not_each_time() -> None:
     core, failed = Machine(1).serving().core, AskingFailed("no quorum")
     [first], second, [third] = (core.handle(failed, now) for now in (0.0, 1.0, REMIND_S))
     assert isinstance(first, Log)
-    assert (dict(first.facts)["why"], second, third) == ("no quorum", [], first)
+    facts = {"why": "no quorum", "effect": ANY, "remedy": ANY}
+    assert (dict(first.facts), second, third) == (facts, [], first)
 
 
 def test_a_new_shard_that_an_operator_removes_during_the_change_stays_away() -> None:
