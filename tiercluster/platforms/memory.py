@@ -12,6 +12,9 @@ from ctypes import c_int, c_long, c_size_t, c_ssize_t, c_void_p
 from functools import cache
 from typing import TypeVar
 
+if sys.platform == "linux":
+    import resource
+
 MADV_POPULATE_READ = 22  # since Linux 5.14
 _MAP_FAILED = c_void_p(-1).value
 MIN_UNCLEARED_BYTES = 2**16  # fewer are cleared sooner than a C function is called
@@ -73,8 +76,15 @@ def map_file(fd: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, b
     memory = (ctypes.c_ubyte * size_bytes).from_address(address)
     weakref.finalize(memory, libc.munmap, address, size_bytes).atexit = False
 
-    was_in_memory = _is_in_memory(address, size_bytes)
-    is_loaded = _load_pages(address, size_bytes)
+    if sys.platform == "linux":
+        # Ask what loading has cost, because systemd's usual filter kills a caller of mincore(2).
+        reads_before = _count_disk_reads()
+        is_loaded = _load_pages(address, size_bytes)
+        was_in_memory = is_loaded and _count_disk_reads() == reads_before
+    else:
+        is_loaded = False
+        was_in_memory = _is_in_memory(address, size_bytes)
+
     view = memoryview(memory).cast("B")
     if not is_writable:
         view = view.toreadonly()
@@ -85,6 +95,7 @@ def is_cached(fd: int, start: int, size_bytes: int) -> bool:
     """Return whether a range of a file is in the page cache, without starting to read it.
 
     ``start`` is a multiple of the page size. The result is False if the system cannot tell.
+    Only nodes may call this: it needs mincore(2), which a user's systemd unit usually forbids.
     """
     if sys.platform == "win32":
         return False
@@ -103,10 +114,15 @@ def _is_in_memory(address: int, size_bytes: int) -> bool:
 
 
 def _load_pages(address: int, size_bytes: int) -> bool:
-    """Load the pages of a mapped file. False if that fails, or the system cannot do it."""
-    if sys.platform != "linux":
-        return False
+    """Load the pages of a mapped file on Linux. False if that fails, or the kernel is too old."""
     return not _libc().madvise(c_void_p(address), c_size_t(size_bytes), MADV_POPULATE_READ)
+
+
+def _count_disk_reads() -> int:
+    """Return a number that grows whenever Linux reads from a disk for the calling thread."""
+    assert sys.platform == "linux"
+    usage = resource.getrusage(resource.RUSAGE_THREAD)
+    return usage.ru_majflt + usage.ru_inblock
 
 
 def discard_pages(view: memoryview) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterator
+from itertools import count
 from pathlib import Path
 from random import Random
 from unittest.mock import Mock
@@ -162,9 +163,19 @@ def test_a_verification_is_repeated_unless_the_pages_are_the_same(
     elif since == "a minute":
         monkeypatch.setattr(part_files, "monotonic", lambda: monotonic() + part_files.VERIFIED_S)
     elif since == "paged out":  # a file system in memory would never do it
-        monkeypatch.setattr(memory._libc(), "mincore", lambda *_: 0)  # noqa: SLF001
+        monkeypatch.setattr(memory, "_count_disk_reads", count().__next__)  # on Linux
+        monkeypatch.setattr(memory, "_is_in_memory", lambda *_: False)  # elsewhere
     elif since == "many others":
         remembered.put(1, 0.0)
         remembered.put(2, 0.0)
     file.map(False, touches=touches)
     assert verify.called == (since != "nothing")
+
+
+@pytest.mark.linux
+def test_mapping_needs_no_system_call_that_systemd_forbids(
+    file: PartFile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mincore = Mock(return_value=0)
+    monkeypatch.setattr(memory._libc(), "mincore", mincore)  # noqa: SLF001 - the call is the effect
+    assert (mapped(file), mincore.called) == (CONTENT, False)
