@@ -255,7 +255,8 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
         _check_replacement(admin, tier_map, old, new)
-        was_already_voter = proposals.find_member(tier_map, new).votes
+        old_member, new_member = (proposals.find_member(tier_map, node) for node in (old, new))
+        was_already_voter = new_member.votes and not old_member.votes
         voter.pass_vote(admin, old, new, timeout)
 
     if was_already_voter:
@@ -269,10 +270,12 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
 
 def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> None:
     """Raise Stop unless node ``new`` can replace the dead voter ``old`` without losing values."""
+    if old == new:
+        raise Stop(Code.REFUSED, f"{old} cannot replace itself: choose a node that is not a voter")
+
     old_member = proposals.find_member(tier_map, old)
     new_member = proposals.find_member(tier_map, new)
-    if old_member.votes and new_member.votes:
-        raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not a voter")
+    voter.check_keeps_voter_count(admin, tier_map, old, new)
     if old_member.state is NodeState.UP:
         text = (
             f"{old} is UP: stop it first, or run `voter replace {old} {new}` to move only its vote "

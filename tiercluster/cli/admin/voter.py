@@ -255,6 +255,7 @@ def pass_vote(admin: Admin, old: str, new: str, timeout: float) -> None:
     because it would make every majority harder to reach.
     """
     tier_map = admin.hello()
+    check_keeps_voter_count(admin, tier_map, old, new)
     is_old_up = proposals.find_member(tier_map, old).state is NodeState.UP
     addition = _VoteChange(new, raft=_fetch_raft_address(admin, tier_map, new, timeout))
     removal = _VoteChange(old, raft="")
@@ -270,6 +271,28 @@ def pass_vote(admin: Admin, old: str, new: str, timeout: float) -> None:
         voters = ", ".join(member.id for member in admin.hello().voters)
         advice = f"{progress}, and the voters are {voters}: repeat the command to finish"
         raise Stop(error.code, f"{error.message}; {advice}") from error
+
+
+def check_keeps_voter_count(admin: Admin, tier_map: TierMap, old: str, new: str) -> None:
+    """Raise Stop if both nodes vote, so that a replacement would only remove a voter.
+
+    An interrupted replacement may finish. It has left an even number of voters, of which ``new``
+    was the last to be added.
+    """
+    do_both_vote = all(proposals.find_member(tier_map, node).votes for node in (old, new))
+    if old == new or not do_both_vote:
+        return
+
+    if len(tier_map.voters) % 2 == 0:
+        since = tier_map.voters_since
+        events = admin.events(max(since - 1, 0))
+        if (since, new, "VOTER") in [(e.version, e.ref, e.to_state) for e in events]:
+            return
+    raise Stop(
+        Code.REFUSED,
+        f"{new} is already a voter: choose a node that is not a voter, or run `tiercluster voter "
+        f"remove {old}` if you want one voter fewer",
+    )
 
 
 def _fetch_raft_address(admin: Admin, tier_map: TierMap, node: str, timeout: float) -> str:

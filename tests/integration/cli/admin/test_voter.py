@@ -43,14 +43,36 @@ def test_a_dead_voter_is_replaced_by_a_node_that_runs(run: Run, cluster: StagedC
     assert [m.id for m in cluster.map.voters] == ["n1", "n3"]
 
 
+@pytest.mark.parametrize("is_new_the_latest_voter", [False, True])
+def test_a_voter_cannot_replace_another(
+    run: Run, cluster: StagedCluster, is_new_the_latest_voter: bool
+) -> None:
+    if is_new_the_latest_voter:
+        run("voter", "remove", "n3")
+        run("voter", "add", "n3")
+    ran = run("voter", "replace", "n1", "n3")
+    assert (ran.code, len(cluster.map.voters)) == (6, 3)
+    assert "n3 is already a voter" in ran.err
+
+
+def test_a_replacement_that_has_only_added_the_new_voter_can_be_finished(
+    run: Run, cluster: StagedCluster
+) -> None:
+    cluster.commit(replace(joined("n4"), raft=""))
+    run("voter", "add", "n4")
+    assert run("voter", "replace", "n1", "n2").code == 6
+    assert run("voter", "replace", "n1", "n4", "--json").json["voters"] == ["n2", "n3", "n4"]
+
+
 def test_a_node_that_does_not_run_gets_no_vote_and_nobody_loses_one(
     run: Run, cluster: StagedCluster
 ) -> None:
+    run("voter", "remove", "n3")
     cluster.silent = {"n3"}
     ran = run("voter", "replace", "n2", "n3", "--timeout", "0")
     assert (ran.code, ran.out) == (1, "")
     assert "n3 is UP and is not responding: start it with --join" in ran.err
-    assert len(cluster.map.voters) == 3
+    assert len(cluster.map.voters) == 2
 
 
 @pytest.mark.usefixtures("clock")
