@@ -289,11 +289,12 @@ def test_a_wrong_clock_is_named_and_set_right_without_a_restart(tmp_path: Path) 
 
 MISCOUNTING = """
 from tiercluster.cli.main import main
-from tiercluster.tiermap import Drain
+from tiercluster.tiermap import Drain, decode_command
 from tiercluster.tiermap.machine import dispatch
 
 right = dispatch._digest
-dispatch._digest = lambda old, command, at: right(old, command, at + isinstance(command, Drain))
+is_drain = lambda frame: isinstance(decode_command(frame), Drain)
+dispatch._digest = lambda old, frame, at: right(old, frame, at + is_drain(frame))
 main()
 """
 

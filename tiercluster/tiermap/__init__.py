@@ -115,6 +115,7 @@ if TYPE_CHECKING:
     )
     from .machine import (
         apply,
+        apply_frame,
         outcome_of,
         refusal_of_slow,
         refusal_of_unplacing,
@@ -210,6 +211,7 @@ __all__ = [
     "Voters",
     "Whereabouts",
     "apply",
+    "apply_frame",
     "are_different_clusters",
     "brief",
     "check_domain_name",

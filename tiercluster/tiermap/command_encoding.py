@@ -35,7 +35,13 @@ def decode_command(frame: bytes) -> Command:
     Raises:
         ValueError: The frame is malformed, or has an unknown kind or an invalid field.
     """
-    kind, fields = parse_frame(frame, MAX_COMMAND_BYTES)
+    _, command = decode_with_format(frame)
+    return command
+
+
+def decode_with_format(frame: bytes) -> tuple[int, Command]:
+    """Return the version of the format in which a command was written, and the command."""
+    version, kind, fields = parse_frame(frame, MAX_COMMAND_BYTES)
     if kind not in _COMMANDS:
         raise ValueError(f"unknown command {kind[:40]!r}")
-    return from_plain(_COMMANDS[kind], fields)
+    return version, from_plain(_COMMANDS[kind], fields)

@@ -4,16 +4,17 @@ A frame is one array ``[version, kind, fields...]``; equal values give equal fra
 their limits are those of the class (`tiercluster.common.codec`).
 
 Decoding accepts untrusted bytes and raises only ValueError. Encoding makes the same checks, so
-every member can decode every encoded frame.
+every member can decode every encoded frame. Frames of format 3 are still read (`format3.py`).
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from tiercluster.common.codec import dumps, from_plain, loads, to_plain
 from tiercluster.common.formats import FORMATS
 
+from . import format3
 from .delta import MapDelta
 from .types import Event, MapState, TierMap
 
@@ -22,6 +23,14 @@ MAX_EVENT_BYTES: Final = 16 * 1024
 MAX_STATE_BYTES: Final = 16 * 1024 * 1024
 
 T = TypeVar("T")
+
+
+class Frame(NamedTuple):
+    """A parsed frame. Its fields are unchecked, and in today's format whatever its ``version``."""
+
+    version: int
+    kind: str
+    fields: list[Any]
 
 
 def encode_state(state: MapState) -> bytes:
@@ -94,22 +103,24 @@ def build_frame(kind: str, value: object, max_bytes: int) -> bytes:
 
 def _decode(expected: str, cls: type[T], frame: bytes, max_bytes: int) -> T:
     """Decode a frame that must be of the ``expected`` kind."""
-    kind, fields = parse_frame(frame, max_bytes)
+    _, kind, fields = parse_frame(frame, max_bytes)
     if kind != expected:
         raise ValueError(f"a frame of kind {kind[:40]!r} where {expected!r} was expected")
     return from_plain(cls, fields)
 
 
-def parse_frame(frame: bytes, max_bytes: int) -> tuple[str, list[Any]]:
-    """Check a frame's size and format version, and return its kind and its unchecked fields."""
+def parse_frame(frame: bytes, max_bytes: int) -> Frame:
+    """Check a frame's size and format version, and split it up."""
     match loads(frame, max_bytes):
         # `int(version)` would also match True and False.
         case [version, str(kind), *fields] if type(version) is int:
+            if version == format3.VERSION:
+                return Frame(version, kind, format3.upgrade_fields(kind, fields))
             if version != VERSION:
                 outdated_side = "this reader" if version > VERSION else "its writer"
                 raise ValueError(
                     f"tier map format {version}, not {VERSION}: upgrade {outdated_side}"
                 )
-            return kind, fields
+            return Frame(version, kind, fields)
         case _:
             raise ValueError("not a frame of the tier map")

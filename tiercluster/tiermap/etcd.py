@@ -4,6 +4,7 @@ etcd holds a snapshot, and the log of the commands since then:
 
     NAME/state           a state, compressed
     NAME/log/NODE/ID     the frames that one node proposed at once
+    NAME/probe           empty; rewritten after a failure, to test that etcd takes writes
 
 etcd stamps each key with the revision that created it, which orders all commands totally. Every
 node applies them in this order with the same state machine. Writers never contend, and a write is
@@ -20,6 +21,7 @@ from __future__ import annotations
 import math
 import zlib
 from base64 import b64decode, b64encode
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -27,8 +29,7 @@ from typing import Any, NamedTuple
 from tiercluster.tiermap import (
     MAX_STATE_BYTES,
     MapState,
-    apply,
-    decode_command,
+    apply_frame,
     decode_state,
     encode_state,
 )
@@ -37,6 +38,7 @@ from .raft import Applied, BarrierDone, ConsensusEvent, Healed, LeaderStatus, Si
 
 MAX_ENTRIES = 200  # entries of the log; the older half then goes into the snapshot
 # A node that has missed at most the newer half still sees every version.
+MAX_UNREPORTED = 1000  # states that are kept while appends fail; the node skips older ones
 
 OTHER_HISTORY = (
     "the map's history in etcd differs from this node's: the keys were deleted, or restored from a "
@@ -91,6 +93,7 @@ class MapLog:
     def __init__(self, name: str, node: str, call: Call) -> None:
         self._call = call
         self._state_key = f"{name}/state"
+        self._probe_key = f"{name}/probe"
         self._log_prefix = f"{name}/log/"
         self._own_prefix = f"{self._log_prefix}{node}/"  # of the entries that this node appends
 
@@ -109,6 +112,10 @@ class MapLog:
         """
         value = b"\n".join(b64encode(frame) for frame in frames)
         self._call("/v3/kv/put", _put_request(self._own_prefix + entry_id, value))
+
+    def probe(self) -> None:
+        """Test that etcd takes writes, without adding to the log. Raise EtcdError if not."""
+        self._call("/v3/kv/put", _put_request(self._probe_key, b""))
 
     def read(self) -> list[MapState]:
         """Fetch and apply new log entries, including all that were appended before this call.
@@ -139,7 +146,7 @@ class MapLog:
 
         older_entries = self._entries[: MAX_ENTRIES // 2]
         newer_entries = self._entries[MAX_ENTRIES // 2 :]
-        snapshot_state = _replay(self._snapshot_state, older_entries)[-1]
+        snapshot_state = [self._snapshot_state, *_replay(self._snapshot_state, older_entries)][-1]
 
         revision = self._write_snapshot(snapshot_state, older_entries)
         if revision is not None:
@@ -254,6 +261,7 @@ class EtcdDriver:
     def __init__(self, log: MapLog, now: float) -> None:
         self._log = log
         self._barriers: list[_PendingBarrier] = []
+        self._unreported = deque[MapState](maxlen=MAX_UNREPORTED)  # read, but not yet returned
         self._status: LeaderStatus | None = None
         self._failure_reason = ""  # as last reported with `Sick`; empty while all is well
         self._next_report_at = 0.0
@@ -277,14 +285,22 @@ class EtcdDriver:
         Raises:
             EtcdError: A request failed. The commands may have been lost.
         """
-        # After a failure, write even if there are no commands. An etcd whose disk is full still
-        # answers reads, so a read alone does not prove that it has recovered. The node would then
-        # never give up on etcd and get its maps from another member.
         has_just_failed = self.pause_s > 0
-        if frames or has_just_failed:
-            self._log.append(entry_id, frames)
+        if has_just_failed:
+            # An etcd whose disk is full still answers reads, so a read alone does not prove that it
+            # has recovered. The node would never give up on it and ask another member for maps.
+            self._log.probe()
+            # A node that cannot read the log cannot compact it either. If it appended its commands
+            # at every retry, the log would grow until no node could read it in time.
+            self._unreported += self._log.read()
 
-        applied = [Applied(state) for state in self._log.read()]
+        if frames:
+            self._log.append(entry_id, frames)
+        if frames or not has_just_failed:
+            self._unreported += self._log.read()
+
+        applied = [Applied(state) for state in self._unreported]
+        self._unreported.clear()
         completed_barriers = self._end_barriers(due_by=math.inf, ok=True)
         return [*applied, *completed_barriers]
 
@@ -347,11 +363,10 @@ def _replay(state: MapState, entries: Iterable[EtcdEntry]) -> list[MapState]:
     states = []
     for entry in entries:
         for frame in entry.frames:
-            try:
-                state = apply(state, decode_command(frame))
-            except ValueError:
-                continue  # Every node skips an invalid command, so they still agree.
-            states.append(state)
+            next_state = apply_frame(state, frame)
+            if next_state is not state:  # Every node skips an invalid or repeated command.
+                state = next_state
+                states.append(state)
     return states
 
 

@@ -158,6 +158,10 @@ STRANGE = {
     "deep nesting": b"\x81" * 50_000 + b"\x00",
     "bytes behind the frame": encode_command(FAILED) + b"\x00",
     "null": b"\xf6",
+    "an old state without a map": frame(3, "state", 7, [7], []),
+    "an old map without members": frame(3, "map", "c", 1, 1, None),
+    "an old member without tiers": frame(3, "map", "c", 1, 1, [[*[""] * 10, [[], 7]]]),
+    "an old failure without a reason": frame(3, "tier_failed", "b", "n1", 0.0, [], 1, 7, []),
 }
 
 
@@ -333,9 +337,6 @@ def test_a_delta_that_no_member_could_decode_is_not_encoded() -> None:
         encode_delta(delta)
 
 
-def test_a_log_from_before_reasons_had_codes_is_refused() -> None:
-    frame = bytes.fromhex(
-        "89036e746965725f7265636f76657265646163626e31f9000082626e3164636f6c6402f580"
-    )
-    with pytest.raises(ValueError, match="tier map format 3, not 4"):
-        decode_command(frame)
+def test_a_format_that_no_release_wrote_is_refused() -> None:
+    with pytest.raises(ValueError, match="tier map format 2, not 4"):
+        decode_command(frame(2, "barrier", "b", "n1", 0.0))

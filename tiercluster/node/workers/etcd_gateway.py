@@ -102,6 +102,9 @@ def _load_tls_context(directory: Path) -> ssl.SSLContext | None:
 
     try:
         context = ssl.create_default_context(cafile=authority)
+        # Python 3.13 began to refuse a CA without a key usage, which `openssl req -x509` creates
+        # and etcd accepts. The chain, the dates and the host name are still checked.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if certificate.exists():
             # With an empty password, an encrypted key fails instead of prompting at the terminal.
             context.load_cert_chain(certificate, directory / KEY, password="")
@@ -115,7 +118,7 @@ def _read_secret(file: Path) -> str:
     """Return a user name or password from a file, and raise `ValueError` if it is unusable."""
     try:
         with file.open("rb") as stream:
-            text = stream.read(MAX_SECRET_BYTES + 1).decode().rstrip("\r\n")
+            text = stream.read(MAX_SECRET_BYTES + 1).decode("utf-8-sig").rstrip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
         raise ValueError(f"cannot read {file}: {error}") from None
 
@@ -299,6 +302,7 @@ def _extract_error(raw: bytes) -> str:
     """Extract the error message from a failed response's body, which may not come from etcd."""
     text = raw.decode(errors="replace")
     try:
-        return str(json.loads(text)["error"])
-    except (ValueError, LookupError, TypeError):
+        answer = json.loads(text)
+        return str(answer.get("message") or answer["error"])  # etcd 3.6 has only the former
+    except (ValueError, LookupError, AttributeError):
         return text.strip()[:MAX_REASON_CHARS]

@@ -19,7 +19,7 @@ Start with `dispatch.py`, which names the rule for each command. The rules are i
 each subject, and `verdicts.py` has what they share.
 """
 
-from .dispatch import apply, outcome_of
+from .dispatch import apply, apply_frame, outcome_of
 from .guard import refusal_of_slow, refusal_of_unplacing
 
-__all__ = ["apply", "outcome_of", "refusal_of_slow", "refusal_of_unplacing"]
+__all__ = ["apply", "apply_frame", "outcome_of", "refusal_of_slow", "refusal_of_unplacing"]

@@ -10,8 +10,8 @@ import hashlib
 from dataclasses import replace
 from typing import NamedTuple, assert_never
 
-from tiercluster.tiermap import commands
-from tiercluster.tiermap.command_encoding import encode_command
+from tiercluster.tiermap import commands, format3
+from tiercluster.tiermap.command_encoding import decode_with_format, encode_command
 from tiercluster.tiermap.commands import Command
 from tiercluster.tiermap.types import (
     MAX_EVENTS,
@@ -45,12 +45,31 @@ _COMMANDS_THAT_MOVE_KEYS = (
 )
 
 
-def apply(state: MapState, command: Command) -> MapState:
+def apply_frame(state: MapState, frame: bytes) -> MapState:
+    """Apply an encoded command from the log. An invalid one changes nothing, on any member."""
+    try:
+        format_version, command = decode_with_format(frame)
+    except ValueError:
+        return state
+    if format_version != format3.VERSION:
+        return apply(state, command)
+
+    # The digest must cover the command as it was written. Otherwise an upgrade would fork the map:
+    # 1. Voter A has a snapshot of version 10, and voter B one of version 20.
+    # 2. Both are upgraded, and A replays the commands up to version 20 with new digests.
+    # 3. B's snapshot has the old digest of that version, so the two never agree again.
+    state = apply(state, command, frame)
+    return replace(state, map=format3.reset_drain_modes(state.map))
+
+
+def apply(state: MapState, command: Command, frame: bytes | None = None) -> MapState:
     """Apply one committed command to the tier map's state, and return the next state.
 
     The state records the results (outcomes) of recent commands. A command whose id is already among
     them is a duplicate, and changes nothing. Any other command adds its outcome. If the command
     takes effect, it also creates the next version of the map, and events that describe the change.
+
+    ``frame`` is the command's encoding, if that differs from what `encode_command` gives today.
     """
     is_duplicate = any(outcome.command_id == command.id for outcome in state.outcomes)
     if is_duplicate:
@@ -58,6 +77,9 @@ def apply(state: MapState, command: Command) -> MapState:
 
     verdict = _run_handler(state.map, command)
     new_map = _build_next_version(state.map, verdict, command)
+    if new_map is not state.map:
+        digest = _digest(state.map.digest, frame or encode_command(command), new_map.version)
+        new_map = replace(new_map, digest=digest)
     new_events = (
         *events_of(state.map, new_map, command),
         *placement_events(state, new_map, command),
@@ -183,7 +205,7 @@ def _build_next_version(before: TierMap, verdict: Verdict, command: Command) -> 
     """Build the next version of the tier map from the change that a command's handler has made.
 
     Returns:
-        The new map, or ``before`` if the verdict changes nothing.
+        The new map without its digest, or ``before`` if the verdict changes nothing.
     """
     if verdict.after is None:
         return before
@@ -205,12 +227,7 @@ def _build_next_version(before: TierMap, verdict: Verdict, command: Command) -> 
         _stamp_changes(before.member(member.id), member, version, command.by)
         for member in after.members
     )
-    return replace(
-        _record_slot_movements(before, after, version),
-        version=version,
-        members=members,
-        digest=_digest(before.digest, command, version),
-    )
+    return replace(_record_slot_movements(before, after, version), version=version, members=members)
 
 
 def _record_slot_movements(before: TierMap, after: TierMap, version: int) -> TierMap:
@@ -415,7 +432,7 @@ def _is_same_tier(old: TierRecord, new: TierRecord) -> bool:
     return replace(old, is_read_only=new.is_read_only, reason=new.reason) == new
 
 
-def _digest(previous: str, command: Command, version: int) -> str:
+def _digest(previous: str, frame: bytes, version: int) -> str:
     """Extend the hash chain by one command. Nodes compare digests to detect diverging maps."""
-    chained = previous.encode() + encode_command(command) + str(version).encode()
+    chained = previous.encode() + frame + str(version).encode()
     return hashlib.sha256(chained).hexdigest()[:DIGEST_CHARS]

@@ -16,7 +16,8 @@ from tiercluster.tiermap import (
     encode_command,
     outcome_of,
 )
-from tiercluster.tiermap.etcd import OTHER_HISTORY, EtcdError, MapLog
+from tiercluster.tiermap.etcd import OTHER_HISTORY, EtcdDriver, EtcdError, MapLog
+from tiercluster.tiermap.raft import Applied
 
 from .fake_etcd import FakeEtcd, lost
 
@@ -154,6 +155,45 @@ def test_another_history_is_refused(is_refounded: bool) -> None:
         with pytest.raises(EtcdError, match=OTHER_HISTORY[:40]):
             log.read()
     assert log.state.map.version == 1
+
+
+@pytest.mark.parametrize("frames", [[], [turned(0)]], ids=["idle", "proposing"])
+def test_a_node_that_refuses_the_history_does_not_fill_etcd(frames: list[bytes]) -> None:
+    etcd = FakeEtcd()
+    driver = EtcdDriver(opened(etcd, "n1"), now=0.0)
+    driver.exchange("join", [join_frame("n1")])
+    etcd.pairs.clear()
+
+    for attempt in range(20):
+        with pytest.raises(EtcdError, match=OTHER_HISTORY[:40]):
+            driver.exchange(f"e{attempt}", frames)
+        driver.on_failure(OTHER_HISTORY, now=attempt)
+    assert len(etcd.pairs) <= 2
+
+
+def test_a_version_that_was_read_in_a_failed_exchange_is_reported_later() -> None:
+    etcd = FakeEtcd()
+    driver = EtcdDriver(opened(etcd, "n1"), now=0.0)
+    opened(etcd, "n2").append("a", [join_frame("n2")])
+    driver.on_failure("lost", now=0.0)
+
+    outcomes = iter([lambda: None, lambda: None, lost])  # of the probe, the read and the append
+    etcd.before = lambda: next(outcomes, lambda: None)()
+    with pytest.raises(EtcdError):
+        driver.exchange("b", [join_frame("n1")])
+
+    events = driver.exchange("c", [])
+    assert [event.state.map.version for event in events if isinstance(event, Applied)] == [1]
+
+
+def test_a_log_without_any_valid_command_is_compacted() -> None:
+    etcd = FakeEtcd()
+    log = opened(etcd, "n1")
+    for number in range(LONG):
+        log.append(f"e{number}", [])
+    log.read()
+    log.compact()
+    assert len(etcd.pairs) == 1 + LONG // 2
 
 
 @pytest.mark.slow
