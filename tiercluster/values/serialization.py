@@ -108,6 +108,7 @@ class Encoding(IntEnum):
     CBOR_SECTIONS = 9
     PICKLE_SECTIONS = 10
     SIGNED = 11  # a pickle that only a cached function loads: see `signed`
+    COMPRESSED = 12  # another encoding, compressed; occurs only inside an envelope
 
 
 # As plain integers, for the fast path.
@@ -116,6 +117,7 @@ RAW: Final = int(Encoding.RAW)
 ENVELOPE: Final = int(Encoding.ENVELOPE)
 MANIFEST: Final = int(Encoding.MANIFEST)
 SIGNED: Final = int(Encoding.SIGNED)
+COMPRESSED: Final = int(Encoding.COMPRESSED)
 IN_SECTIONS: Final = frozenset((int(Encoding.CBOR_SECTIONS), int(Encoding.PICKLE_SECTIONS), SIGNED))
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
 
@@ -650,6 +652,11 @@ class ValueCodec:
 
         reader = self._readers.get(flags)
         if reader is None:
+            if flags == COMPRESSED:  # An intact value is decompressed before it is decoded.
+                raise SerializationError(
+                    "the stored value is damaged (it cannot be decompressed): delete or overwrite "
+                    "its key"
+                )
             written_with = _describe_encoding(flags)
             raise SerializationError(
                 f"the value was written with {written_with}; this client reads {self.name}"
@@ -724,6 +731,8 @@ MAX_HEAD_BYTES = 1024  # see `head_of`; enough for a manifest with all its tags
 _FIXED_HEADER = struct.Struct(">BBf")  # the value's flags, the number of tags, the computing time
 _TAG_AND_TOKEN = struct.Struct(f">16s{TOKEN_BYTES}s")
 _VALUE_SIZE = struct.Struct(">I")
+# Begins a COMPRESSED value: the flags and the size of the original (`operations/compression.py`).
+COMPRESSION_HEADER: Final = struct.Struct(">BQ")
 _TAG_COUNT_OFFSET = 1
 _HAS_TRACE = 0x80  # a bit in the byte that holds the number of tags
 _MANIFEST_FLAGS = bytes((MANIFEST,))
@@ -831,14 +840,14 @@ def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
 def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | Large, int]:
     """Attach metadata to an encoded value, and return the data and the flags of its entry.
 
-    The value is wrapped in an envelope only if there are tags, recorded inputs or a computing time
-    to keep. If it then no longer fits one entry, it becomes `Large`, to be stored in files.
+    The value is wrapped in an envelope only if it is compressed, or there are tags, recorded inputs
+    or a computing time to keep. If it then no longer fits one entry, it becomes `Large`.
     """
     if isinstance(data, Large):
         return data._replace(metadata=metadata), flags
 
     needs_envelope = metadata.tokens or metadata.trace or (metadata.cost_s and metadata.keeps_cost)
-    if not needs_envelope:
+    if not needs_envelope and flags != COMPRESSED:
         return data, flags
 
     envelope = in_envelope(data, flags, metadata)
@@ -910,7 +919,8 @@ def head_of(data: bytes, flags: int) -> bytes:
         fixed header | tags | [size of the value] | value | [trace]
 
     The *head* is all that precedes the value. For a large value, the entry holds only a manifest of
-    its files, and the head includes that too. Given a head, this returns it unchanged.
+    its files, and the head includes that too. For a compressed value, it includes the
+    COMPRESSION_HEADER. Given a head, this returns it unchanged.
     """
     if flags & ENCODING != ENVELOPE:
         return b""  # The entry has no metadata.
@@ -924,6 +934,8 @@ def head_of(data: bytes, flags: int) -> bytes:
     tags_end = _FIXED_HEADER.size + tag_count * _TAG_AND_TOKEN.size
 
     value_start = tags_end + _VALUE_SIZE.size if has_trace else tags_end
+    if data[0] == COMPRESSED:
+        return data[: value_start + COMPRESSION_HEADER.size]
     if not is_manifest(data, flags):
         return data[:value_start]
 
@@ -936,12 +948,15 @@ def head_of(data: bytes, flags: int) -> bytes:
 
 
 def inner_size(head: bytes, entry_bytes: int) -> int:
-    """Return the size of the value inside an entry, without the metadata around it.
+    """Return the stored size of the value inside an entry, without the metadata around it.
 
     Args:
         head: The entry's leading metadata from `head_of`, which must be well formed.
         entry_bytes: The size of the whole entry.
     """
+    if head and head[0] == COMPRESSED:  # The head ends with the first bytes of the value.
+        head = head[: -COMPRESSION_HEADER.size]
+
     has_trace = head and head[_TAG_COUNT_OFFSET] & _HAS_TRACE
     if has_trace:
         # More metadata follows the value, so the head ends with the size of the value.
@@ -987,7 +1002,7 @@ def unseal(sealed: bytes) -> Envelope:
         raise SerializationError(_INVALID_ENVELOPE_MESSAGE)
 
     # Slicing a view avoids copying arrays here, which decoding will copy anyway.
-    data = memoryview(sealed) if flags in IN_SECTIONS else sealed
+    data = memoryview(sealed) if flags in IN_SECTIONS or flags == COMPRESSED else sealed
     if not has_trace:
         return Envelope(Metadata(tokens, cost_s), data[tags_end:], flags)
 
