@@ -20,8 +20,7 @@ from tiercluster.tiermap import (
     MapState,
     TierMap,
     Voters,
-    apply,
-    decode_command,
+    apply_frame,
     decode_state,
     encode_state,
     first_member_of,
@@ -45,19 +44,10 @@ NO_VOTE_YET = "the voters have changed; this node votes once it has caught up wi
 log = structlog.get_logger("tiercluster.node")
 
 
-def _apply_frame(state: MapState, frame: bytes) -> MapState:
-    """Apply an encoded command to the state. An invalid one changes nothing, on any member."""
-    try:
-        command = decode_command(frame)
-    except ValueError:
-        return state
-    return apply(state, command)
-
-
 # The same on every node, whatever its settings.
 TIER_MAP: Application[MapState] = Application(
     initial=MapState(),
-    apply=_apply_frame,
+    apply=apply_frame,
     encode=encode_state,
     decode=decode_state,
     digest=lambda state: state.map.digest,
@@ -88,7 +78,7 @@ def forget_unfounded(data: Path) -> None:
     # Replay the log, to see whether the tier map ever had a member.
     state = MapState()
     for command in commands:
-        state = _apply_frame(state, command)
+        state = apply_frame(state, command)
         if state.map.members:
             return
     groups.remove_log(directory)
