@@ -18,7 +18,8 @@ from enum import Enum, auto
 from fractions import Fraction
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
-from itertools import chain, filterfalse
+from itertools import chain, filterfalse, groupby
+from operator import length_hint
 from pathlib import PurePath
 from time import thread_time
 from types import CodeType, FunctionType, MemberDescriptorType
@@ -43,6 +44,14 @@ def are_strings(items: Iterable[Any]) -> bool:
     return _STR_TYPE.issuperset(map(type, items))
 
 
+def have_one_type(items: Iterable[Any]) -> bool:
+    """Return whether all items have exactly the same type."""
+    # Hot path: this takes half as long as collecting the types in a set.
+    runs = groupby(items, type)
+    next(runs, None)
+    return next(runs, None) is None
+
+
 def require_type(cls: type, value: Any) -> Any:
     """Return a decoded value, raising ValueError unless its type is exactly ``cls``.
 
@@ -51,6 +60,36 @@ def require_type(cls: type, value: Any) -> Any:
     if type(value) is not cls:
         raise ValueError(f"expected {cls.__name__}, found {type(value).__name__}")
     return value
+
+
+# --- Integers -------------------------------------------------------------------------------------
+
+MAX_BIG_INT_BYTES: Final = 1024  # Arithmetic on an integer takes time quadratic in its length.
+BIG_INT_TOO_LONG: Final = f"an integer of more than {MAX_BIG_INT_BYTES} bytes is not supported"
+_INT_LIMIT = 256**MAX_BIG_INT_BYTES
+
+
+def check_int_size(number: int) -> None:
+    """Raise ValueError if an integer is too long to be read back."""
+    if not -_INT_LIMIT <= number < _INT_LIMIT:
+        raise ValueError(f"{BIG_INT_TOO_LONG}; store it as bytes")
+
+
+# --- Repeated items -------------------------------------------------------------------------------
+
+# Immutable types, whose size is either small or given by `len`.
+REPEATABLE_TYPES: Final = PRIMITIVE_TYPES - {bytes} | {date, datetime, time, timedelta}
+
+
+def repeats_long_texts(distinct: Iterable[Any], items: Collection[Any], max_chars: int) -> bool:
+    """Return whether items, which all come from ``distinct``, exceed ``max_chars`` on average.
+
+    A repeated item is stored as a single byte. Whatever compares, prints or parses the items would
+    otherwise do work out of all proportion to the stored size.
+    """
+    if max(map(length_hint, distinct), default=0) <= max_chars:
+        return False
+    return sum(map(length_hint, items)) > max_chars * len(items)
 
 
 # --- Strings that are parsed ----------------------------------------------------------------------

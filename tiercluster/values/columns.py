@@ -9,32 +9,44 @@ A column is an ordinary value: the rules of `shapes` hold for it, and it may be 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from datetime import UTC, date, datetime
-from functools import partial
-from itertools import accumulate, chain, pairwise, repeat
-from operator import itemgetter, setitem
+from functools import partial, reduce
+from itertools import accumulate, compress, count, pairwise, repeat
+from operator import attrgetter, iadd, is_, itemgetter, setitem
 from typing import Any, Final, NamedTuple
 
-from .allowed import are_primitives, are_strings, checked_text, require_type
+from .allowed import (
+    REPEATABLE_TYPES,
+    are_primitives,
+    are_strings,
+    checked_text,
+    have_one_type,
+    repeats_long_texts,
+    require_type,
+)
 from .classes import exhaust
 from .headroom import require_memory
 from .long_cbor import LongString, Major
 from .pieces import Deferred
 
-MAX_FLATTENED_LENGTH: Final = 32  # Longer lists or sets gain nothing from being concatenated.
-# The longest dict key that is stored only once. Printing the value repeats the key for each dict.
-MAX_SHARED_KEY_CHARS: Final = 100
+# Lists or sets that are longer on average gain nothing from being concatenated.
+MAX_FLATTENED_LENGTH: Final = 1024
+# The longest dict key or repeated text that is stored only once. Printing the value repeats it.
+MAX_SHARED_CHARS: Final = 100
 MAX_JOINED_CHARS: Final = 64  # Strings that are longer on average gain nothing from being joined.
-MAX_WHOLE_ITEMS: Final = 2**18  # A longer list of numbers or strings is encoded in pieces.
-PIECE_ITEMS: Final = 2**15
+MAX_GROUPS: Final = 32  # Collecting each group takes a pass over the whole list.
+SAMPLED_ITEMS: Final = 256  # how many items are examined to guess whether a list has repeats
+FILLED_ROWS: Final = 1024  # So many dicts stay in the CPU's cache while their keys are set.
 POINTER_BYTES: Final = 8  # the memory that a list needs for each item
 NUMBER_BYTES: Final = 32  # of an int or a float object
 EMPTY_STRING_BYTES: Final = 56
 
 # The format codes of `struct`, narrowest first.
 _FORMAT_CODES: dict[type, str] = {int: "BbHhiq", float: "d"}
-_ALL_FORMAT_CODES = frozenset(chain.from_iterable(_FORMAT_CODES.values()))
+_ALL_FORMAT_CODES = frozenset("".join(_FORMAT_CODES.values()))
+_DATETIME_FIELDS = ("year", "month", "day", "hour", "minute", "second", "microsecond")
 
 
 class Columns(NamedTuple):
@@ -57,6 +69,94 @@ def _check_columns(columns: Sequence[Any]) -> None:
         raise ValueError("columns have different lengths")
 
 
+def concatenated(collections: Iterable[Iterable[Any]]) -> list[Any]:
+    """Return the items of built-in collections in one list, faster than `itertools.chain` does."""
+    return reduce(iadd, collections, [])
+
+
+def _look_up(table: Any, keys: Sequence[Any]) -> Sequence[Any]:
+    """Return ``table[key]`` for each key, faster than `map` does."""
+    if len(keys) < 2:  # `itemgetter` would not return a tuple.
+        return [table[key] for key in keys]
+    found: tuple[Any, ...] = itemgetter(*keys)(table)
+    return found
+
+
+def _number_distinct(items: Sequence[Hashable]) -> tuple[list[Any], Sequence[int]]:
+    """Return the distinct items, and each item's position among them, which is called its code."""
+    codes_by_item: dict[Any, int] = defaultdict(count().__next__)
+    codes = _look_up(codes_by_item, items)
+    return list(codes_by_item), codes
+
+
+# --- Groups ---------------------------------------------------------------------------------------
+
+
+def split_groups(items: list[Any], label: Callable[[Any], Hashable]) -> list[Any] | None:
+    """Sort unlike items into groups that have the same label, such as their type.
+
+    For example, ``["a", None, "b"]`` gives ``[bytes([0, 1, 0]), ["a", "b"], [None]]``. Return None
+    if there would be only one group, or too many.
+    """
+    labels, codes = _number_distinct(list(map(label, items)))
+    if not 1 < len(labels) <= MAX_GROUPS:
+        return None
+
+    group_numbers = bytes(codes)
+    groups = []
+    for number in range(len(labels)):
+        is_member = bytearray(256)
+        is_member[number] = True
+        groups.append(list(compress(items, group_numbers.translate(is_member))))
+    return [group_numbers, *groups]
+
+
+def join_groups(group_numbers: Any, *groups: Any) -> list[Any]:
+    """Reverse `split_groups`, raising ValueError unless each stored item is used exactly once."""
+    require_type(bytes, group_numbers)
+    sizes = [len(require_type(list, group)) for group in groups]
+    if len(groups) > MAX_GROUPS or sum(sizes) != len(group_numbers):
+        raise ValueError("the stored groups of a list do not have the length of that list")
+    if sizes != [group_numbers.count(number) for number in range(len(groups))]:
+        raise ValueError("the stored groups of a list do not have their recorded lengths")
+
+    iterators = [iter(group) for group in groups]
+    return list(map(next, _look_up(iterators, group_numbers)))
+
+
+# --- Repeats --------------------------------------------------------------------------------------
+
+
+def split_repeats(items: list[Any]) -> list[Any] | None:
+    """Convert strings, booleans or Nones to their distinct values, and the packed code of each.
+
+    Return None if that would not pay, because too many of them differ.
+    """
+    sample = items[:: len(items) // SAMPLED_ITEMS + 1]
+    if len(set(sample)) > len(sample) // 2:
+        return None
+
+    distinct, codes = _number_distinct(items)
+    if len(distinct) > len(items) // 2 or repeats_long_texts(distinct, items, MAX_SHARED_CHARS):
+        return None
+
+    if len(distinct) <= 2**8:
+        return [distinct, "B", bytes(codes)]
+    format_code = "H" if len(distinct) <= 2**16 else "i"
+    return [distinct, format_code, struct.pack(f"<{len(codes)}{format_code}", *codes)]
+
+
+def join_repeats(distinct: Any, format_code: Any, packed_codes: Any) -> list[Any]:
+    """Reverse `split_repeats`, for untrusted data."""
+    if not REPEATABLE_TYPES.issuperset(map(type, require_type(list, distinct))):
+        raise ValueError("a stored list repeats items of a type that cannot be shared")
+
+    items = list(_look_up(distinct, unpack_numbers(format_code, packed_codes)))
+    if repeats_long_texts(distinct, items, MAX_SHARED_CHARS):
+        raise ValueError("a stored list repeats texts that are too long to be shared")
+    return items
+
+
 # --- Tuples ---------------------------------------------------------------------------------------
 
 
@@ -71,14 +171,8 @@ def _split_tuples(rows: Sequence[Any]) -> list[list[Any]] | None:
     if set(map(len, rows)) != {width}:
         return None
 
-    columns_bytes = POINTER_BYTES * width * len(rows)
-    if len(rows) > MAX_WHOLE_ITEMS:
-        # One pass for each column is slower, but needs only half the memory.
-        require_memory(columns_bytes)
-        return [list(map(itemgetter(index), rows)) for index in range(width)]
-
-    require_memory(2 * columns_bytes)  # for the flat list of cells, and for the columns
-    cells = list(chain.from_iterable(rows))
+    require_memory(2 * POINTER_BYTES * width * len(rows))  # for the cells, and for the columns
+    cells = concatenated(rows)
     return [cells[index::width] for index in range(width)]
 
 
@@ -102,17 +196,17 @@ def _split_dicts(rows: list[Any]) -> list[Any] | None:
     if not keys or not _all_have_keys(rows, keys):
         return None
 
-    cells = list(chain.from_iterable(map(dict.values, rows)))
+    cells = concatenated(map(dict.values, rows))
     columns = [cells[index::width] for index in range(width)]
     return [keys, *columns]
 
 
 def _all_have_keys(rows: list[Any], keys: list[Any]) -> bool:
     """Return whether every dict has exactly these keys, in order, and all are short strings."""
-    all_keys = list(chain.from_iterable(rows))
-    if len(all_keys) != len(keys) * len(rows) or not are_strings(all_keys):
+    if not _are_short_strings(keys) or set(map(len, rows)) != {len(keys)}:
         return False
-    return _are_short_strings(keys) and all_keys == keys * len(rows)
+    all_keys = concatenated(rows)
+    return have_one_type(all_keys) and all_keys == keys * len(rows)
 
 
 def _join_dicts(cls: type, keys: Any, *columns: Any) -> list[Any]:
@@ -124,45 +218,53 @@ def _join_dicts(cls: type, keys: Any, *columns: Any) -> list[Any]:
 
     # Copying a template and filling it column by column is faster than building each dict.
     template = dict.fromkeys(keys)
-    row_count = len(columns[0])
-    rows = list(map(dict.copy, repeat(template, row_count)))
-    for key, column in zip(keys, columns, strict=True):
-        exhaust(map(setitem, rows, repeat(key), column))  # row[key] = value, for each row
+    rows: list[Any] = []
+    for start in range(0, len(columns[0]), FILLED_ROWS):
+        slices = [column[start : start + FILLED_ROWS] for column in columns]
+        new_rows = list(map(dict.copy, repeat(template, len(slices[0]))))
+        for key, values in zip(keys, slices, strict=True):
+            exhaust(map(setitem, new_rows, repeat(key), values))  # row[key] = value, for each row
+        rows += new_rows
     return rows
 
 
 def _are_short_strings(keys: list[Any]) -> bool:
-    return are_strings(keys) and max(map(len, keys)) <= MAX_SHARED_KEY_CHARS
+    return are_strings(keys) and max(map(len, keys)) <= MAX_SHARED_CHARS
 
 
 # --- Lists and sets -------------------------------------------------------------------------------
 
 
 def _split_collections(collections: list[Any]) -> list[Any] | None:
-    """Flatten short lists or sets into their lengths, one byte each, and all of their items.
+    """Flatten short lists or sets into their lengths, and all of their items.
 
-    For example, ``[[7, 8], [9]]`` gives ``[bytes([2, 1]), [7, 8, 9]]``. Return None if the
-    collections are too long, or their items are not simple enough.
+    For example, ``[[7, 8], [9]]`` gives ``[bytes([2, 1]), [7, 8, 9]]``. The lengths are a list if
+    one exceeds a byte. Return None if the collections are too long, or cannot be flattened safely.
     """
     lengths = list(map(len, collections))
-    if max(lengths) > MAX_FLATTENED_LENGTH:
+    item_count = sum(lengths)
+    if item_count > MAX_FLATTENED_LENGTH * len(collections):
         return None
 
-    require_memory(2 * POINTER_BYTES * sum(lengths))
-    items = list(chain.from_iterable(collections))
+    require_memory(2 * POINTER_BYTES * item_count)
+    items = concatenated(collections)
 
     if type(collections[0]) is list:
-        # Lists that contain themselves would grow each time that they are flattened.
-        can_flatten = are_primitives(items)
+        # A list that contains itself many times would grow each time that it is flattened.
+        are_distinct = len(set(map(id, collections))) == len(collections)
+        can_flatten = are_distinct or are_primitives(items)
     else:
         # Other members of a set would have to be checked for hash collisions.
         can_flatten = are_strings(items)
-    return [bytes(lengths), items] if can_flatten else None
+
+    if not can_flatten:
+        return None
+    return [bytes(lengths) if max(lengths) < 2**8 else lengths, items]
 
 
 def _join_collections(cls: type, lengths: Any, items: Any) -> Iterable[Any]:
     """Cut a flat list of items back into lists or sets of the given lengths."""
-    require_type(bytes, lengths)
+    check_lengths(lengths)
     require_type(list, items)
 
     offsets = list(accumulate(lengths, initial=0))
@@ -174,6 +276,14 @@ def _join_collections(cls: type, lengths: Any, items: Any) -> Iterable[Any]:
 
     lists = [items[start:end] for start, end in pairwise(offsets)]
     return lists if cls is list else map(set, lists)
+
+
+def check_lengths(lengths: Any) -> None:
+    """Raise ValueError unless untrusted lengths are bytes, or a list of integers from 0 up."""
+    if type(lengths) is bytes:
+        return
+    if set(map(type, require_type(list, lengths))) != {int} or min(lengths) < 0:
+        raise ValueError("the stored lengths of some lists or arrays are invalid")
 
 
 # --- Dates and times ------------------------------------------------------------------------------
@@ -207,6 +317,24 @@ def _join_datetimes(cls: type, texts: Any) -> Iterable[datetime]:
     return map(datetime.fromisoformat, checked_texts)
 
 
+def _split_datetime_fields(moments: list[datetime]) -> list[Any] | None:
+    """Convert datetimes to their time zone and a column for each field; None if the zones vary."""
+    zone = moments[0].tzinfo
+    have_same_zone = all(map(is_, map(attrgetter("tzinfo"), moments), repeat(zone)))
+    if not have_same_zone or any(map(attrgetter("fold"), moments)):
+        return None
+    return [zone, *(list(map(attrgetter(field), moments)) for field in _DATETIME_FIELDS)]
+
+
+def _join_datetime_fields(cls: type, zone: Any, *columns: Any) -> Iterable[datetime]:
+    _check_columns(columns)
+    are_integers = all(have_one_type(column) and type(column[0]) is int for column in columns)
+    if len(columns) != len(_DATETIME_FIELDS) or not are_integers:
+        raise ValueError("the stored fields of some datetimes are invalid")
+    return map(datetime, *columns, repeat(zone))
+
+
+PACKED_DATETIMES: Final = Columns(_split_datetime_fields, _join_datetime_fields)
 COLUMNS: Final[dict[type, Columns]] = {
     tuple: Columns(_split_tuples, _join_tuples),
     dict: Columns(_split_dicts, _join_dicts),
@@ -224,7 +352,7 @@ class PackedNumbers(NamedTuple):
     """A list of numbers in binary form, with the `struct` code of a single number."""
 
     format_code: str
-    data: bytes | LongString
+    data: bytes
 
 
 def pack_numbers(numbers: list[Any]) -> PackedNumbers | None:
@@ -232,9 +360,6 @@ def pack_numbers(numbers: list[Any]) -> PackedNumbers | None:
 
     Return None if an integer needs more than 64 bits.
     """
-    if len(numbers) > MAX_WHOLE_ITEMS:
-        return _pack_numbers_lazily(numbers)
-
     arguments = tuple(numbers)  # Unpacking a list would copy it for each attempt.
     for format_code in _FORMAT_CODES[type(numbers[0])]:
         layout = struct.Struct(f"<{len(numbers)}{format_code}")
@@ -245,31 +370,6 @@ def pack_numbers(numbers: list[Any]) -> PackedNumbers | None:
     return None
 
 
-def _pack_numbers_lazily(numbers: list[Any]) -> PackedNumbers | None:
-    """Like `pack_numbers`, but save memory by packing each piece only when it is written."""
-    # The caller may change its list before the last piece is written, for example after starting
-    # an async call. Numbers are immutable, so a copy of the list alone preserves the value.
-    require_memory(POINTER_BYTES * len(numbers))
-    numbers = numbers.copy()
-
-    # The format that fits the extremes fits every integer. Floats have only one format.
-    samples = [min(numbers), max(numbers)] if type(numbers[0]) is int else numbers[:1]
-    packed_samples = pack_numbers(samples)
-    if packed_samples is None:
-        return None
-    format_code = packed_samples.format_code
-
-    def pack_slice(start: int, count: int) -> bytes:
-        return struct.pack(f"<{count}{format_code}", *numbers[start : start + count])
-
-    pieces = []
-    for start in range(0, len(numbers), PIECE_ITEMS):
-        count = min(PIECE_ITEMS, len(numbers) - start)
-        size_bytes = struct.calcsize(f"<{count}{format_code}")
-        pieces.append(Deferred(size_bytes, make=partial(pack_slice, start, count)))
-    return PackedNumbers(format_code, LongString(Major.BYTES, pieces))
-
-
 def unpack_numbers(format_code: Any, data: Any) -> list[Any]:
     """Reverse `pack_numbers`, raising ValueError for an unknown format or truncated data."""
     require_type(str, format_code)
@@ -277,18 +377,20 @@ def unpack_numbers(format_code: Any, data: Any) -> list[Any]:
         raise ValueError("a stored sequence of numbers has an unknown format")
 
     require_type(bytes, data)
-    count, leftover_bytes = divmod(len(data), struct.calcsize(f"<{format_code}"))
+    number_count, leftover_bytes = divmod(len(data), struct.calcsize(f"<{format_code}"))
     if leftover_bytes:
         raise ValueError("a stored sequence of numbers is cut off")
 
-    require_memory(count * (2 * POINTER_BYTES + NUMBER_BYTES))  # they pass through a tuple
-    return list(struct.unpack(f"<{count}{format_code}", data))
+    require_memory(number_count * (2 * POINTER_BYTES + NUMBER_BYTES))  # they pass through a tuple
+    if format_code == "B":
+        return list(data)
+    return list(struct.unpack(f"<{number_count}{format_code}", data))
 
 
 # --- Strings --------------------------------------------------------------------------------------
 
 
-def join_strings(strings: list[str]) -> str | LongString | None:
+def join_strings(strings: list[str]) -> str | None:
     """Join many short strings into one, with NUL characters between them.
 
     Return None if the strings are too long to benefit, or if any of them contains a NUL itself.
@@ -296,8 +398,6 @@ def join_strings(strings: list[str]) -> str | LongString | None:
     total_chars = sum(map(len, strings))
     if total_chars > MAX_JOINED_CHARS * len(strings):
         return None
-    if len(strings) > MAX_WHOLE_ITEMS:
-        return _join_strings_lazily(strings)
 
     joined = "\0".join(strings)
     if joined.count("\0") != len(strings) - 1:
@@ -305,24 +405,14 @@ def join_strings(strings: list[str]) -> str | LongString | None:
     return joined
 
 
-def _join_strings_lazily(strings: list[str]) -> LongString | None:
-    """Like `join_strings`, but save memory by keeping only a recipe for each piece of the text."""
+def join_strings_later(strings: list[str], joined: str) -> LongString:
+    """Return a stand-in for the result of `join_strings`, which keeps only a recipe for it."""
+    piece = Deferred.like(joined.encode(), make=partial(_join_as_utf8, strings))
+    return LongString(Major.TEXT, [piece])
 
-    def encode_slice(start: int) -> bytes:
-        separator = b"\0" if start > 0 else b""
-        return separator + "\0".join(strings[start : start + PIECE_ITEMS]).encode()
 
-    # Encode each piece once now, to learn its size and to count its NUL characters.
-    pieces = []
-    nul_count = 0
-    for start in range(0, len(strings), PIECE_ITEMS):
-        data = encode_slice(start)
-        nul_count += data.count(0)
-        pieces.append(Deferred.like(data, make=partial(encode_slice, start)))
-
-    if nul_count != len(strings) - 1:
-        return None  # One of the strings contains the separator.
-    return LongString(Major.TEXT, pieces)
+def _join_as_utf8(strings: list[str]) -> bytes:
+    return "\0".join(strings).encode()
 
 
 def split_strings(joined: Any) -> list[str]:

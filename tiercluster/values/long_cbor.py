@@ -12,12 +12,11 @@ Each batch is encoded twice, because a value's size must be known before its fir
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import partial
 from itertools import chain
-from operator import length_hint
 from typing import Any, Final, NoReturn
 
 import cbor2
@@ -30,9 +29,6 @@ from .pieces import PIECE_BYTES, Deferred, Piece
 
 MAX_WHOLE_BYTES: Final = MAX_VALUE_BYTES
 MAX_BATCH_BYTES: Final = 2 * PIECE_BYTES
-MAX_SEARCHED_ITEMS: Final = 32  # see `_has_long_string`
-MAX_SEARCHED_DEPTH: Final = 4  # likewise
-_CONTAINERS = frozenset({dict, list, tuple, cbor2.CBORTag})
 _MAX_BATCH_GROWTH = 8  # the factor by which a batch may have more items than the one before
 _SET_TAG = 258
 _INVALID_FIRST_BYTE = 0xFF  # the "break" code, with which no CBOR can begin
@@ -88,30 +84,22 @@ class Encoder:
         self._encoders = {**encoders, LongString: _raise_too_long}
         self._batch_encoders = {**self._encoders, str: _encode_text, bytes: _encode_bytes}
 
-    def encode(self, plain: Any, check: Callable[[bytes], None]) -> bytes | list[Piece]:
+    def encode(self, plain: Any) -> bytes | list[Piece]:
         """Return the CBOR of the data: as bytes if it is short, and otherwise in pieces.
 
-        Args:
-            plain: The data. It must not change until the pieces have been written.
-            check: Validates the output, and may raise. It is called with the whole CBOR, or else
-                with each batch of items as a CBOR array.
+        The data must not change until the pieces have been written.
         """
-        if _has_long_string(plain):
-            return list(self._encode_in_pieces(plain, check))
-
         # Most values are short, so first try to encode in one go, into a file of limited size.
         file: Any = _LimitedFile()
         try:
             cbor2.dump(plain, file, encoders=self._encoders)
         except _TooLong:
             file.clear()  # Free the partial output before starting again.
-            return list(self._encode_in_pieces(plain, check))
+            return list(self._encode_in_pieces(plain))
 
-        data = b"".join(file)
-        check(data)
-        return data
+        return b"".join(file)
 
-    def _encode_in_pieces(self, item: Any, check: Callable[[bytes], None]) -> Iterator[Piece]:
+    def _encode_in_pieces(self, item: Any) -> Iterator[Piece]:
         """Yield the CBOR of an item that is too long to encode at once, as a series of pieces.
 
         We write the header of a string or a container ourselves, followed by its contents.
@@ -121,35 +109,31 @@ class Encoder:
                 yield _header(major, sum(map(len, pieces)))
                 yield from pieces
             case str():
-                yield from self._encode_in_pieces(_encode_text_lazily(item), check)
+                yield from self._encode_in_pieces(_encode_text_lazily(item))
             case bytes():
                 yield _header(Major.BYTES, len(item))
                 yield item
             case list() | tuple():
                 yield _header(Major.ARRAY, len(item))
-                yield from self._encode_in_batches(item, check)
+                yield from self._encode_in_batches(item)
             case dict():
                 yield _header(Major.MAP, len(item))
                 keys_and_values = list(chain.from_iterable(item.items()))
-                yield from self._encode_in_batches(keys_and_values, check)
+                yield from self._encode_in_batches(keys_and_values)
             case set():
                 yield _header(Major.TAG, _SET_TAG)
-                yield from self._encode_in_pieces(list(item), check)
+                yield from self._encode_in_pieces(list(item))
             case cbor2.CBORTag():
                 yield _header(Major.TAG, item.tag)
-                yield from self._encode_in_batches([item.value], check)
+                yield from self._encode_in_batches([item.value])
             case _:  # Anything else cannot be split.
-                data = cbor2.dumps(item, encoders=self._encoders)
-                check(data)
-                yield data
+                yield cbor2.dumps(item, encoders=self._encoders)
 
-    def _encode_in_batches(
-        self, items: Sequence[Any], check: Callable[[bytes], None]
-    ) -> Iterator[Piece]:
+    def _encode_in_batches(self, items: Sequence[Any]) -> Iterator[Piece]:
         """Yield the CBOR of a container's items, as one piece for each batch of items.
 
         The size of an item is unknown until it is encoded, so the number of items in a batch adapts
-        as we go, aiming at PIECE_BYTES. ``check`` validates the CBOR of each batch, and may raise.
+        as we go, aiming at PIECE_BYTES.
         """
         start = 0
         batch_size = 1
@@ -165,10 +149,9 @@ class Encoder:
 
             if cbor_array is None:
                 # This item is too long even by itself, so it has to be split in turn.
-                yield from self._encode_in_pieces(items[start], check)
+                yield from self._encode_in_pieces(items[start])
                 batch_size = 1
             else:
-                check(cbor_array)
                 # To save memory, the piece drops these bytes, and encodes them again when written.
                 encode_again = partial(self._encode_slice, items, start, end)
                 yield Deferred.like(_strip_array_header(cbor_array, count), make=encode_again)
@@ -239,33 +222,13 @@ def _next_batch_size(batch_size: int, encoded_bytes: int) -> int:
     return max(min(estimate, _MAX_BATCH_GROWTH * batch_size), 1)
 
 
-def _has_long_string(plain: Any, depth: int = MAX_SEARCHED_DEPTH) -> bool:
-    """Return whether the data is a long string, or holds one within a few small containers.
-
-    cbor2 copies a string twice before it writes any of it. Only a string that makes up much of a
-    value matters, and searching the whole value would slow down all others.
-    """
-    if type(plain) is cbor2.CBORTag:
-        plain = plain.value
-
-    items: Collection[Any]
-    if type(plain) is dict:
-        items = plain.values()
-    elif type(plain) is list or type(plain) is tuple:
-        items = plain
-    else:
-        items = (plain,)
-
-    if not 0 < len(items) <= MAX_SEARCHED_ITEMS:
-        return False
-
-    # Unlike `len`, `length_hint` accepts numbers and None, for which it returns 0.
-    if max(map(length_hint, items)) > MAX_WHOLE_BYTES:
-        return True
-
-    if depth == 1 or _CONTAINERS.isdisjoint(map(type, items)):
-        return False
-    return any(_has_long_string(item, depth - 1) for item in items if type(item) in _CONTAINERS)
+def without_copy(string: str | bytes) -> str | bytes | LongString:
+    """Return a `LongString` for a string that cbor2 must not see, as it would copy it twice."""
+    if len(string) <= MAX_WHOLE_BYTES:
+        return string
+    if isinstance(string, str):
+        return _encode_text_lazily(string)
+    return LongString(Major.BYTES, [string])
 
 
 def _encode_text_lazily(text: str) -> LongString:

@@ -50,13 +50,13 @@ from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import CannotWrite, SerializationError
 
 from . import sections, shapes
-from .allowed import checked_keys, checked_text, require_type
+from .allowed import BIG_INT_TOO_LONG, MAX_BIG_INT_BYTES, checked_keys, checked_text, require_type
 from .headroom import MIN_CHECKED_BYTES, ShortOfMemory, require_memory
 from .keys import Key, encode_key
 from .limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from .long_cbor import MAX_WHOLE_BYTES, ConsumingReader
 from .pieces import Piece, joined
-from .sections import Buffer, Section
+from .sections import Buffer
 
 K = TypeVar("K")
 TTL = Duration | None  # None: never expires; <= 0: expires at once
@@ -231,38 +231,10 @@ def _structural_brackets(json_data: bytes) -> bytes:
 
 # --- CBOR -----------------------------------------------------------------------------------------
 
-MAX_BIG_INT_BYTES: Final = 1024  # Arithmetic on an integer takes time quadratic in its length.
-
-# A big integer begins with the byte C2 or, if it is negative, C3. If it has 256 bytes or more, the
-# next byte is 59 or 5A.
-_LONG_INT_PATTERNS = {first: re.compile(b"%c[\x59\x5a]" % first) for first in (0xC2, 0xC3)}
-
-
-def _may_contain_oversized_int(data: bytes) -> bool:
-    """Return whether the CBOR may contain an oversized integer, by searching for its header."""
-    last_start = len(data) - MAX_BIG_INT_BYTES  # An oversized integer cannot start any later.
-    for first_byte, pattern in _LONG_INT_PATTERNS.items():
-        # Looking for a single byte is far quicker than the pattern, and rules out most text.
-        if first_byte in data and pattern.search(data, 0, last_start):
-            return True
-    return False
-
-
-def _check_int_sizes(data: bytes) -> None:
-    """Raise ValueError if freshly encoded CBOR has an integer that is too long to be read back."""
-    if len(data) <= MAX_BIG_INT_BYTES or not _may_contain_oversized_int(data):
-        return
-
-    # This is rare, so a trial decoding costs less than examining every integer of every value.
-    try:
-        _load_cbor(data, _DECODERS_WITHOUT_OBJECTS)
-    except cbor2.CBORDecodeError as error:
-        raise ValueError(f"{error.__cause__ or error}; store it as bytes") from error
-
 
 def _decode_big_int(content: Any) -> int:
     if type(content) is not bytes or len(content) > MAX_BIG_INT_BYTES:
-        raise ValueError(f"an integer of more than {MAX_BIG_INT_BYTES} bytes is not supported")
+        raise ValueError(BIG_INT_TOO_LONG)
     return int.from_bytes(content, "big")
 
 
@@ -330,7 +302,6 @@ _DECODERS = _TagDecoders().extended_with(
         43000: _decode_complex,
     }
 )
-_DECODERS_WITHOUT_OBJECTS = _DECODERS.extended_with({shapes.NAMED: lambda content: None})
 
 
 def _load_cbor(data: Buffer, decoders: _TagDecoders = _DECODERS) -> Any:
@@ -378,14 +349,12 @@ def _load_cbor_sections(data: Buffer) -> Any:
 class _CborSerializer:
     def dumps(self, value: Any) -> bytes | _InPieces:
         """Encode a value as CBOR. Its arrays, if it has any, follow the CBOR as `sections`."""
-        arrays: list[Section] = []
-        cbor = shapes.dumps(value, sections=arrays, check=_check_int_sizes)
+        cbor, arrays = shapes.dumps(value)
         if not arrays:
             return cbor if isinstance(cbor, bytes) else _InPieces(cbor, int(Encoding.CBOR))
 
         cbor_pieces: Sequence[Piece] = [cbor] if isinstance(cbor, bytes) else cbor
-        array_pieces = [array.buffers() for array in arrays]
-        return _InPieces(sections.join([cbor_pieces, *array_pieces]), int(Encoding.CBOR_SECTIONS))
+        return _InPieces(sections.join([cbor_pieces, *arrays]), int(Encoding.CBOR_SECTIONS))
 
     loads = staticmethod(_load_cbor)
 

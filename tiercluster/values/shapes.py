@@ -18,13 +18,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import KEEP, Enum, Flag
 from fractions import Fraction
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from importlib import import_module
 from ipaddress import (
     IPv4Address,
@@ -53,10 +53,11 @@ from .allowed import (
     PYDANTIC_MODEL,
     PYDANTIC_URL,
     AttributeChecker,
-    are_primitives,
     are_strings,
+    check_int_size,
     checked_keys,
     checked_text,
+    have_one_type,
     require_type,
 )
 from .classes import (
@@ -75,11 +76,26 @@ from .classes import (
     native_base,
     with_attributes,
 )
-from .columns import COLUMNS, Columns, join_strings, pack_numbers, split_strings, unpack_numbers
+from .columns import (
+    COLUMNS,
+    PACKED_DATETIMES,
+    Columns,
+    concatenated,
+    join_groups,
+    join_repeats,
+    join_strings,
+    join_strings_later,
+    pack_numbers,
+    split_groups,
+    split_repeats,
+    split_strings,
+    unpack_numbers,
+)
 from .headroom import MIN_CHECKED_BYTES, require_memory
-from .long_cbor import Encoder
+from .long_cbor import Encoder, without_copy
 from .pieces import Piece
 from .sections import Section
+from .sharing import ITEMS_PER_OBJECT, MIN_TRACKED_BYTES, SharedParts
 
 T = TypeVar("T")
 
@@ -87,7 +103,12 @@ MAX_DEPTH: Final = 200  # Writing thousands of levels would overflow the stack o
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
 MAX_FLAG_VALUES: Final = 10_000  # the most combinations of a `Flag` that is not an `IntFlag`
 MIN_ROWS: Final = 32  # A shorter list is faster to encode item by item than as columns.
-MIN_NUMBERS: Final = 1000  # The same for numbers or strings, which cbor2 handles by itself.
+MIN_NUMBERS: Final = 128  # The same for numbers or strings, which cbor2 handles by itself.
+MIN_COMPONENTS: Final = 512  # The same for the keys and values of a dict, or the items of a tuple.
+# A list with more cells is converted in blocks, whose temporary columns fit in the CPU's cache.
+BLOCK_CELLS: Final = 2**17
+MIN_BLOCK_ROWS: Final = 256
+MAX_KEPT_CHARS: Final = 2**24  # Any more joined text is made again when it is written.
 MAX_UNCHECKED_ITEMS: Final = 2048  # how many objects are converted between checks of free memory
 # Deeper lists are not split into columns, or one that contains itself would be split at each level.
 MAX_COLUMNS_DEPTH: Final = 12
@@ -108,9 +129,18 @@ _SECTION_MARKER = "section"  # a placeholder for the next of the value's section
 _COLUMNS_MARKER = "columns"  # a list that is stored as `columns`
 _NUMBERS_MARKER = "numbers"  # a list that is stored by `pack_numbers`
 _STRINGS_MARKER = "texts"  # a list that is stored by `join_strings`
+_REPEATS_MARKER = "repeats"  # a list that is stored by `split_repeats`
+_GROUPS_MARKER = "groups"  # a list that is stored by `split_groups`
+_BLOCKS_MARKER = "blocks"  # a list that is stored as several shorter ones
+_PACKED_MARKER = "packed"  # a list that is stored by `Shape.packed`
+_PAIRS_MARKER = "pairs"  # an object whose components are dealt alternately into two lists
 
 _JSON_PRIMITIVE_TYPES = PRIMITIVE_TYPES - {bytes}
 _STRING_TYPES: frozenset[type] = frozenset((str, bytes))
+_FIXED_SIZE_TYPES = PRIMITIVE_TYPES - _STRING_TYPES - {int}
+_SIZED_TYPES: frozenset[type] = frozenset((dict, list, tuple, set))
+# Dicts with the same keys can share columns, and so can tuples of the same length.
+_GROUP_LABELS: dict[type, Callable[[Any], Any]] = {dict: tuple, tuple: len}
 _STANDARD_CBOR_TYPES: frozenset[type] = frozenset((date, Fraction, complex, UUID))
 _TYPES_WITHOUT_COLUMNS = _STANDARD_CBOR_TYPES - COLUMNS.keys()
 _ENCODERS: Final[dict[type, Callable[[cbor2.CBOREncoder, Any], None]]] = {
@@ -140,6 +170,7 @@ class Shape(NamedTuple):
         pickled: Called with an object that is about to be pickled, even one of a subclass. It
             raises `WouldBeLost`, or returns a reduction, or NotImplemented to use the object's own.
         columns: A quicker encoding for a long list of such objects.
+        packed: Another such encoding, which is tried first.
     """
 
     components: Callable[[Any], Collection[Any]]
@@ -147,68 +178,249 @@ class Shape(NamedTuple):
     key: Callable[[Any], Collection[Any]] | None = None
     pickled: Callable[[Any], Any] | None = None
     columns: Columns | None = None
+    packed: Columns | None = None
 
 
 # --- Encoding -------------------------------------------------------------------------------------
 
 
-def dumps(
-    value: Any, sections: list[Section], check: Callable[[bytes], None]
-) -> bytes | list[Piece]:
-    """Encode a value as CBOR, and return the bytes, or a list of pieces if they are long.
+def dumps(value: Any) -> tuple[bytes | list[Piece], Sequence[Sequence[Piece]]]:
+    """Encode a value, and return its CBOR and the pieces of each of its `sections`.
 
-    Args:
-        value: The value to encode.
-        sections: Receives the value's arrays, which are stored outside the CBOR.
-        check: Called with the CBOR, as in `Encoder.encode`.
+    The CBOR is bytes, or a list of pieces if it is long.
 
     Raises:
         TypeError: The value would be read back as something else.
-        ValueError: The value is nested too deeply.
+        ValueError: The value is nested too deeply, or shares its parts too often.
     """
-    return _ENCODER.encode(_to_plain_data(value, MAX_DEPTH, sections), check)
+    if _is_plain(value):
+        return _ENCODER.encode(value), ()
+
+    converter = _Converter()
+    plain = converter.convert(value, MAX_DEPTH)
+    return _ENCODER.encode(plain), converter.sections
 
 
-def _to_plain_data(value: Any, depth_left: int, sections: list[Section]) -> Any:
-    """Convert a value, recursively, to data that cbor2 can encode and decode without loss.
-
-    Args:
-        value: The value to convert.
-        depth_left: How many more levels of nesting are allowed.
-        sections: Receives the value's arrays, which are stored outside the CBOR.
-    """
-    cls: type = type(value)
-    if cls in PRIMITIVE_TYPES:
-        return value
-    if depth_left == 0:
-        raise ValueError(_TOO_DEEP_MESSAGE)
-    child_depth_left = depth_left - 1
-
+def _is_plain(value: Any) -> bool:
+    """Return whether a value is a small primitive, or a short list or dict of those."""
+    cls = type(value)
+    if cls is dict:
+        return len(value) < MIN_NUMBERS and _are_str_or_bytes(value) and _are_plain(value.values())
     if cls is list:
-        # A long list has a more compact form, which is only used near the top of a value.
-        if len(value) >= MIN_ROWS and depth_left > _DEPTH_LEFT_WHERE_COLUMNS_END:
-            return _convert_long_list(value, child_depth_left, sections)
-        return _convert_items(value, child_depth_left, sections)
+        return len(value) < MIN_NUMBERS and _are_plain(value)
+    return _are_plain((value,))
 
-    # Only string keys are safe in a CBOR map: cbor2 hashes them before the reader can check them.
-    if cls is dict and _are_str_or_bytes(value):
-        if are_primitives(value.values()):
+
+def _are_plain(items: Iterable[Any]) -> bool:
+    """Return whether all items are primitives that are too small to need any check."""
+    for item in items:
+        cls = type(item)
+        if cls is str or cls is bytes:
+            if len(item) >= MIN_TRACKED_BYTES:
+                return False
+        elif cls is int:
+            if item.bit_length() > 64:
+                return False
+        elif cls not in _FIXED_SIZE_TYPES:
+            return False
+    return True
+
+
+def _named(*content: Any) -> cbor2.CBORTag:
+    return cbor2.CBORTag(NAMED, content)
+
+
+class _Converter:
+    """Converts one value to data that cbor2 can encode and decode without loss.
+
+    In each method, ``depth_left`` says how many more levels of nesting are allowed.
+
+    Attributes:
+        sections: The pieces of each array so far. Arrays are stored outside the CBOR.
+    """
+
+    def __init__(self) -> None:
+        self.sections: list[Sequence[Piece]] = []
+        self._shared = SharedParts()
+        self._joined_chars = 0
+
+    def convert(self, value: Any, depth_left: int) -> Any:
+        """Convert any value, recursively."""
+        cls: type = type(value)
+        if cls in PRIMITIVE_TYPES:
+            if cls is int:
+                check_int_size(value)
+            elif cls in _STRING_TYPES and len(value) >= MIN_TRACKED_BYTES:
+                self._shared.count_string(value)
+                return without_copy(value)
             return value
-        converted_values = _convert_items(value.values(), child_depth_left, sections)
-        return dict(zip(value.keys(), converted_values, strict=True))
 
-    if _has_standard_cbor_tag(value):  # cbor2 encodes it natively.
-        return value
+        if depth_left <= 0:
+            raise ValueError(_TOO_DEEP_MESSAGE)
 
-    # An array is set aside, and leaves only a placeholder in the CBOR.
-    if cls not in _STANDARD_SHAPES and issubclass(cls, Section):
-        sections.append(value)
-        return cbor2.CBORTag(NAMED, [_SECTION_MARKER])
+        was_repeating = self._shared.is_repeating
+        self._shared.enter(value)
+        if cls is list:
+            plain = self._convert_list(value, depth_left)
+        else:
+            plain = self._convert_object(value, depth_left)
+        self._shared.is_repeating = was_repeating
+        return plain
 
-    # Any other object becomes a tagged list of its type name and its components.
-    components = _find_shape(cls).components(value)
-    converted_components = _convert_items(components, child_depth_left, sections)
-    return cbor2.CBORTag(NAMED, [_name_to_store(cls), *converted_components])
+    def _convert_object(self, value: Any, depth_left: int) -> Any:
+        """Convert anything but a primitive or a list."""
+        cls: type = type(value)
+        is_near_top = depth_left > _DEPTH_LEFT_WHERE_COLUMNS_END
+
+        # Only string keys are safe in a CBOR map: cbor2 hashes them before a reader can check them.
+        if cls is dict and 2 * len(value) < MIN_COMPONENTS and _are_str_or_bytes(value):
+            values = value.values()
+            converted = self._convert_items(values, depth_left - 1)
+            return value if converted is values else dict(zip(value, converted, strict=True))
+
+        if _has_standard_cbor_tag(value):  # cbor2 encodes it natively.
+            if cls is Fraction:
+                self._convert_items(value.as_integer_ratio(), depth_left)  # to check their sizes
+            elif cls is set:
+                self._shared.count_items(len(value))
+            return value
+
+        # An array is set aside, and leaves only a placeholder in the CBOR.
+        if cls not in _STANDARD_SHAPES and issubclass(cls, Section):
+            pieces = value.buffers()
+            self._shared.count_bytes(sum(map(len, pieces)))
+            self.sections.append(pieces)
+            return _named(_SECTION_MARKER)
+
+        # Any other object becomes a tagged list of its type name and its components.
+        components = _find_shape(cls).components(value)
+        if len(components) < MIN_COMPONENTS or not is_near_top:
+            converted = self._convert_items(components, depth_left - 1)
+            return _named(_name_to_store(cls), *converted)
+
+        # Separating the keys of a mapping from its values gives two lists of similar items.
+        components = list(components)
+        halves = self._convert_columns([components[::2], components[1::2]], depth_left - 1)
+        return _named(_PAIRS_MARKER, _name_to_store(cls), *halves)
+
+    def _convert_items(self, items: Collection[Any], depth_left: int) -> Collection[Any]:
+        """Convert each item of a collection, or return the collection if all are plain.
+
+        Raises:
+            ShortOfMemory: The converted items would exceed the memory limit of the process.
+        """
+        self._shared.count_items(ITEMS_PER_OBJECT + len(items))
+        if _are_plain(items):
+            return items
+        if len(items) <= MAX_UNCHECKED_ITEMS:
+            return [self.convert(item, depth_left) for item in items]
+
+        # The components of many objects may take as much memory as the objects themselves. So work
+        # in batches, and check the free memory between them.
+        converted: list[Any] = []
+        remaining = iter(items)
+        while batch := list(islice(remaining, MAX_UNCHECKED_ITEMS)):
+            is_first_batch = not converted
+            if not is_first_batch:
+                require_memory(MIN_CHECKED_BYTES)
+            converted += [self.convert(item, depth_left) for item in batch]
+        return converted
+
+    def _convert_columns(self, columns: Iterable[Any], depth_left: int) -> list[Any]:
+        """Convert the parts that a list was split into. They cannot be shared, being our own."""
+        converted = []
+        for column in columns:
+            if type(column) is list:
+                converted.append(self._convert_list(column, depth_left))
+            else:
+                converted.append(self.convert(column, depth_left))
+        return converted
+
+    def _convert_list(self, items: list[Any], depth_left: int) -> Any:
+        """Convert a list. A long one has compact forms, which are used near the top of a value."""
+        if len(items) < MIN_ROWS or depth_left <= _DEPTH_LEFT_WHERE_COLUMNS_END:
+            return self._convert_items(items, depth_left - 1)
+
+        width = _typical_width(items)
+        block_rows = max(BLOCK_CELLS // width, MIN_BLOCK_ROWS)
+        if len(items) < 2 * block_rows:
+            return self._convert_block(items, width, depth_left - 1)
+
+        blocks = []
+        for start in range(0, len(items), block_rows):
+            require_memory(MIN_CHECKED_BYTES)
+            block = items[start : start + block_rows]
+            blocks.append(self._convert_block(block, width, depth_left - 2))
+        return _named(_BLOCKS_MARKER, *blocks)
+
+    def _convert_block(self, items: list[Any], width: int, depth_left: int) -> Any:
+        """Convert a long list in the first form that suits it, or else item by item."""
+        self._shared.count_items(len(items))
+        cls = type(items[0])
+        if not have_one_type(items):
+            compact = self._as_groups(items, type, depth_left)
+        elif cls in PRIMITIVE_TYPES:
+            compact = self._as_packed_primitives(items, depth_left)
+        else:
+            compact = self._as_columns(items, width, depth_left)
+            if compact is None and cls in _GROUP_LABELS:
+                compact = self._as_groups(items, _GROUP_LABELS[cls], depth_left)
+        return self._convert_items(items, depth_left) if compact is None else compact
+
+    def _as_groups(self, items: list[Any], label: Callable[[Any], Any], depth_left: int) -> Any:
+        """Convert a list as groups of similar items; None if that does not pay."""
+        groups = split_groups(items, label) if len(items) >= MIN_NUMBERS else None
+        if groups is None:
+            return None
+        return _named(_GROUPS_MARKER, *self._convert_columns(groups, depth_left))
+
+    def _as_packed_primitives(self, items: list[Any], depth_left: int) -> Any:
+        """Pack primitives of one type into a few CBOR strings; None if that does not pay."""
+        cls = type(items[0])
+        if len(items) < MIN_NUMBERS or cls is bytes:
+            return None
+
+        if cls is int or cls is float:
+            packed = pack_numbers(items)
+            return None if packed is None else _named(_NUMBERS_MARKER, *packed)
+
+        repeats = split_repeats(items)
+        if repeats is not None:
+            return _named(_REPEATS_MARKER, *self._convert_columns(repeats, depth_left))
+
+        joined = join_strings(items)
+        if joined is None:
+            return None
+        self._shared.count_bytes(len(joined))
+        self._joined_chars += len(joined)
+        if self._joined_chars > MAX_KEPT_CHARS:
+            return _named(_STRINGS_MARKER, join_strings_later(items, joined))
+        return _named(_STRINGS_MARKER, joined)
+
+    def _as_columns(self, items: list[Any], width: int, depth_left: int) -> Any:
+        """Convert objects of one class to columns; None if they are not similar enough."""
+        cls = type(items[0])
+        if cls in _TYPES_WITHOUT_COLUMNS or issubclass(cls, Section):
+            return None
+
+        marker = _PACKED_MARKER
+        packing = _packing_for(cls)
+        columns = None if packing is None else packing.split(items)
+        if columns is None:
+            marker = _COLUMNS_MARKER
+            columns = _columns_for(cls).split(items)
+        if columns is None:
+            return None
+
+        was_repeating = self._shared.is_repeating
+        self._shared.enter_rows(items, width)
+        converted = self._convert_columns(columns, depth_left)
+        self._shared.is_repeating = was_repeating
+
+        # A reader derives the number of items from the length of the padding. That way, a forged
+        # value of a few bytes cannot make it build a huge list.
+        padding = bytes(ROW_BYTES * len(items))
+        return _named(marker, _name_to_store(cls), padding, *converted)
 
 
 def _has_standard_cbor_tag(value: Any) -> bool:
@@ -225,70 +437,17 @@ def _are_str_or_bytes(items: Collection[Any]) -> bool:
     return _STRING_TYPES.issuperset(map(type, items))
 
 
-def _convert_items(
-    items: Collection[Any], depth_left: int, sections: list[Section]
-) -> Collection[Any]:
-    """Convert each item of a collection to plain data, or return the collection if all are plain.
-
-    Raises:
-        ShortOfMemory: The converted items would exceed the memory limit of the process.
-    """
-    if are_primitives(items):
-        return items
-    if len(items) <= MAX_UNCHECKED_ITEMS:
-        return [_to_plain_data(item, depth_left, sections) for item in items]
-
-    # The components of many objects may take as much memory as the objects themselves. So work in
-    # batches, and check the free memory between them.
-    converted: list[Any] = []
-    remaining = iter(items)
-    while batch := list(islice(remaining, MAX_UNCHECKED_ITEMS)):
-        is_first_batch = not converted
-        if not is_first_batch:
-            require_memory(MIN_CHECKED_BYTES)
-        converted += [_to_plain_data(item, depth_left, sections) for item in batch]
-    return converted
+def _typical_width(rows: list[Any]) -> int:
+    """Estimate how many cells each item of a list has, which is at least one."""
+    if type(rows[0]) not in _SIZED_TYPES:
+        return 1
+    sample = rows[:: len(rows) // MIN_ROWS]
+    cell_count = sum([len(row) for row in sample if type(row) in _SIZED_TYPES])
+    return max(cell_count // len(sample), 1)
 
 
-def _convert_long_list(items: list[Any], depth_left: int, sections: list[Section]) -> Any:
-    """Convert a long list to plain data, using a compact form if all items have the same type."""
-    item_types: set[type] = set(map(type, items))
-    if item_types <= PRIMITIVE_TYPES:
-        return _pack_primitives(items, item_types)
-
-    # Columns are much faster to encode than many small objects, but do not suit every list.
-    cls = type(items[0])
-    columns = None
-    if len(item_types) == 1 and cls not in _TYPES_WITHOUT_COLUMNS and not issubclass(cls, Section):
-        columns = _columns_for(cls).split(items)
-    if columns is None:
-        return _convert_items(items, depth_left, sections)
-
-    # A reader derives the number of items from the length of the padding. That way, a forged
-    # value of a few bytes cannot make it build a huge list.
-    name = _name_to_store(cls)
-    padding = bytes(ROW_BYTES * len(items))
-    converted_columns = _convert_items(columns, depth_left, sections)
-    return cbor2.CBORTag(NAMED, [_COLUMNS_MARKER, name, padding, *converted_columns])
-
-
-def _pack_primitives(items: list[Any], item_types: set[type]) -> Any:
-    """Pack a long list of only ints, only floats or only strings into one CBOR string.
-
-    Return the list itself if it is too short to benefit, or cannot be packed.
-    """
-    if len(items) < MIN_NUMBERS:
-        return items
-
-    if item_types in ({int}, {float}):
-        packed = pack_numbers(items)
-        if packed is not None:
-            return cbor2.CBORTag(NAMED, [_NUMBERS_MARKER, packed.format_code, packed.data])
-    elif item_types == {str}:
-        joined = join_strings(items)
-        if joined is not None:
-            return cbor2.CBORTag(NAMED, [_STRINGS_MARKER, joined])
-    return items
+def _packing_for(cls: type) -> Columns | None:
+    return None if cls in (list, date) else _find_shape(cls).packed
 
 
 def _columns_for(cls: type) -> Columns:
@@ -384,13 +543,8 @@ def decode_named_object(content: Any) -> Any:
     name = content[0]
     components = content[1:]
 
-    # These names stand for compact encodings of a long list.
-    if name == _COLUMNS_MARKER:
-        return _decode_columns(*components)
-    if name == _NUMBERS_MARKER:
-        return unpack_numbers(*components)
-    if name == _STRINGS_MARKER:
-        return split_strings(*components)
+    if name in _COMPACT_DECODERS:
+        return _COMPACT_DECODERS[name](*components)
 
     cls = _find_stored_class(name)
     return _find_shape(cls).make(cls, *components)
@@ -404,19 +558,55 @@ def decode_named_object_or_section(sections: Iterator[memoryview], content: Any)
     return decode_named_object(content)
 
 
-def _decode_columns(class_name: Any, padding: Any, *columns: Any) -> list[Any]:
+def _decode_columns(
+    find_columns: Callable[[type], Columns | None], class_name: Any, padding: Any, *columns: Any
+) -> list[Any]:
     """Rebuild a list from its columns. The length of ``padding`` says how many items it has."""
     cls = _find_stored_class(require_type(str, class_name))
     expected_count = len(require_type(bytes, padding)) // ROW_BYTES
+    form = find_columns(cls)
+    if form is None:
+        raise ValueError(f"a list of {cls.__qualname__} cannot be stored in this form")
 
     # Stop after one item too many, so that forged columns cannot fill the memory.
-    all_items = _columns_for(cls).join(cls, *columns)
+    all_items = form.join(cls, *columns)
     items = list(islice(all_items, expected_count + 1))
     if len(items) != expected_count:
         raise ValueError(
             "the stored columns of a list do not have the length recorded for that list"
         )
     return items
+
+
+def _decode_blocks(*blocks: Any) -> list[Any]:
+    return concatenated(require_type(list, block) for block in blocks)
+
+
+def _decode_pairs(class_name: Any, firsts: Any, seconds: Any) -> Any:
+    """Rebuild an object whose components were dealt alternately into two lists."""
+    cls = _find_stored_class(require_type(str, class_name))
+    components = _interleaved(require_type(list, firsts), require_type(list, seconds))
+    return _find_shape(cls).make(cls, *components)
+
+
+def _interleaved(firsts: Collection[Any], seconds: Collection[Any]) -> list[Any]:
+    """Take items from two collections in turn, raising ValueError unless their lengths fit."""
+    items: list[Any] = [None] * (len(firsts) + len(seconds))
+    items[::2] = firsts
+    items[1::2] = seconds
+    return items
+
+
+_COMPACT_DECODERS: Final[dict[str, Callable[..., Any]]] = {
+    _COLUMNS_MARKER: partial(_decode_columns, _columns_for),
+    _PACKED_MARKER: partial(_decode_columns, _packing_for),
+    _NUMBERS_MARKER: unpack_numbers,
+    _STRINGS_MARKER: split_strings,
+    _REPEATS_MARKER: join_repeats,
+    _GROUPS_MARKER: join_groups,
+    _BLOCKS_MARKER: _decode_blocks,
+    _PAIRS_MARKER: _decode_pairs,
+}
 
 
 def _find_stored_class(name: str) -> type:
@@ -461,7 +651,7 @@ def _make_set(cls: type, *members: Any) -> Any:
 
 def _flatten_items(mapping: Mapping[Any, Any]) -> list[Any]:
     """Return keys and values alternately: ``{"a": 1, "b": 2}`` gives ``["a", 1, "b", 2]``."""
-    return list(chain.from_iterable(mapping.items()))
+    return _interleaved(mapping.keys(), mapping.values())
 
 
 def _unflatten_items(keys_and_values: Sequence[Any]) -> dict[Any, Any]:
@@ -474,7 +664,8 @@ def _unflatten_items(keys_and_values: Sequence[Any]) -> dict[Any, Any]:
 def _dict_components(mapping: Mapping[Any, Any]) -> list[Any]:
     _check_no_attributes(mapping)
     components = _flatten_items(mapping)
-    _unflatten_items(components)  # Refuse now what a reader would refuse later.
+    if not _are_str_or_bytes(mapping):
+        _unflatten_items(components)  # Refuse now what a reader would refuse later.
     return components
 
 
@@ -682,7 +873,7 @@ _STANDARD_SHAPES: dict[type, Shape] = {
     Counter: Shape(_dict_components, make=lambda cls, *items: cls(_unflatten_items(items))),
     defaultdict: Shape(_defaultdict_components, _make_defaultdict),
     bytearray: _constructor_shape(_bytearray_components, signatures=[(bytes,)]),
-    datetime: Shape(_time_components, _make_time),
+    datetime: Shape(_time_components, _make_time, packed=PACKED_DATETIMES),
     time: Shape(_time_components, _make_time),
     timedelta: _constructor_shape(
         lambda delta: [delta.days, delta.seconds, delta.microseconds], signatures=[(int, int, int)]

@@ -42,7 +42,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.values import sections
 from tiercluster.values.arrays import of_numpy
 from tiercluster.values.serialization import Encoding, ValueCodec
-from tiercluster.values.shapes import MIN_ROWS
+from tiercluster.values.shapes import BLOCK_CELLS, MIN_COMPONENTS, MIN_NUMBERS, MIN_ROWS
 
 from . import value_classes as app
 
@@ -203,6 +203,10 @@ def _long_lists() -> Iterator[Any]:
     """Most of them are stored as columns."""
     rows = (*_scalars(), *_objects(), *_containers(), {"a", "b"})
     yield from ([row] * MIN_ROWS for row in rows)
+    yield from (["a", "b"] * MIN_NUMBERS, ["a", None, 1.5] * MIN_NUMBERS, [[1] * 300] * MIN_ROWS)
+    yield from (dict.fromkeys(range(MIN_COMPONENTS), 1), [True] * 2 * BLOCK_CELLS)
+    yield [numpy.ones(number % 3) for number in range(MIN_ROWS)]
+    yield numpy.array(["a", None, pandas.NA] * of_numpy.MIN_CODED_CELLS, object)
 
 
 def _labelled(count: int) -> Iterator[Any]:

@@ -14,7 +14,7 @@ import pytest
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.memoize.pickles import pickling
 from tiercluster.platforms.cgroups import MemoryLimit
-from tiercluster.values import columns, headroom, long_cbor
+from tiercluster.values import headroom, long_cbor, shapes
 from tiercluster.values.pieces import Deferred, joined, view_of
 from tiercluster.values.serialization import ValueCodec
 
@@ -58,8 +58,7 @@ def test_pieces_add_up_to_the_same_bytes(value: Any, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(long_cbor._LimitedFile, "room_bytes", 200)  # noqa: SLF001 - a copy of that
     monkeypatch.setattr(long_cbor, "MAX_BATCH_BYTES", 200)
     monkeypatch.setattr(long_cbor, "PIECE_BYTES", 100)
-    monkeypatch.setattr(columns, "MAX_WHOLE_ITEMS", 100)
-    monkeypatch.setattr(columns, "PIECE_ITEMS", 64)
+    monkeypatch.setattr(shapes, "MAX_KEPT_CHARS", 100)
 
     pieces, flags = CODEC.with_limit(0).encode_buffers(value)
     assert any(isinstance(piece, Deferred) for piece in pieces)
@@ -93,7 +92,7 @@ def test_a_large_value_is_written_without_a_copy(make: Callable[[], Any]) -> Non
 
 
 def test_a_value_that_changes_before_it_is_written_is_refused() -> None:
-    texts = long_texts()
+    texts = [f"{number:01000}" for number in range(10_000)]
     pieces, _ = CODEC.encode_buffers(texts)
     texts[-1] = texts[0]
     with pytest.raises(CannotWrite, match="changed while it was being stored"):
@@ -119,7 +118,7 @@ def test_a_buffer_that_decoding_has_freed_cannot_be_decoded_again() -> None:
     "make",
     [
         pytest.param(lambda: bytearray(5 * MIB), id="bytearray"),
-        pytest.param(lambda: {str(number): np.ones(2) for number in range(3000)}, id="vectors"),
+        pytest.param(lambda: {str(n): np.ones((2, n % 2)) for n in range(3000)}, id="vectors"),
         pytest.param(lambda: pl.DataFrame({"text": ["x" * 1000] * 5000}), id="polars"),
     ],
 )
@@ -136,7 +135,7 @@ def test_a_pickle_stops_growing_at_the_limit() -> None:
 
 
 def test_a_long_list_of_numbers_is_stored_as_it_was_when_the_call_began() -> None:
-    numbers = [1.5] * (2 * columns.MAX_WHOLE_ITEMS + 2**20)
+    numbers = [1.5] * (2**20 + shapes.BLOCK_CELLS)
     pieces, flags = CODEC.encode_buffers(numbers)
     numbers[-1] = 2.5
     assert CODEC.decode(joined(pieces), flags)[-1] == 1.5

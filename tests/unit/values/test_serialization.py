@@ -127,12 +127,14 @@ def test_a_json_or_bytes_client_reads_only_its_own_encoding_and_integers(
     name: str, own: Encoding
 ) -> None:
     values = ValueCodec(name)
-    for flags in set(Encoding) - {own, Encoding.INT}:
+    for flags in set(Encoding) - {own, Encoding.INT, Encoding.COMPRESSED}:
         with pytest.raises(SerializationError, match=f"this client reads {name}"):
             values.decode(b"1", flags)  # valid as CBOR, too
         with pytest.raises(SerializationError, match=f"this client reads {name}"):
             list(values.decode_many("k", [b"1"], bytes([flags]), [b"k"]))
     assert values.decode(b"1", INT) == 1
+    with pytest.raises(SerializationError, match="cannot be decompressed"):
+        values.decode(b"1", Encoding.COMPRESSED)
 
 
 @pytest.mark.parametrize("text", ["", "]]", '"]', "\\", '\\"[{'])

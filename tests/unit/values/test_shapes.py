@@ -232,14 +232,14 @@ def test_forged_numbers_are_refused(parts: tuple[Any, ...]) -> None:
     ("text", "is_joined"),
     [
         ("", True),
-        ("é" * MAX_JOINED_CHARS, True),
-        ("é" * (MAX_JOINED_CHARS + 1), False),
+        ("é" * (MAX_JOINED_CHARS - 1), True),
+        ("é" * MAX_JOINED_CHARS, False),
         ("a\0b", False),
     ],
-    ids=["empty", "short", "long", "with NUL"],
+    ids=["tiny", "short", "long", "with NUL"],
 )
 def test_many_texts_come_back_whether_or_not_they_are_joined(text: str, is_joined: bool) -> None:
-    texts = [text] * MIN_NUMBERS
+    texts = ["", *(text + chr(256 + number) for number in range(MIN_NUMBERS))]
     assert there_and_back(texts) == texts
     assert (b"texts" in CBOR.encode(texts)[0]) is is_joined
 
@@ -285,7 +285,7 @@ ENDLESS = cbor2.CBORTag(NAMED, ["range", 0, 2**60, 1])
         (as_columns("dict", 1, ["k" * 101], [1]), "do not fit"),
         (as_columns("set", 1, b"\1", [1]), "do not fit"),
         (as_columns("list", 1, b"\2", [1]), "do not fit"),
-        (as_columns("list", 3, [1, -1, 1], [1]), "expected bytes"),
+        (as_columns("list", 3, [1, -1, 1], [1]), "lengths of some lists or arrays"),
         (as_columns("frozenset", 1, [ENDLESS]), "expected tuple"),
         (as_columns("subprocess:Popen", 1, [["true"]]), "__del__"),
         (as_columns(f"{__name__}:Money", 1, "cents", [{"__array__": 1}]), "not allowed"),

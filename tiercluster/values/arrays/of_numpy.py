@@ -6,7 +6,8 @@ dtypes crash it.
 
 Two kinds of array are stored directly in the value's CBOR instead:
 
-- An array of Python objects is stored as a list, and never pickled.
+- An array of Python objects is stored as a list, and never pickled. If it holds the same objects
+  many times, as most columns of text do, the list has each one once, and an array of codes follows.
 - A small array of numbers, such as an embedding, is stored *inline*, as its dtype, bytes and shape.
   Building a header and a separate section would take several times as long as copying it.
 """
@@ -20,14 +21,15 @@ import struct
 import sys
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
+from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 
 import numpy
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
-from tiercluster.values.allowed import require_type
-from tiercluster.values.classes import WouldBeLost
-from tiercluster.values.columns import Columns
+from tiercluster.values.allowed import REPEATABLE_TYPES, repeats_long_texts, require_type
+from tiercluster.values.classes import WouldBeLost, class_named
+from tiercluster.values.columns import Columns, check_lengths
 from tiercluster.values.digests import MIN_REMEMBERED_BYTES, digest, remembered
 from tiercluster.values.headroom import require_memory
 from tiercluster.values.pieces import PIECE_BYTES, Deferred, Piece
@@ -39,10 +41,20 @@ MAX_HEADER_BYTES: Final = 8 * MAX_DTYPE_CHARS
 MAX_CACHED_DTYPES: Final = 64  # and as many parsed headers
 MAX_ITEM_BYTES: Final = 2**31 - 1  # numpy adds up the sizes of fields in 32 bits, unchecked
 MAX_STACKED_BYTES: Final = 16 * 1024  # smaller arrays are cheaper to copy than to store one by one
+MAX_JOINED_BYTES: Final = 64 * 1024  # the same for the longest of arrays whose lengths vary
 MAX_INLINE_BYTES: Final = 8 * 1024
 MAX_PACKED_BYTES: Final = 32 * 1024  # see `pack_small_array`
 HASH_BATCH_BYTES: Final = 2**20  # how much of a non-contiguous array is copied at a time to hash it
+MIN_CODED_CELLS: Final = 2048  # A shorter array of objects is quicker to store as a list.
+CODED_BLOCK_CELLS: Final = 2**19  # The search needs several times the memory of the cells.
+MAX_REPEATED_CHARS: Final = 1024  # for each cell, on average
 
+_CODED = "coded"  # the first component of an array of objects that is stored with codes
+_REPEATABLE_PANDAS_CLASSES = (
+    "pandas:Timestamp",
+    "pandas.api.typing:NAType",
+    "pandas.api.typing:NaTType",
+)
 _NUMERIC_KINDS = "biufc"  # values of ``dtype.kind``
 _SUPPORTED_SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
 # Keyed by identity, because dtype equality ignores metadata. These dtypes are singletons.
@@ -543,7 +555,7 @@ def _read_align_flags(dtype: Any) -> Iterator[bool]:
 
 
 def _encode_array(array: Any) -> list[Any]:
-    """Return the components of an array, in whichever of three forms suits it."""
+    """Return the components of an array, in whichever of four forms suits it."""
     dtype = array.dtype
     is_fortran = _is_in_fortran_order(array)
 
@@ -555,8 +567,11 @@ def _encode_array(array: Any) -> list[Any]:
 
     # Python objects are stored as a flat list.
     if dtype.kind == "O" and not dtype.metadata:
-        items = array.ravel("F" if is_fortran else "C").tolist()
-        return [array.shape, is_fortran, items]
+        cells = array.ravel("F" if is_fortran else "C")
+        blocks = _encode_repeated_objects(cells)
+        if blocks is not None:
+            return [_CODED, array.shape, is_fortran, *blocks]
+        return [array.shape, is_fortran, cells.tolist()]
 
     # Any other array is stored in the .npy format.
     return [NpySection(array), *_optional_align_flags(dtype)]
@@ -573,8 +588,10 @@ def _plain_numeric_dtype_name(dtype: Any) -> str | None:
 
 
 def _decode_array(cls: type, *components: Any) -> Any:
-    """Rebuild an array from any of the three forms that `_encode_array` returns."""
-    if type(components[0]) is str:  # Only the inline form starts with the name of a dtype.
+    """Rebuild an array from any of the four forms that `_encode_array` returns."""
+    if type(components[0]) is str:
+        if components[0] == _CODED:
+            return _decode_repeated_objects(*components[1:])
         return _decode_inline_array(*components)
     if len(components) < 3:  # a section, and optionally its align flags
         return read_npy(*components)
@@ -599,11 +616,69 @@ def _decode_inline_array(dtype_name: str, data: Any, *shape: Any) -> Any:
 
 def _decode_object_array(shape: Any, is_fortran: Any, items: Any) -> Any:
     """Rebuild an array of Python objects from its shape, its order and a flat list of its items."""
+    return _reshape_cells(_to_object_array(items), shape, is_fortran)
+
+
+def _to_object_array(items: Any) -> Any:
     # Unlike `numpy.array`, `fromiter` does not turn items that are lists into another dimension.
-    flat_array = numpy.fromiter(require_type(list, items), dtype=object, count=len(items))
+    return numpy.fromiter(require_type(list, items), dtype=object, count=len(items))
+
+
+def _reshape_cells(cells: Any, shape: Any, is_fortran: Any) -> Any:
     sizes = [require_type(int, size) for size in require_type(tuple, shape)]
     order = "F" if require_type(bool, is_fortran) else "C"
-    return flat_array.reshape(sizes, order=order)
+    return cells.reshape(sizes, order=order)
+
+
+def _encode_repeated_objects(cells: Any) -> list[Any] | None:
+    """Return the distinct objects and the cells' codes, alternately for each block of cells.
+
+    Objects are told apart by their addresses, so no cell is visited in Python. Return None if too
+    few are repeated, or if pandas is not loaded: numpy has no hash table of its own.
+    """
+    factorize = getattr(sys.modules.get("pandas"), "factorize", None)
+    if factorize is None or len(cells) < MIN_CODED_CELLS:
+        return None
+
+    components = []
+    block_count = math.ceil(len(cells) / CODED_BLOCK_CELLS)
+    for block in numpy.array_split(cells, block_count):
+        require_memory(8 * block.nbytes)
+        codes, addresses = factorize(numpy.frombuffer(block.tobytes(), numpy.intp))
+        if len(addresses) > len(block) * 0.8:
+            return None
+
+        positions = numpy.empty(len(addresses), numpy.intp)
+        positions[codes] = numpy.arange(len(block))  # a cell that holds each distinct object
+        distinct = block.take(positions).tolist()
+        if not _are_repeatable(distinct) or repeats_long_texts(distinct, block, MAX_REPEATED_CHARS):
+            return None
+        components += [distinct, codes.astype(numpy.min_scalar_type(len(distinct) - 1))]
+    return components
+
+
+def _are_repeatable(objects: list[Any]) -> bool:
+    other_types = set(map(type, objects)) - REPEATABLE_TYPES
+    return not other_types or other_types <= set(map(class_named, _REPEATABLE_PANDAS_CLASSES))
+
+
+def _decode_repeated_objects(shape: Any, is_fortran: Any, *components: Any) -> Any:
+    """Rebuild an array of objects from the untrusted result of `_encode_repeated_objects`."""
+    blocks = []
+    for distinct, codes in zip(components[::2], components[1::2], strict=True):
+        if require_type(numpy.ndarray, codes).dtype.kind != "u" or codes.ndim != 1:
+            raise ValueError("the codes of an array of objects are not positions")
+        if not _are_repeatable(require_type(list, distinct)):
+            raise ValueError("an array repeats objects of a type that cannot be shared")
+
+        require_memory(codes.size * 2 * numpy.dtype(object).itemsize)
+        block = _to_object_array(distinct).take(codes)
+        if repeats_long_texts(distinct, block, MAX_REPEATED_CHARS):
+            raise ValueError("an array repeats texts that are too long to be shared")
+        blocks.append(block)
+
+    cells = blocks[0] if len(blocks) == 1 else numpy.concatenate(blocks)
+    return _reshape_cells(cells, shape, is_fortran)
 
 
 def _stack_arrays(arrays: list[Any]) -> list[Any] | None:
@@ -629,6 +704,56 @@ def _stack_arrays(arrays: list[Any]) -> list[Any] | None:
 
 def _unstack_arrays(cls: type, section: Any) -> Iterator[Any]:
     return (require_type(cls, row) for row in read_npy(section))
+
+
+class _JoinedVectorsSection(Section):
+    """Stores 1-D arrays of one dtype end to end, as a single array in .npy format."""
+
+    def __init__(self, vectors: list[Any], lengths: list[int]) -> None:
+        self._vectors = vectors
+        self._lengths = lengths
+
+    def buffers(self) -> Sequence[Piece]:
+        """Return the .npy header, and pieces that each copy a few arrays once they are written."""
+        dtype = self._vectors[0].dtype
+        pieces: list[Piece] = [build_npy_header(dtype, (sum(self._lengths),), is_fortran=False)]
+
+        def join(vectors: list[Any]) -> memoryview:
+            return _element_bytes(numpy.concatenate(vectors, dtype=dtype))
+
+        vectors_per_piece = PIECE_BYTES // (max(self._lengths) * dtype.itemsize)
+        for start in range(0, len(self._vectors), vectors_per_piece):
+            span = slice(start, start + vectors_per_piece)
+            size_bytes = sum(self._lengths[span]) * dtype.itemsize
+            pieces.append(Deferred(size_bytes, partial(join, self._vectors[span])))
+        return pieces
+
+
+def _join_vectors(arrays: list[Any]) -> list[Any] | None:
+    """Encode a long list of small 1-D arrays of numbers as their lengths and their elements.
+
+    Return None if they are not all suitable, or if their lengths are equal, so that they stack.
+    """
+    dtype = arrays[0].dtype
+    if dtype.kind not in _NUMERIC_KINDS or dtype.metadata:
+        return None
+    for array in arrays:
+        if array.ndim != 1 or array.dtype != dtype or array.dtype.metadata:
+            return None
+
+    lengths = list(map(len, arrays))
+    is_small = max(lengths) * dtype.itemsize <= MAX_JOINED_BYTES
+    if not is_small or min(lengths) == max(lengths):
+        return None
+    return [lengths, _JoinedVectorsSection(arrays, lengths)]
+
+
+def _split_vectors(cls: type, lengths: Any, section: Any) -> Iterator[Any]:
+    check_lengths(lengths)
+    elements = read_npy(section)
+    if elements.dtype.kind not in _NUMERIC_KINDS or elements.shape != (sum(lengths),):
+        raise ValueError("the stored elements of some arrays do not fit their recorded lengths")
+    return (elements[start:end] for start, end in pairwise(accumulate(lengths, initial=0)))
 
 
 def _reduce_for_pickle(array: Any) -> Any:
@@ -670,6 +795,20 @@ def _decode_scalar(cls: type, descr: Any, data: Any, align_flags: Any = ()) -> A
     return require_type(cls, array[0])
 
 
+def _pack_scalars(scalars: list[Any]) -> list[Any]:
+    """Encode a long list of numbers of one numpy type as an array."""
+    return [numpy.fromiter(scalars, type(scalars[0]), count=len(scalars))]
+
+
+def _unpack_scalars(cls: type, array: Any) -> Any:
+    if require_type(numpy.ndarray, array).ndim != 1 or array.dtype != cls:
+        raise ValueError("a stored array does not have the type of its numpy scalars")
+    return array.view(cls)  # The view tells ``longlong`` from ``int64``.
+
+
+_NUMBER_SHAPE = Shape(
+    _encode_scalar, _decode_scalar, packed=Columns(_pack_scalars, _unpack_scalars)
+)
 SHAPES: Final[dict[type, Shape]] = {
     numpy.ndarray: Shape(
         _encode_array,
@@ -677,8 +816,10 @@ SHAPES: Final[dict[type, Shape]] = {
         key=array_key,
         pickled=_reduce_for_pickle,
         columns=Columns(_stack_arrays, _unstack_arrays),
+        packed=Columns(_join_vectors, _split_vectors),
     ),
     **dict.fromkeys(_SUPPORTED_SCALARS, Shape(_encode_scalar, _decode_scalar)),
+    **{cls: _NUMBER_SHAPE for cls in _SUPPORTED_SCALARS if numpy.dtype(cls).kind in _NUMERIC_KINDS},
     # Strings are stored as Python's, because an array would drop their trailing NUL characters.
     numpy.str_: Shape(
         lambda text: ["".join(text)],

@@ -10,16 +10,18 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from datetime import timedelta, timezone, tzinfo
+from datetime import MAXYEAR, MINYEAR, timedelta, timezone, tzinfo
 from functools import cache, partial
 from importlib import import_module
 from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import numpy
 import pandas
 from blake3 import blake3
 from pandas import arrays
+from pandas._libs.lib import is_string_array
 from pandas.api.extensions import ExtensionArray
 from pandas.tseries.frequencies import to_offset
 
@@ -31,6 +33,7 @@ from tiercluster.values.classes import (
     class_named,
     derives_from,
 )
+from tiercluster.values.columns import Columns
 from tiercluster.values.digests import digest, remembered
 from tiercluster.values.headroom import require_memory
 from tiercluster.values.pieces import Piece
@@ -41,13 +44,24 @@ from .of_numpy import build_npy_header, element_pieces, raw_array_bytes, read_np
 
 try:
     from pandas.api.internals import create_dataframe_from_blocks
-except ImportError:  # pandas 2
-    create_dataframe_from_blocks = None
+except ImportError:  # pandas 2, whose constructors would take ten times as long
+    from pandas.core.internals import BlockManager
+    from pandas.core.internals.api import make_block
+
+    def create_dataframe_from_blocks(
+        blocks: list[tuple[Any, Any]], index: Any, columns: Any
+    ) -> Any:
+        placed_blocks = [make_block(values, positions, ndim=2) for values, positions in blocks]
+        manager = BlockManager(placed_blocks, [columns, index])
+        frame = pandas.DataFrame._from_mgr(manager, manager.axes)
+        return frame.copy() if len(blocks) > MAX_BLOCKS else frame  # Copying merges the blocks.
+
 
 MAX_LEVELS: Final = 64  # of a MultiIndex, whose lookup table grows with their square
 MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long frequency
 MAX_PERIOD_DTYPES: Final = 1024  # the limit that we put on pandas's unbounded cache
 MIN_ROWS_TO_AVOID_COPY: Final = 1024  # shorter columns are quicker to copy than to take one by one
+MAX_COLUMNS_ONE_BY_ONE: Final = 16  # unless there are only so many
 MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
 # A block whose columns are not contiguous is copied for hashing in tiles of this size.
 TILE_COLUMNS: Final = 32
@@ -58,6 +72,7 @@ _PRIMITIVE_KINDS = "biufcmM"
 _PYTZ_CLASSES = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
 _FIXED_LENGTH_OFFSETS = (pandas.offsets.Tick, pandas.offsets.Day)
 _LONG_FREQ_SUFFIX = re.compile(r"[A-Za-z]-\d{3}")
+_LOCAL_TIME = attrgetter("day", "hour", "minute", "second", "fold")
 
 # The attributes that pandas itself sets on its objects.
 _FRAME_AND_SERIES_ATTRIBUTES = frozenset(
@@ -145,7 +160,7 @@ def _encode_columns(frame: Any) -> Iterator[Any]:
 
 def _mergeable_dtype_names(frame: Any) -> list[str | None]:
     """Return the name of each column's dtype, or None if the column must be stored on its own."""
-    dtypes = frame.dtypes.tolist()
+    dtypes = frame._mgr.get_dtypes().tolist()  # ``frame.dtypes`` would build a Series.
     if len(frame) == 0:  # Readers refuse an empty 2-D array, which could claim any width.
         return [None] * len(dtypes)
 
@@ -169,14 +184,14 @@ class _AdjacentColumnsSection(Section):
         row_count = len(frame)
         column_count = self._stop - self._start
 
-        if row_count < MIN_ROWS_TO_AVOID_COPY:
-            # Short columns are quickest to copy all at once.
+        if row_count < MIN_ROWS_TO_AVOID_COPY and column_count > MAX_COLUMNS_ONE_BY_ONE:
+            # Many short columns are quickest to copy all at once.
             item_bytes = _get_column_array(frame, self._start).itemsize
             require_memory(row_count * column_count * item_bytes)
             columns = frame.iloc[:, self._start : self._stop]
             sources = [numpy.asfortranarray(columns.to_numpy())]
         else:
-            # Take long columns one by one, because pandas 2 may copy a slice of columns.
+            # Take the columns one by one, because pandas 2 may copy a slice of columns.
             positions = range(self._start, self._stop)
             sources = [_get_column_array(frame, position) for position in positions]
 
@@ -205,11 +220,7 @@ def _decode_frame(
     if column_count != len(columns) or any(len(block) != len(index) for block in blocks):
         raise ValueError("the shape of a DataFrame's data does not match its index and columns")
 
-    if create_dataframe_from_blocks is None:
-        frame = _assemble_frame_in_pandas_2(blocks, index, columns)
-    else:
-        frame = _assemble_frame(blocks, index, columns)
-
+    frame = _assemble_frame(blocks, index, columns)
     _restore_metadata(frame, metadata)
     return frame
 
@@ -242,40 +253,6 @@ def _assemble_frame(blocks: list[Any], index: Any, columns: Any) -> Any:
         start = stop
 
     return create_dataframe_from_blocks(placed_blocks, index, columns)
-
-
-def _assemble_frame_in_pandas_2(blocks: list[Any], index: Any, columns: Any) -> Any:
-    """Build a frame from single columns and 2-D arrays of columns, using only constructors."""
-    if blocks:
-        frames = [_block_to_frame(block) for block in blocks]
-        frame = _join_side_by_side(frames, column_count=len(columns))
-    else:
-        frame = pandas.DataFrame(index=index)
-
-    # Set the labels last, so that pandas never aligns the data by them.
-    frame.index = index
-    frame.columns = columns
-    return frame
-
-
-def _block_to_frame(block: Any) -> Any:
-    if block.ndim == 2:
-        return pandas.DataFrame(block, copy=False)
-    return pandas.Series(block, dtype=block.dtype, copy=False).to_frame()
-
-
-def _join_side_by_side(frames: list[Any], column_count: int) -> Any:
-    """Join frames with the same rows into one frame, ignoring their column labels."""
-    if len(frames) == 1:
-        return frames[0]
-
-    # `concat` copies the data. Avoid that for long columns, unless keeping each of them separate
-    # would make pandas warn about a fragmented frame.
-    row_count = len(frames[0])
-    if row_count >= MIN_ROWS_TO_AVOID_COPY and column_count < MAX_BLOCKS:
-        columns = [column for frame in frames for _label, column in frame.items()]
-        return pandas.DataFrame(dict(enumerate(columns)), copy=False)
-    return pandas.concat(frames, axis=1, ignore_index=True)
 
 
 # --- Hashing frames -------------------------------------------------------------------------------
@@ -921,6 +898,38 @@ def _decode_timestamp(cls: Any, utc_value: Any, stored_zone: Any, fold: Any) -> 
     return timestamp
 
 
+def _pack_timestamps(timestamps: list[Any]) -> list[Any] | None:
+    """Encode many timestamps as an array in UTC and a time zone; None unless they are alike."""
+    zone = timestamps[0].tzinfo
+    unit = timestamps[0].unit
+    # A named zone of pytz is a class, with one instance for summer and another for winter.
+    zone_class = type(zone) if type(_encode_zone(zone)) is str else None
+    for timestamp in timestamps:
+        is_in_zone = timestamp.tzinfo is zone or type(timestamp.tzinfo) is zone_class
+        if not is_in_zone or timestamp.unit != unit or timestamp.fold or timestamp.__dict__:
+            return None
+        if not MINYEAR < timestamp.year < MAXYEAR:  # An index may be unable to produce it again.
+            return None
+
+    utc_values = numpy.array([timestamp._value for timestamp in timestamps], f"M8[{unit}]")
+    columns = [utc_values, _encode_zone(zone)]
+
+    # In a zone with summer time, a local time may not exist, and would be read back as another.
+    if zone is not None and type(zone) is not timezone:
+        restored = _unpack_timestamps(pandas.Timestamp, *columns)
+        if list(map(_LOCAL_TIME, timestamps)) != list(map(_LOCAL_TIME, restored)):
+            return None
+    return columns
+
+
+def _unpack_timestamps(cls: type, utc_values: Any, stored_zone: Any) -> Any:
+    _require_1d_array(utc_values, kinds="M")
+    index = _build_time_index(utc_values, _decode_zone(stored_zone), freq_name=None)
+    if index.hasnans:
+        raise ValueError("a stored list of timestamps has a missing value")
+    return index
+
+
 def _decode_period(cls: Any, ordinal: Any, freq_name: Any) -> Any:
     return cls(ordinal=require_type(int, ordinal), freq=_require_safe_freq_name(freq_name))
 
@@ -986,10 +995,9 @@ def _string_dtype(storage: str, uses_pandas_na: bool) -> Any:
 
 
 def _decode_python_strings(cls: type, strings: Any, uses_pandas_na: Any) -> Any:
-    """Rebuild a `StringArray` from an untrusted array of objects, in which None means missing."""
+    """Rebuild a `StringArray` from an untrusted array of strings and missing values."""
     _require_1d_array(strings, kinds="O")
-    item_types = set(map(type, strings))
-    if not all(issubclass(item_type, str | None) for item_type in item_types):
+    if len(strings) > 0 and not is_string_array(strings, skipna=True):
         raise ValueError("a pandas column has a string dtype, but holds values of another type")
 
     dtype = _string_dtype("python", require_type(bool, uses_pandas_na))
@@ -1049,7 +1057,7 @@ def _refuse_user_attributes(shape: Shape) -> Shape:
 
     encode = partial(check_and_split, shape.components)
     key = None if shape.key is None else partial(check_and_split, shape.key)
-    return Shape(encode, shape.make, key=key)
+    return shape._replace(components=encode, key=key)
 
 
 _FLAT_INDEX_SHAPE = Shape(_encode_index, _decode_index)
@@ -1079,9 +1087,7 @@ _ARRAYS_AND_SCALARS: dict[type, Shape] = {
     arrays.PeriodArray: Shape(lambda array: [array.asi8, str(array.dtype)], _decode_period_array),
     arrays.IntervalArray: Shape(_encode_intervals, _decode_interval_array),
     arrays.StringArray: Shape(
-        lambda array: [array.to_numpy(object, na_value=None), _uses_pandas_na(array)],
-        _decode_python_strings,
-        key=lambda array: [array._ndarray, _uses_pandas_na(array)],
+        lambda array: [array._ndarray, _uses_pandas_na(array)], _decode_python_strings
     ),
     arrays.ArrowStringArray: Shape(
         lambda array: [_get_arrow_column(array), _uses_pandas_na(array)],
@@ -1091,7 +1097,9 @@ _ARRAYS_AND_SCALARS: dict[type, Shape] = {
         lambda array: [_get_arrow_column(array)],
         lambda cls, column: cls(_require_arrow_column(column)),
     ),
-    pandas.Timestamp: Shape(_encode_timestamp, _decode_timestamp),
+    pandas.Timestamp: Shape(
+        _encode_timestamp, _decode_timestamp, packed=Columns(_pack_timestamps, _unpack_timestamps)
+    ),
     pandas.Timedelta: Shape(
         lambda duration: [duration.asm8],
         lambda cls, duration: cls(require_type(numpy.timedelta64, duration)),
