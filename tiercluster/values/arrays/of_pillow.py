@@ -62,7 +62,7 @@ def _encode_native_palette(image: Any) -> _StoredPalette | None:
     if image.mode not in _MODES_WITH_PALETTE:
         return None
     mode = image.im.getpalettemode()
-    return mode, image.im.getpalette(mode, mode)
+    return mode, bytes(image.getpalette(mode))
 
 
 def _encode_palette_attribute(image: Any) -> _StoredPalette | None:
