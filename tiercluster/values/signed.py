@@ -107,7 +107,8 @@ def find_secret(
     if hmac_key is not None:
         return Secret(checked_secrets(hmac_key))
 
-    configured_key = environment.get(VARIABLE) or from_credentials
+    # A secret that was read from a file often ends in a newline.
+    configured_key = environment.get(VARIABLE, "").strip() or from_credentials
     if not configured_key:
         return None
     return Secret(checked_secrets(configured_key, name=VARIABLE))

@@ -27,6 +27,7 @@ from tiercluster.values.serialization import (
     seconds,
 )
 from tiercluster.values.shapes import MAX_DEPTH
+from tiercluster.values.signed import VARIABLE, find_secret
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()
 
@@ -273,3 +274,12 @@ def test_one_value_that_cannot_be_read_hides_no_other() -> None:
     with pytest.raises(SerializationError):
         decode()
     assert found == {"a": [1], "c": [1]}
+
+
+def test_whitespace_around_the_secret_in_the_environment_is_ignored() -> None:
+    secret = "a secret that is long enough to sign with"
+    clean, typed = (find_secret(None, {VARIABLE: text}) for text in (secret, f" {secret}\r\n"))
+    assert clean is not None
+    assert typed is not None
+    assert typed.keys() == clean.keys()
+    assert find_secret(None, {VARIABLE: "\n"}) is None
