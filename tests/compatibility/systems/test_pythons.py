@@ -43,7 +43,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built
 
 
-@pytest.mark.parametrize("version", ["3.11.2", "3.14"])  # the first is that of Debian 12
+@pytest.mark.parametrize("version", ["3.11.2", "3.15"])  # the first is that of Debian 12
 def test_the_wheel_runs_a_cluster_and_caches_functions(
     version: str, wheel: Path, tmp_path: Path
 ) -> None:

@@ -53,7 +53,7 @@ from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.inputs.depends_on import Dependency, UncheckableInput
 from tiercluster.memoize.inputs.watching import record_files
 from tiercluster.memoize.keys.call import Call
-from tiercluster.memoize.keys.errors import ImportedLate, NoKey
+from tiercluster.memoize.keys.errors import ImportedLate, NoKey, UntestedPython
 from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
 from tiercluster.memoize.keys.key_settings import tracking_of
 from tiercluster.memoize.keys.trust import Trust
@@ -507,7 +507,13 @@ class CachedCalls:
         if not switches.allows_runs():  # the call will raise `NotCached`, which gives the reason
             return
 
-        self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
+        caveat = Caveat("runs without the cache: {}", why_uncached(error))
+        if isinstance(error, UntestedPython):  # one warning speaks for all functions
+            shared = Caveats(self.caveats.function, source=UntestedPython)
+            shared.add(caveat)
+            shared.log()
+        else:
+            self.caveats.add(caveat)
         brief = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
         yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(brief))
 

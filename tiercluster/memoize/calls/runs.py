@@ -203,7 +203,7 @@ class DefaultKeyRun:
                 "not record all the files and other inputs that the function read, and would not "
                 "notice when they change"
             )
-        self._watch.has_workers = self._workers.have_workers_existed()
+        self._watch.has_workers |= self._workers.have_workers_existed()
 
         # Hashing the inputs again takes as long as the first time. If that was slow, let other
         # tasks run first.

@@ -6,5 +6,6 @@ path_uses    which of them are only the start of a path
 libraries    the version of an installed library
 origins      whether code is the user's or a library's
 projects     the project that a script belongs to
+pythons      the versions of Python that we can analyze, and their lazy imports
 writes       what a function writes to, and whether it checks first
 """

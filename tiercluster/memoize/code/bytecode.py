@@ -9,6 +9,7 @@ import dis
 import inspect
 import marshal
 import re
+import sys
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from enum import Enum, auto
@@ -529,6 +530,8 @@ def _normalize_instruction(
     local_operations = _LOCAL_VARIABLE_OP.findall(name)  # two in "STORE_FAST_LOAD_FAST"
     if local_operations:
         yield from _split_local_operations(raw, local_operations, extra_effect)
+    elif name == "LOAD_COMMON_CONSTANT" and loads_literal(raw):
+        yield Instruction("LOAD_CONST", raw.argval, effect, raw.offset)
     elif raw.opcode in _JUMP_OPCODES:
         # The effect on the stack is unknown, since it depends on whether the jump is taken.
         yield Instruction(name, raw.argval, effect=None, offset=raw.offset)
@@ -538,6 +541,14 @@ def _normalize_instruction(
         yield Instruction("BINARY_OP", operator, effect, raw.offset)
     else:
         yield Instruction(name, _resolve_argument(code, raw), effect, raw.offset)
+
+
+def loads_literal(raw: dis.Instruction) -> bool:
+    """Return whether an instruction from `dis` loads a constant, which is then its ``argval``."""
+    if raw.opname == "LOAD_COMMON_CONSTANT":
+        # Python 3.15 has added values such as None and "" to this table of built-in callables.
+        return sys.version_info >= (3, 15) and not callable(raw.argval)
+    return raw.opname in ("LOAD_CONST", "LOAD_SMALL_INT")
 
 
 def _resolve_argument(code: CodeType, raw: dis.Instruction) -> Any:

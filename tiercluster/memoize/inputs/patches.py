@@ -28,9 +28,12 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.operations.steps import Compute, Procedure
 from tiercluster.platforms.paths import NATIVE_TESTS
 from tiercluster.platforms.portable import system
+from tiercluster.values.classes import derives_from
 
 from . import events, watching
 from .watching import RUNNING, Watch
+
+_INTERPRETER_POOL = "concurrent.futures.interpreter:InterpreterPoolExecutor"
 
 
 def running(watch: Watch, step: Compute) -> Procedure[Any]:
@@ -200,6 +203,11 @@ def _wrap_thread_start(start: Callable[[Any], None]) -> Callable[[Any], None]:
 
 def _wrap_pool_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
     def watched(pool: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if derives_from(type(pool), _INTERPRETER_POOL):
+            # Its jobs are copied to other interpreters, which we see no more than other processes.
+            for watch in watching.active_watches():
+                watch.has_workers = True
+            return submit(pool, fn, *args, **kwargs)
         return submit(pool, watching.bind_to_active_watches(fn), *args, **kwargs)
 
     return watched

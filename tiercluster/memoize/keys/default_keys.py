@@ -28,6 +28,7 @@ from tiercluster.common.clock import cpu_time, monotonic
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import globals_in
+from tiercluster.memoize.code.pythons import NEWEST_TESTED, RUNNING
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Description
 from tiercluster.memoize.hashing.models import torch_mode
@@ -44,7 +45,7 @@ from .argument_hashes import ArgumentHasher, argument_symbol
 from .arguments import Argument
 from .call import Call
 from .code_hashes import CodeHasher
-from .errors import ImportedLate, NoKey
+from .errors import ImportedLate, NoKey, UntestedPython
 from .external_inputs import ExternalInputs
 from .key_settings import KeySettings
 
@@ -102,6 +103,9 @@ class DefaultKeys:
             TypeError: The arguments do not fit the signature.
             SerializationError: No exact key can be derived.
         """
+        if RUNNING > NEWEST_TESTED:
+            raise UntestedPython(self.settings.name)
+
         started_at = cpu_time()
         call = Call(args, kwargs)
 

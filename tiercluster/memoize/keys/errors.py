@@ -8,6 +8,8 @@ from typing import Final
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.origins import globals_in, is_user_code
+from tiercluster.memoize.code.pythons import NEWEST_TESTED, RUNNING
+from tiercluster.memoize.hashing.states import is_standard
 from tiercluster.memoize.reach.findings import HashedVariable
 from tiercluster.memoize.symbols import Symbol
 from tiercluster.values.classes import module_of, package_of
@@ -27,6 +29,19 @@ class NoKey(SerializationError):
         super().__init__(f"{function} cannot be cached: {brief}{detail}")
         self.brief = brief
         self.why = brief + detail
+
+
+class UntestedPython(NoKey):
+    """No function gets a default key, because this Python's bytecode may be misread."""
+
+    def __init__(self, function: str) -> None:
+        running, newest = (".".join(map(str, each)) for each in (RUNNING, NEWEST_TESTED))
+        super().__init__(
+            function,
+            f"this release of tiercluster cannot detect edits to code on Python {running}",
+            f". The same applies to all functions without key=. Upgrade tiercluster, or use Python "
+            f"{newest} or earlier",
+        )
 
 
 class ChangedArgument(SerializationError):
@@ -89,7 +104,11 @@ def advise_hash_by(classes: Collection[type]) -> str:
 
 
 def _has_own_repr(kind: type) -> bool:
-    return any("__repr__" in vars(base) for base in kind.__mro__ if base is not object)
+    """Return whether a class's repr may identify its objects.
+
+    That of a standard class, such as a file or a generator, shows only a name or an address.
+    """
+    return any("__repr__" in vars(base) for base in kind.__mro__ if not is_standard(base))
 
 
 def _name_in_code(kind: type) -> str | None:

@@ -36,14 +36,12 @@ from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.file_names import may_name_file
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_package, module_name
+from tiercluster.memoize.code.pythons import resolve_lazy_imports
+from tiercluster.memoize.hashing.callables import is_library_closure
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
-from tiercluster.memoize.hashing.fingerprints import StandsFor
+from tiercluster.memoize.hashing.fingerprints import StandsFor, is_inert
 from tiercluster.memoize.hashing.models import is_model
-from tiercluster.memoize.hashing.states import (
-    is_connection_class,
-    is_standard,
-    peek_attribute,
-)
+from tiercluster.memoize.hashing.states import is_connection_class, is_standard, peek_attribute
 from tiercluster.memoize.inputs.environment import ENVIRONMENT_ACCESSORS
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.platforms.paths import os_path
@@ -67,6 +65,7 @@ _CALLABLE_ATTRIBUTES = ("__module__", "__name__", "__self__", "__wrapped__", "re
 _RECORD_CLASSES = ("Namespace", "SimpleNamespace", "ChainMap", "UserDict", "ConfigParser")
 _NON_TEXT_PRIMITIVES = PRIMITIVES - {str}
 _IMPORT_OPCODE = dis.opmap["IMPORT_NAME"]
+_IMPORT_FLAG_BITS = 2 if sys.version_info >= (3, 15) else 0  # these say whether an import is lazy
 
 
 class Binding(NamedTuple):
@@ -190,6 +189,7 @@ class _Summarizer:
     def _watch_global(self, variable: Global) -> Any:
         """Return a global's value, and remember it so that an assignment is noticed."""
         namespace, name, _ = variable
+        resolve_lazy_imports(namespace, [name])
         value = namespace.get(name)
         self._summary.bindings[id(namespace), name] = Binding(namespace, name, value)
         return value
@@ -679,6 +679,7 @@ def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Glo
 
     while queue:
         module_globals = queue.popleft()
+        resolve_lazy_imports(module_globals, list(module_globals))
         guards.watch_contents(module_globals)
         module = module_name(module_globals)
         for name, value in list(module_globals.items()):
@@ -747,6 +748,7 @@ def _readable_globals(
     If the code may read all of them, ``guards`` receives a check that fails when one is added.
     """
     namespace = module.namespace
+    resolve_lazy_imports(namespace, list(namespace) if module.may_read_all else names)
     if module.may_read_all:
         guards.watch_contents(namespace)
         candidates: Collection[str] = list(namespace)
@@ -881,10 +883,10 @@ def _imported_modules(code: CodeType) -> Iterator[str]:
 
     position = opcodes.find(_IMPORT_OPCODE, 1)
     while position != -1:
-        name_index = operands[position]
+        operand = operands[position]
         if opcodes[position - 1] == dis.EXTENDED_ARG:  # that supplies the operand's high byte
-            name_index += 256 * operands[position - 1]
-        yield code.co_names[name_index]
+            operand += 256 * operands[position - 1]
+        yield code.co_names[operand >> _IMPORT_FLAG_BITS]
         position = opcodes.find(_IMPORT_OPCODE, position + 1)
 
 

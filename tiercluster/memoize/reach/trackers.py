@@ -17,7 +17,7 @@ from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze
+from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, loads_literal
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.writes import RECORDERS
 from tiercluster.memoize.hashing.columns import PRIMITIVES
@@ -172,7 +172,7 @@ def _returns_value(previous: dis.Instruction, current: dis.Instruction) -> bool:
         return current.argval is not None
     if current.opname != "RETURN_VALUE":
         return False
-    has_loaded_none = previous.opname == "LOAD_CONST" and previous.argval is None
+    has_loaded_none = loads_literal(previous) and previous.argval is None
     return not has_loaded_none or current.is_jump_target  # a jump may bring another value
 
 

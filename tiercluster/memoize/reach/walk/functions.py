@@ -16,6 +16,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable_path,
 )
+from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.code.writes import FILLERS
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.reach import messages
@@ -96,7 +97,9 @@ class FunctionAnalyzer:
         self.state.findings.definitions.functions.append(function)
 
         code = self._drop_lookups_with_unknown_keys(function, code)
-        names = code.mentioned | {use.name for use in code.uses if use.is_global}
+        global_names = [use.name for use in code.uses if use.is_global]
+        resolve_lazy_imports(function.__globals__, global_names)
+        names = code.mentioned.union(global_names)
         self._record_names(code, names)
         self._record_assignments(label, code)
         self._record_mutations(label, code)

@@ -11,6 +11,7 @@ from typing import Any
 
 from tiercluster.memoize.code.bytecode import Access, Use
 from tiercluster.memoize.code.origins import file_of, globals_in, is_user_code, module_name
+from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableRef
@@ -78,6 +79,7 @@ class ReferenceResolver:
         if use.name in _MODULE_METADATA:  # such as ``__name__``
             return None
 
+        resolve_lazy_imports(namespace, [use.name])
         qualified_name = f"{module_name(namespace)}.{use.name}"
         getter = partial(namespace.get, use.name, MISSING)
         if context.tracking.is_variable_untracked(qualified_name, getter()):
