@@ -10,6 +10,7 @@ type_hints         what a type hint consists of
 bookkeeping        the attributes of libraries' objects that are left out
 clients, secrets   which settings of an API client are hashed, and which credentials are not
 constants          the values that were declared not to change
+iterators          keeps a ``hash_by`` rule from using up an iterator
 references         the files and environment variables that an object names
 cache_attributes   which attributes of an object are its internal caches
 changes            whether a function has mutated a value, or has only filled those caches

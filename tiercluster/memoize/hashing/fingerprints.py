@@ -22,6 +22,7 @@ import os
 import re
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextvars import ContextVar, copy_context
 from dataclasses import is_dataclass
 from enum import Enum, Flag, auto
 from functools import cache, lru_cache, partial
@@ -71,6 +72,7 @@ from .changes import CacheEntry, Fingerprint, ObjectSnapshot, StreamPosition, fi
 from .clients import Settings, holds_headers, may_be_client, reads_store
 from .columns import BUILT_IN_TYPES, MIN_ROWS, PRIMITIVES, SCALARS, Column, Nesting
 from .constants import DECLARED_CONSTANTS, Constant, has_constant
+from .iterators import apply_rule
 from .labels import Labels
 from .models import is_model, is_torch_module, model_state, with_sorted_indices
 from .references import DataPath, data_path_in, possible_references, variables_in
@@ -709,7 +711,7 @@ class Description:
         """Describe a value by the result of the ``hash_by`` function for the class ``kind``."""
         # The result may be of that class again, so the same rule must not be applied to it.
         other_rules = {other: rule for other, rule in self._hash_by.items() if other is not kind}
-        substitute = self._hash_by[kind](value)
+        substitute = apply_rule(self._hash_by[kind], value)
         return self._describe_substitute(value, substitute, other_rules)
 
     def _describe_substitute(self, value: Any, substitute: Any, hash_by: HashBy) -> list[Any]:
@@ -1304,6 +1306,11 @@ class Description:
         if isinstance(value, PurePath):
             return self._describe_path(value, max_depth)
 
+        # A decorator's own context variables are its machinery, and are skipped as unhashable.
+        if kind is ContextVar and self._context.holder is not Holder.WRAPPER:
+            self._require_rehashing()  # each thread and task has a value of its own
+            return ["context", *self._describe_items(_current_state_of(value), max_depth)]
+
         parts = _identifying_parts(value)
         if parts is not None:
             return ["object", self._describe_class(kind), *self._describe_items(parts, max_depth)]
@@ -1600,6 +1607,15 @@ def _identifying_parts(value: Any) -> tuple[Any, ...] | None:
         case logging.Logger():
             return (value.name,)
     return None
+
+
+def _current_state_of(variable: ContextVar[Any]) -> tuple[Any, ...]:
+    """Return a context variable's name, whether it is set, and its value or default if any."""
+    is_set = variable in copy_context()  # ``variable.get(other)`` can tell this from the default
+    try:
+        return variable.name, is_set, variable.get()
+    except LookupError:
+        return variable.name, is_set
 
 
 def _are_few_identifiers(names: Collection[Any]) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import copyreg
 import re
+import struct
 import sys
 import threading
 import weakref
@@ -512,6 +513,7 @@ _CONTENT_READERS: dict[type, Callable[[Any], Any]] = {
     set: lambda value: set(set.__iter__(value)),
     frozenset: lambda value: set(frozenset.__iter__(value)),
     re.Pattern: lambda value: (value.pattern, value.flags),
+    struct.Struct: lambda value: value.format,
     weakref.ref: lambda value: weakref.ref.__call__(value),
     **dict.fromkeys(
         map(type, ({}.keys(), {}.values(), {}.items())), lambda value: (list(value), value.mapping)
