@@ -28,4 +28,5 @@ At a hit:
     traces         stores the inputs with the result, and checks them
     files          reads the state of a path, by way of `file_hashes`
     depends_on     implements the option of that name
+    urls           asks a web server for the version of a URL's content
 """

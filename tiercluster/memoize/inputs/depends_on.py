@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from types import ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.bugs import call_user_code
@@ -21,7 +21,6 @@ from tiercluster.platforms.paths import os_path, slashed
 
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
 
-URL_TIMEOUT_S: Final = 10.0
 _URL_SECRETS = re.compile(r"(?<=//)[^/]*@|[?#].*")
 
 
@@ -179,38 +178,24 @@ class DependsOn:
                 yield from sorted(slashed(match) for match in matches)
 
     def validators(self) -> Iterator[tuple[Symbol, str]]:
-        """Yield the symbol of each URL with its ETag or Last-Modified header. This blocks.
+        """Yield the symbol of each URL with the version of its content. This blocks.
 
         Raises:
-            UncheckableInput: A server cannot be reached, or sends neither header.
+            UncheckableInput: A server cannot be reached, or does not tell the version.
         """
         for url in self._urls:
             symbol = Symbol(SymbolKind.URL, _URL_SECRETS.sub("", url))
-            yield symbol, _fetch_validator(url, label=symbol)
+            yield symbol, _fetch_version(url, label=symbol)
 
 
-def _fetch_validator(url: str, label: str) -> str:
-    """Return the ETag or Last-Modified header of a URL, which ``label`` names in errors."""
-    from http.client import HTTPException  # noqa: PLC0415 - slow to import
-    from urllib.error import HTTPError  # noqa: PLC0415
-    from urllib.request import Request, urlopen  # noqa: PLC0415
+def _fetch_version(url: str, label: str) -> str:
+    """Return the version of a URL's content. ``label`` names the URL in errors."""
+    from . import urls  # noqa: PLC0415 - slow to import
 
-    problem = "it has neither an ETag nor a Last-Modified header"
-    # A signed URL allows only GET, so try that, too. The body is never read.
-    for method in ("HEAD", "GET"):
-        try:
-            with urlopen(Request(url, method=method), timeout=URL_TIMEOUT_S) as response:
-                validator = response.headers["ETag"] or response.headers["Last-Modified"]
-                if validator:
-                    return str(validator)
-        except HTTPError as error:
-            error.close()
-            problem = f"HTTP status {error.code}"
-        except (OSError, HTTPException, ValueError) as error:
-            problem = str(getattr(error, "reason", type(error).__name__))
-            break  # The server is unreachable, so another method would not help.
-
-    raise UncheckableInput(
-        f"the {label} cannot be checked ({problem}); if that keeps happening, download the "
-        "content first, and pass it as an argument"
-    )
+    try:
+        return urls.fetch_version(url)
+    except urls.UnknownVersion as error:
+        raise UncheckableInput(
+            f"the {label} cannot be checked ({error}); if that keeps happening, download the "
+            "content first, and pass it as an argument"
+        ) from None  # the cause may show the URL's password
