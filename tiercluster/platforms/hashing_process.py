@@ -17,6 +17,7 @@ import os
 import select
 import stat
 import sys
+import time
 from _socket import SHUT_RDWR, socket
 
 from blake3 import blake3
@@ -26,6 +27,7 @@ if sys.platform == "win32":  # where the program itself calls `answer`
 else:
     import fcntl
     import os as system
+    from _signal import SIGURG  # type: ignore[import-not-found]  # `signal` is slow to import
 
 Question = tuple[bytes, tuple[int, ...]]  # a path, and its stamp if that is settled, else ()
 Answer = tuple[int, int, bytes] | int  # device, inode and hash; or an errno
@@ -36,6 +38,7 @@ READ_BYTES = 2**18
 DIGEST_BYTES = 16
 PLACES = 2**20  # slots in the table, which thus takes at most 32 MiB
 PLACE_BYTES = 2 * DIGEST_BYTES  # a file's hash, and a hash of that with the stamp
+UNSAVED_S = 3600.0  # by then the kernel has saved a written page, usually after half a minute
 WAIT_S = 0.01  # between two tries to lock a place
 
 
@@ -158,6 +161,8 @@ def answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket 
     try:
         with open(system.open(path, flags), "rb", buffering=0) as file:
             status = system.fstat(file.fileno())
+            if stamp:
+                _make_mapped_writes_visible(file.fileno(), status)
             if table is not None and stamp == _stamp(file.fileno()):
                 digest = _hash_with_table(file.fileno(), stamp, table, link)
             else:
@@ -167,6 +172,39 @@ def answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket 
             raise
         return error.errno or 0
     return status.st_dev, status.st_ino, digest
+
+
+def _make_mapped_writes_visible(file: int, status: os.stat_result) -> None:
+    """Make sure that the next write through a memory map of this file changes the file's stamp.
+
+    The kernel sets the times only at the first write to a page that is not waiting to be saved:
+
+    1. A program maps the file, and fills it. That sets the times.
+    2. We hash the file, and remember the hash under its stamp.
+    3. The program changes the same pages. The stamp stays, so the old hash would be used.
+
+    Saving the pages before step 2 prevents that. It is slow, so it is done only where needed.
+    """
+    may_have_unsaved_pages = time.time() - status.st_ctime < UNSAVED_S
+    if sys.platform != "win32" and may_have_unsaved_pages and _may_have_writer(file):
+        try:  # noqa: SIM105 - `contextlib` is slow to import
+            os.fsync(file)
+        except OSError:  # a read-only file system has nothing to save
+            pass
+
+
+def _may_have_writer(file: int) -> bool:
+    """Return False if no process has the file open or mapped for writing, as far as Linux tells."""
+    if sys.platform == "linux":
+        try:  # A read lease is refused if there is a writer, or if the file is another user's.
+            fcntl.fcntl(file, fcntl.F_SETSIG, SIGURG)  # unlike the default, this one is ignored
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        except OSError:
+            pass
+        else:
+            return False
+    return True
 
 
 def _stamp(file: int) -> tuple[int, ...]:

@@ -10,14 +10,16 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 from blake3 import blake3
 
+from tests.harness.local_caches import wait_until
 from tests.harness.process import python_output
 from tiercluster import Client
-from tiercluster.common.file_stamps import stamp_of
+from tiercluster.common.file_stamps import is_settled, stamp_of
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.inputs import file_hashes
 from tiercluster.memoize.inputs.depends_on import UncheckableInput
@@ -211,3 +213,19 @@ check()
 @pytest.mark.parametrize("habit", HABITS)
 def test_files_are_hashed_for_a_program_that(habit: str, file: Path) -> None:
     assert not python_output("-c", PROGRAM + HABITS[habit], file)
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("parent", [None, "/dev/shm"], ids=["disk", "tmpfs"])
+def test_an_edit_through_a_memory_map_changes_the_hash(parent: str | None) -> None:
+    with TemporaryDirectory(dir=parent) as folder:
+        file = Path(folder, "table")
+        file.write_bytes(bytes(100))
+        with file.open("r+b") as opened:
+            mapped = mmap.mmap(opened.fileno(), 0)
+
+        with mapped:
+            for _ in range(3):
+                mapped[0] += 1
+                wait_until(lambda: is_settled(file.stat()))
+                assert is_hashed_right(file)

@@ -21,6 +21,7 @@ import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from typing import Final
 
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
@@ -28,12 +29,14 @@ from tiercluster.common.interpreter import interpreter
 from tiercluster.common.recent import Recent
 from tiercluster.platforms.hashers import Hasher
 from tiercluster.platforms.hashing_process import Answer, Question, look_up, opened_table
+from tiercluster.platforms.machines import is_in_memory
 from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.portable import system
 
 from .depends_on import UncheckableInput
 
 MAX_DIGESTS: Final = 200_000  # files whose hash is remembered
+MAX_DEVICES: Final = 256  # file systems whose type is remembered
 MAX_HASHERS: Final = 8  # helper processes of one program; further threads take turns
 TABLE: Final = "tiercluster-file-hashes"  # beside the default directory of a local cache
 
@@ -41,6 +44,7 @@ _KERNEL_FOLDERS = ("/proc/", "/sys/")
 _NOT_FOUND_ERRORS = (errno.ENOENT, errno.ENOTDIR)
 
 _digests: Recent[Stamp, bytes] = Recent(MAX_DIGESTS)
+_tmpfs_devices: Recent[int, bool] = Recent(MAX_DEVICES)
 _hasher_locks = [threading.RLock() for _ in range(MAX_HASHERS)]  # reentrant, for signal handlers
 _idle_hashers: list[Hasher] = []
 
@@ -69,7 +73,7 @@ def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     reliable_stamps = {
         path: stamp_of(status)
         for path, status in unknown_files.items()
-        if status.st_size and is_settled(status)
+        if status.st_size and is_settled(status) and not _is_in_memory(path, status)
     }
     digests |= _look_up_in_shared_table(reliable_stamps)  # filled by the user's other processes
 
@@ -77,6 +81,15 @@ def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     if files_to_read:
         digests |= _hash_in_helper(files_to_read, reliable_stamps)
     return digests
+
+
+def _is_in_memory(path: str, status: os.stat_result) -> bool:
+    """Return whether a file is on a tmpfs, where a write through a memory map may leave no mark."""
+    is_tmpfs = _tmpfs_devices.get(status.st_dev)
+    if is_tmpfs is None:
+        is_tmpfs = is_in_memory(Path(path))
+        _tmpfs_devices.put(status.st_dev, is_tmpfs)
+    return is_tmpfs
 
 
 def _look_up_in_shared_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
