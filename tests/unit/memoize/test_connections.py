@@ -123,13 +123,19 @@ def test_a_connection_in_a_large_package_needs_the_advice(
     assert key_with(f"hash_by={{{kind}: lambda value: 'shop.db'}}")
 
 
-def test_other_unhashable_objects_in_a_large_package_are_harmless(
+def test_other_unhashable_objects_in_a_large_package_need_a_declaration(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
     module = "import driver\nnumbers = driver.Sessions(iter([]))\ndef read(): return bool(numbers)"
+    files = LIBRARY | {"shop/__init__.py": module}
+
     source = program("from shop import read", "return read()")
-    assert project.load(source, LIBRARY | {"shop/__init__.py": module}).f.key_for()
+    with pytest.raises(SerializationError, match=r"untracked=\['numbers'\]"):
+        project.load(source, files).f.key_for()
+
+    source = program("from shop import read", "return read()", "untracked=['numbers']")
+    assert project.load(source, files).f.key_for()
 
 
 SETTINGS = """

@@ -328,3 +328,30 @@ def test_memoized_helpers_share_one_limit_and_are_still_reported(
     app.N8 = 2
     app.f()
     assert "h8 still holds" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("value", "read"),
+    [
+        ("string.Template(TEXT)", "VALUE.substitute()"),
+        ("xmlrpc.client.ServerProxy('http://' + TEXT)", "repr(VALUE)"),
+        ("struct.Struct(str(len(TEXT)) + 'x').pack", "VALUE()"),
+        ("operator.itemgetter(TEXT)", "VALUE({'a': 1, 'bb': 2})"),
+        ("datetime.timezone(datetime.timedelta(0), TEXT)", "VALUE.tzname(None)"),
+        ("[array.array('b', TEXT.encode())]", "VALUE[0].tobytes()"),
+        ("inspect.formatannotationrelativeto(types.SimpleNamespace(__module__=TEXT))", "ask2()"),
+    ],
+)
+def test_the_objects_of_libraries_in_it_count(
+    project: Project, monkeypatch: pytest.MonkeyPatch, value: str, read: str
+) -> None:
+    source = (
+        "import array, datetime, inspect, operator, os, string, struct, types, xmlrpc.client\n"
+        f"TEXT = os.environ['SHOP']\nVALUE = {value}\ndel TEXT\ndef ask(): return {read}\n"
+        "def ask2(): return VALUE(type('Order', (), {'__module__': 'a'}))"
+    )
+    files = FILES | {"big/core.py": f"{CORE}\n{source}"}
+    for text in ("a", "bb"):
+        monkeypatch.setenv("SHOP", text)
+        app = project.load(program("import big", "return big.near(), big.ask()"), files)
+        assert app.f()[1] == app.big.ask()

@@ -94,8 +94,8 @@ class Summary:
         has_computed_imports: Whether it may also import modules by computed names.
         imported_user_packages: The user's other packages among the imports.
         module_names: The modules that the value holds or imports, including those of libraries.
-        exact_values: What has to be hashed in full: the user's other code, tables, models, paths.
-        skipped: Caches and libraries' objects, each with the name of the attribute that holds it.
+        exact_values: What has to be hashed in full: the user's other code, and libraries' objects.
+        skipped: Caches, immutable objects and wrappers, each with the attribute that holds it.
         strings: The strings that may name files or environment variables.
         names_read: The attributes and globals that may lead to files or environment variables.
         bindings: The globals that were read, by the id of their namespace and their name.
@@ -291,8 +291,7 @@ class _Summarizer:
 
     def _describe_instance(self, name: str, value: Any, levels: int) -> Any:
         kind: Any = type(value)
-        is_array_or_model = library_name(kind) or is_model(kind)
-        if is_array_or_model or _may_be_connection(value):
+        if library_name(kind) or is_model(kind) or _is_library_connection(kind):
             return self._leave_to_exact_hash(value)
         return [self._describe(name, kind, levels + 1), self._describe_state(name, value, levels)]
 
@@ -331,9 +330,10 @@ class _Summarizer:
         if kind in SCALARS or kind is range or issubclass(kind, (Number, str)):
             return repr(value)
 
-        # Any other object is described by its attributes, unless those are a library's business.
-        is_mutable_user_object = user_package_of(kind) and not _is_immutable(kind)
-        if kind.__name__ in _RECORD_CLASSES or is_mutable_user_object:
+        is_user_object = user_package_of(kind) is not None
+        if is_user_object and _is_immutable(kind):
+            return self._describe_by_name(name, value, levels)
+        if is_user_object or kind.__name__ in _RECORD_CLASSES:
             return self._describe_attributes(value, levels)
         return self._describe_library_object(name, value, levels)
 
@@ -451,7 +451,15 @@ class _Summarizer:
         return initial.digest
 
     def _describe_library_object(self, name: str, value: Any, levels: int) -> Any:
-        """Describe a library's callable by its name and by what it wraps. Skip all the rest."""
+        """Describe a library's function by its name, and have its other objects hashed in full."""
+        is_named = callable(value) and type(peek_attribute(value, "__name__")) is str
+        holds_data = type(value) is FunctionType and is_library_closure(value)
+        if (is_named and not holds_data) or _has_no_state(type(value)):
+            return self._describe_by_name(name, value, levels)
+        return self._leave_to_exact_hash(value)
+
+    def _describe_by_name(self, name: str, value: Any, levels: int) -> Any:
+        """Describe a callable by its name and by what it wraps. Skip all the rest."""
         self._summary.skipped.append((name, value))
         if not callable(value):
             return None
@@ -811,29 +819,16 @@ def _is_method_or_descriptor(value: Any) -> bool:
     return callable(value) or hasattr(type(value), "__get__")
 
 
-def _may_be_connection(value: Any) -> bool:
-    """Return whether a library's object is a database connection or the like, or contains one.
-
-    A summary skips the state of a library's objects, so it would not tell two databases apart.
-    """
-    kind: Any = type(value)
-    if user_package_of(kind) is not None:
-        return False
-    if is_connection_class(kind):
-        return True
-    if is_standard(kind):
-        return False
-
-    # Two levels reach a table's ``database.client``, and an engine among a factory's options.
-    children = _parts_of(value)
-    grandchildren = [part for child in children for part in _parts_of(child)]
-    return any(is_connection_class(type(part)) for part in children + grandchildren)
+def _is_library_connection(kind: type) -> bool:
+    """Return whether a class is a library's connection, even one that poses as a collection."""
+    return user_package_of(kind) is None and is_connection_class(kind)
 
 
-def _parts_of(value: Any) -> list[Any]:
-    """Return the values of a dict, or the attributes of any other object."""
-    parts = value if type(value) is dict else attributes(value)
-    return list(parts.values())
+def _has_no_state(kind: type) -> bool:
+    """Return whether a library's objects are only markers, locks, loggers or parts of a class."""
+    is_class_machinery = kind.__name__ == "_abc_data" or hasattr(kind, "__get__")
+    is_from_python = is_standard(kind) and kind is not FunctionType
+    return kind is object or is_inert(kind) or (is_class_machinery and is_from_python)
 
 
 def _is_immutable(kind: type) -> bool:
