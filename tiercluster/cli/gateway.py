@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
 import signal
 import socket
 from contextlib import suppress
@@ -14,6 +15,7 @@ from tiercluster import AsyncClient, async_local
 from tiercluster.common.addresses import is_loopback, join, resolve, split
 from tiercluster.gateway.server import MAX_CONNECTIONS, serving
 from tiercluster.platforms.processes import open_file_limit, raise_open_file_limit
+from tiercluster.platforms.socket_owners import can_tell_users_apart, is_from_own_user
 
 from .clients import connect
 from .exit_codes import Code, Stop
@@ -38,16 +40,24 @@ FILES_PER_CONNECTION = 4  # its own socket, and those that transfer its large va
     type=Location(exists=True, dir_okay=False),
     metavar="FILE",
     help=(
-        "File with the password that clients must give. Required unless the gateway listens on a "
-        "loopback address."
+        "File with the password that clients must give. Without it, the gateway listens only on a "
+        "loopback address, and serves only your user."
     ),
+)
+@click.option(
+    "--insecure", is_flag=True, help="Serve all users of this machine without a password."
 )
 @namespace_flag
 @deadline_flag
 @reach_cache
 @click.pass_context
 def gateway(
-    ctx: click.Context, listen: str, password_file: Path | None, namespace: str, timeout: float
+    ctx: click.Context,
+    listen: str,
+    password_file: Path | None,
+    insecure: bool,
+    namespace: str,
+    timeout: float,
 ) -> None:
     """Serve the cache to Redis clients, for programs in other languages.
 
@@ -60,14 +70,22 @@ def gateway(
       tiercluster gateway --listen 127.0.0.1:6379
     """
     password = _read_password(password_file) if password_file else b""
+    is_private = not password and not insecure
+    if is_private and not can_tell_users_apart():
+        raise Stop(
+            Code.REFUSED,
+            "this system does not reveal which user connects, so the gateway needs a password: "
+            "pass --password-file FILE, or --insecure if you trust all users of this machine",
+        )
+
     with _open_listener(listen, has_password=bool(password)) as listener:
         invocation = invocation_of(ctx, creates=True)
         cache = connect(AsyncClient, async_local, invocation, namespace, timeout)
-        asyncio.run(_serve(cache, listener, password))
+        asyncio.run(_serve(cache, listener, password, is_private=is_private))
 
 
 def _read_password(file: Path) -> bytes:
-    lines = file.read_bytes().strip().splitlines()
+    lines = file.read_bytes().removeprefix(codecs.BOM_UTF8).strip().splitlines()
     if len(lines) != 1:
         raise Stop(Code.USAGE, f"{file} must contain one line, the password")
     return lines[0]
@@ -94,7 +112,9 @@ def _open_listener(address: str, *, has_password: bool) -> socket.socket:
     return listener
 
 
-async def _serve(cache: AsyncClient, listener: socket.socket, password: bytes) -> None:
+async def _serve(
+    cache: AsyncClient, listener: socket.socket, password: bytes, *, is_private: bool
+) -> None:
     """Serve Redis clients until SIGINT or SIGTERM arrives."""
     stop_requested = asyncio.Event()
     with suppress(NotImplementedError):  # On Windows, Ctrl-C cancels this task instead.
@@ -103,7 +123,8 @@ async def _serve(cache: AsyncClient, listener: socket.socket, password: bytes) -
 
     async with cache:
         await cache.ping()
-        async with serving(cache, listener, password, _max_connections()):
+        is_own_user = is_from_own_user if is_private else None
+        async with serving(cache, listener, password, _max_connections(), is_own_user):
             host, port, *_ = listener.getsockname()
             click.echo(f"ready redis://{join(host, port)}")
             await stop_requested.wait()

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import logging
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import cast
 
@@ -34,22 +34,29 @@ WRITE_BYTES = 256 * 2**10
 # How much of a pipeline is buffered. A client that cannot send for seconds times out and resends.
 READ_AHEAD_BYTES = 64 * 2**20
 
+IsOwnUser = Callable[[socket.socket], bool | None]
+
 _log = logging.getLogger("tiercluster")
 
 
 @asynccontextmanager
 async def serving(
-    cache: AsyncClient, listener: socket.socket, password: bytes, max_connections: int
+    cache: AsyncClient,
+    listener: socket.socket,
+    password: bytes,
+    max_connections: int,
+    is_own_user: IsOwnUser | None = None,
 ) -> AsyncIterator[None]:
     """Serve Redis clients for the length of an ``async with`` block, and then disconnect them.
 
     Args:
         cache: The client that carries out all commands. It must raise the cache's failures.
         listener: A bound socket.
-        password: What clients must give with AUTH; empty to admit all.
+        password: What clients must give with AUTH; empty if they need none.
         max_connections: Further clients get an error.
+        is_own_user: If given, only the connections for which it returns True are served.
     """
-    server = _Server(Gateway(cache, password), max_connections)
+    server = _Server(Gateway(cache, password), max_connections, is_own_user)
     asyncio_server = await asyncio.get_running_loop().create_server(
         lambda: _Connection(server), sock=listener, backlog=max_connections // 4 + 1
     )
@@ -66,7 +73,13 @@ async def serving(
 class _Server:
     """The limits and the tasks of all connections."""
 
-    def __init__(self, gateway: Gateway, max_connections: int) -> None:
+    def __init__(
+        self,
+        gateway: Gateway,
+        max_connections: int,
+        is_own_user: IsOwnUser | None,
+    ) -> None:
+        self.is_own_user = is_own_user
         self.gateway = gateway
         self.max_connections = max_connections
         self.budget = Budget()
@@ -90,8 +103,16 @@ class _Connection(asyncio.Protocol):
         self._client_activity = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Start the task that serves a new client, or refuse the client if there are too many."""
+        """Start the task that serves a new client, unless the client must be refused."""
         self._transport = cast(asyncio.Transport, transport)
+        is_own_user = self._server.is_own_user
+        if is_own_user is not None and not is_own_user(transport.get_extra_info("socket")):
+            self._abort_with_error(
+                "DENIED this gateway serves only the user who started it; to let other users in, "
+                "start it with --password-file"
+            )
+            return
+
         tasks = self._server.tasks
         if len(tasks) >= self._server.max_connections:
             self._abort_with_error("ERR max number of clients reached")

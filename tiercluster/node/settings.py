@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tiercluster.common.addresses import is_wildcard
+from tiercluster.common.addresses import is_wildcard, split
 from tiercluster.common.units import check_tier_size
 from tiercluster.tiermap import (
     DEFAULT_REPLICAS,
@@ -24,6 +24,7 @@ from .memory_budget import AMPLE, MemoryBudget
 MiB = 2**20
 COLD_TIMEOUT_S = 3.0  # how long a join waits for a cold store that has reported no marker
 COLD_DEADLINES = 12  # or this many times the cold store's deadline, if that is longer
+DIRECT_PORT_OFFSET = 100  # from the default direct port up to the client port
 NOT_CONFIGURABLE = {"is_derived": True}  # `start` fills it in
 
 
@@ -126,7 +127,7 @@ class NodeSettings:
     id: str = "n1"
     listen: str = "127.0.0.1:7701"
     advertise: str = ""  # where others reach this node, if not at `listen`
-    direct: str = ""  # host:port for direct connections; empty: a free port beside `listen`
+    direct: str = ""  # host:port for direct connections; empty: see `default_direct_port`
     raft: str = "127.0.0.1:7801"
     http: str = ""  # host:port; empty: no HTTP
     http_shows_names: bool = False  # of namespaces and functions, although applications have rights
@@ -145,7 +146,7 @@ class NodeSettings:
     allow_faults: bool = False
     # For how long a member must serve before the autopilot gives it a vote.
     stable_s: float = field(default=5.0, metadata=NOT_CONFIGURABLE)
-    insecure: bool = False  # allow non-loopback addresses without keys
+    insecure: bool = False  # without keys, serve other users and other machines too
     credentials: Path | None = None  # directory created by `tiercluster keygen`
     max_unavailable: float = 1 / 3
     replicas: int = DEFAULT_REPLICAS
@@ -170,6 +171,19 @@ class NodeSettings:
     def key_name(self) -> str:
         """The name of this node's security key. All shards of a machine share one key."""
         return self.shard_of or self.id
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the node serves only the user who started it, as it does by default."""
+        return self.credentials is None and not self.insecure
+
+    @property
+    def default_direct_port(self) -> int | None:
+        """The direct port to try if ``direct`` is not set; None if there is no such number."""
+        _, client_port = split(self.listen)
+        port = client_port - DIRECT_PORT_OFFSET
+        is_needed_otherwise = any(other.endswith(f":{port}") for other in (self.raft, self.http))
+        return None if port <= 0 or is_needed_otherwise else port
 
     @property
     def node_data(self) -> Path:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tiercluster.common.interpreter import python_command, python_environment
 from tiercluster.common.ports import HOST, reserved_ports
+from tiercluster.node.settings import DIRECT_PORT_OFFSET
 
 from .processes import Process, environment, spawn, wait_ready
 
@@ -50,8 +51,10 @@ class Nodes:
         self.ports = self._choose_ports(self.ids)
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
-        """Reserve three consecutive free ports for each node."""
-        first_port = self._reserved.enter_context(reserved_ports(range(PORTS_EACH * len(nodes))))
+        """Reserve three consecutive free ports for each node, and its default direct port."""
+        offsets = range(PORTS_EACH * len(nodes))
+        direct_offsets = [offset - DIRECT_PORT_OFFSET for offset in offsets[::PORTS_EACH]]
+        first_port = self._reserved.enter_context(reserved_ports({*offsets, *direct_offsets}))
 
         ports = {}
         for index, node in enumerate(nodes):

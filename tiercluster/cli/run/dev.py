@@ -33,7 +33,7 @@ from tiercluster.common.clock import awake_time
 from tiercluster.common.files import replace_file
 from tiercluster.common.interpreter import python_command, python_environment
 from tiercluster.common.ports import HOST, reserved_ports
-from tiercluster.node.settings import NodeSettings
+from tiercluster.node.settings import DIRECT_PORT_OFFSET, NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.tiermap import Tier
 from tiercluster.tiermap.raft import JournalError, groups
@@ -294,7 +294,7 @@ def plans(
 def port_offsets(nodes: int, has_shards: bool = False) -> list[int]:
     """Return all ports that a local cluster may use, as offsets from its first port."""
     width = nodes * (SHARD_PORTS if has_shards else 1)
-    return [offset + i for offset in OFFSETS for i in range(width)]
+    return [offset + i for offset in (-DIRECT_PORT_OFFSET, *OFFSETS) for i in range(width)]
 
 
 def _choose_layout(nodes: int, hosts: int | None, zones: int | None) -> Layout:

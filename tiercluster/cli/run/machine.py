@@ -203,7 +203,7 @@ class Machine:
         self._handle_signals()
         if self._settings.http:
             handler = partial(machine_handler, lambda: self._view)
-            HttpPort(self._settings.http, handler).start()
+            HttpPort(self._settings.http, handler, is_private=self._settings.is_private).start()
         threading.Thread(target=self._watch_map, daemon=True).start()
         self._systemd.start()
 

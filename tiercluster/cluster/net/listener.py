@@ -1,4 +1,4 @@
-"""Binds a node's ZeroMQ socket to its port, changes its key, and limits its connections.
+"""Binds a node's ZeroMQ socket to its port, changes its key, and tracks its connections.
 
 ZeroMQ accepts connections until the process has no descriptors left, and cannot close a single one.
 So they are counted through the socket's monitor, and closed by the system.
@@ -11,14 +11,16 @@ import errno
 import socket as os_socket
 import time
 from collections.abc import Container, Iterator
+from enum import Enum, auto
 from itertools import islice
 
 import zmq
 
 from tiercluster.common.addresses import join, resolve, versions
 from tiercluster.common.clock import monotonic
+from tiercluster.platforms.socket_owners import is_from_own_user
 
-from .sockets import Socket, attach_monitor, monitor_events
+from .sockets import Socket, attach_monitor, is_readable, monitor_events
 
 REBIND_PAUSE_S = 0.002
 REBIND_S = 0.1  # ZeroMQ releases the port a little later, in its own thread
@@ -141,6 +143,47 @@ class ConnectionTable:
         return tuple(islice(self._open, self._limit, None))
 
 
+class Author(Enum):
+    """Who has sent a message to a port that serves only this process's user."""
+
+    OWN_USER = auto()
+    OTHER_USER = auto()
+    UNKNOWN = auto()  # Hang up: a client of our own user connects again, and is then recognized.
+
+
+class Authors:
+    """Remembers whose connection each descriptor of a private port is.
+
+    A message names only the descriptor on which it arrived, and descriptors are reused:
+
+    1. Another user sends a request and hangs up. The request waits in ZeroMQ's queue.
+    2. Our own user connects, and gets the same descriptor.
+    3. The request is read, and seems to come from our own user.
+
+    So once a connection that was not our user's has ended, its descriptor stays in doubt until the
+    queue has been empty.
+    """
+
+    def __init__(self) -> None:
+        self._by_descriptor: dict[int, Author] = {}  # of its latest connection, open or not
+        self.in_doubt: set[int] = set()
+
+    def of(self, fd: int) -> Author:
+        if fd in self.in_doubt:
+            return Author.UNKNOWN
+        return self._by_descriptor.get(fd, Author.UNKNOWN)
+
+    def opened(self, fd: int) -> None:
+        self._by_descriptor[fd] = Author.UNKNOWN
+
+    def identified(self, fd: int, *, is_own_user: bool) -> None:
+        self._by_descriptor[fd] = Author.OWN_USER if is_own_user else Author.OTHER_USER
+
+    def closed(self, fd: int) -> None:
+        if self._by_descriptor.get(fd) is not Author.OWN_USER:
+            self.in_doubt.add(fd)
+
+
 class Connections:
     """Tracks and limits the connections of one socket. Only the socket's thread may use it.
 
@@ -149,14 +192,20 @@ class Connections:
             messages.
         hung_up: The number of connections that were closed to enforce the limit.
         without_room: The descriptors of the connections over the limit.
+        has_unreported_events: `author_of` has read the monitor, so that no poller will report it.
     """
 
-    def __init__(self, socket: Socket, table: ConnectionTable) -> None:
-        """Attach a monitor to the socket, which must not be bound yet."""
+    def __init__(self, socket: Socket, table: ConnectionTable, *, is_private: bool = False) -> None:
+        """Attach a monitor to the socket, which must not be bound yet.
+
+        With ``is_private``, the user behind each connection is looked up, for `author_of`.
+        """
         self._socket = socket
+        self._authors = Authors() if is_private else None
         self._table = table
         self.keys = table.keys
         self.hung_up = 0
+        self.has_unreported_events = False
         self.without_room: frozenset[int] = frozenset()
         self.monitor: Socket = socket.context.socket(zmq.PAIR)
         attach_monitor(socket, self.monitor, _WATCHED)
@@ -169,21 +218,69 @@ class Connections:
 
     def read_monitor(self) -> None:
         """Record opened and closed connections, and close the excess ones."""
+        self.has_unreported_events = False
+
+        # A descriptor may be closed and reused just before we look up its user. ZeroMQ reports the
+        # end of a connection before it closes the descriptor. So a lookup counts only if no event
+        # about that descriptor is waiting afterwards.
+        is_own_user: dict[int, bool | None] = {}
         for event, fd in monitor_events(self.monitor):
+            is_own_user.pop(fd, None)
             if event == zmq.EVENT_CLOSED:
                 # The port was released (`Listener.rotate_key`). That ends all its connections, and
                 # the monitor reports none of them.
                 self._table.clear()
             elif event == zmq.EVENT_DISCONNECTED:
                 self._table.discard(fd)
+                if self._authors is not None:
+                    self._authors.closed(fd)
             else:
-                # A new connection. `add` returns those that must be closed to enforce the limit.
-                for excess_fd in self._table.add(fd):
-                    self._table.discard(excess_fd)
-                    self.hung_up += 1
-                    self.shut(excess_fd)
+                self._add(fd)
+                if self._authors is not None:
+                    self._authors.opened(fd)
+                    is_own_user[fd] = self._is_from_own_user(fd)
 
         self.without_room = self._table.without_room()
+        if self._authors is not None:
+            for fd, is_own in is_own_user.items():
+                if is_own is not None:
+                    self._authors.identified(fd, is_own_user=is_own)
+
+    def _add(self, fd: int) -> None:
+        """Record a new connection, and close others if that is needed to enforce the limit."""
+        for excess_fd in self._table.add(fd):
+            self._table.discard(excess_fd)
+            self.hung_up += 1
+            self.shut(excess_fd)
+
+    def _is_from_own_user(self, fd: int) -> bool | None:
+        with self._borrowed(fd) as connection:
+            return None if connection is None else is_from_own_user(connection)
+
+    def author_of(self, fd: int) -> Author:
+        """Return who has sent the message that was just received on this descriptor."""
+        assert self._authors is not None
+        if is_readable(self.monitor):  # The message's connection may be new.
+            self.read_monitor()
+            self.has_unreported_events = True
+        return self._authors.of(fd)
+
+    def end_doubts(self) -> None:
+        """Trust descriptors again if no message of their earlier connections can be left.
+
+        Call this when no received message is waiting for `author_of`. It uses the socket.
+        """
+        if self._authors is None or not self._authors.in_doubt:
+            return
+
+        # Until ZeroMQ has closed a descriptor, it may still deliver that connection's messages.
+        finished = {fd for fd in self._authors.in_doubt if fd in self._table or self._is_closed(fd)}
+        if not is_readable(self._socket):
+            self._authors.in_doubt -= finished
+
+    def _is_closed(self, fd: int) -> bool:
+        with self._borrowed(fd) as connection:
+            return connection is None
 
     def keep_only(self, keys: Container[bytes]) -> None:
         """Close all connections that are not known to use one of these public keys.
@@ -212,17 +309,24 @@ class Connections:
         The descriptor may have been reused by now. Anything but a connection to this port is left
         alone; the peer of a newer connection to this port connects again.
         """
+        with self._borrowed(fd) as connection, contextlib.suppress(OSError):
+            if connection is not None:
+                connection.getpeername()  # raises for the listening socket, which must stay open
+                connection.shutdown(os_socket.SHUT_RDWR)
+
+    @contextlib.contextmanager
+    def _borrowed(self, fd: int) -> Iterator[os_socket.socket | None]:
+        """Yield ZeroMQ's descriptor as a socket, or None unless it is a socket on this port."""
         _, _, our_port = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")
-        with contextlib.suppress(OSError, ValueError):  # it may be closed already, or unknown (-1)
-            connection = os_socket.socket(fileno=fd)
-            try:
-                is_tcp = isinstance(connection.getpeername(), tuple)
-                if is_tcp:
-                    _, local_port = connection.getsockname()[:2]
-                    if str(local_port) == our_port:
-                        connection.shutdown(os_socket.SHUT_RDWR)
-            finally:
-                connection.detach()  # ZeroMQ closes the descriptor
+        with contextlib.ExitStack() as cleanup:
+            found = None
+            with contextlib.suppress(OSError, ValueError):  # it may be closed, or unknown (-1)
+                connection = os_socket.socket(fileno=fd)
+                cleanup.callback(connection.detach)  # ZeroMQ closes the descriptor
+                address = connection.getsockname()
+                if isinstance(address, tuple) and str(address[1]) == our_port:
+                    found = connection
+            yield found
 
     def close(self) -> None:
         self.monitor.close(0)

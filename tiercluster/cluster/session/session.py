@@ -57,6 +57,7 @@ from tiercluster.errors import (
     NoQuorum,
     ProtocolError,
     TierclusterError,
+    Unauthorized,
     Unavailable,
     protocol_error,
     with_cause,
@@ -841,7 +842,11 @@ class Session:
 
     def _handle_push(self, link: Link, reply: Reply) -> None:
         """Handle a message that answers no request: a complaint about a message, or a new map."""
-        if isinstance(reply.fields, Refusal):
+        if isinstance(reply.fields, Refusal) and reply.status is Status.FORBIDDEN:
+            link.offset_ms = None  # The link is not ready, although the node has answered.
+            text = f"the node at {link.address} refuses this client: {reply.fields.text}"
+            self._refuse_link(link, Unauthorized(text))
+        elif isinstance(reply.fields, Refusal):
             self._handle_invalid_reply(link, reply.fields.text)
         elif reply.kind is Kind.MAP_PUSH:
             self._apply_map(link, reply)
@@ -874,9 +879,12 @@ class Session:
     def _handle_invalid_reply(self, link: Link, text: str) -> None:
         """Fail all calls that wait for this member, since the invalid reply may belong to any."""
         self.counts.bad_answers += 1
-        link.refusal = protocol_error(
-            f"this client and {link.address} cannot understand each other: {text}"
-        )
+        problem = f"this client and {link.address} cannot understand each other: {text}"
+        self._refuse_link(link, protocol_error(problem))
+
+    def _refuse_link(self, link: Link, error: TierclusterError) -> None:
+        """Record why a member cannot be used, and fail the calls that wait for it."""
+        link.refusal = error
         for attempt in self._attempts.values():
             if any(subcall.node == link.node for subcall in attempt.subcalls):
                 attempt.fail(link.refusal)

@@ -11,6 +11,7 @@ import ctypes
 import os
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
@@ -19,9 +20,10 @@ from zmq.auth.thread import ThreadAuthenticator
 
 from tiercluster.cluster.net.curve_keys import KEY_CHARACTERS
 from tiercluster.cluster.net.link import HANDSHAKE_MS
-from tiercluster.cluster.net.listener import Connections, Listener, source_of
+from tiercluster.cluster.net.listener import Author, Connections, Listener, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
-from tiercluster.cluster.protocol.messages import TRUSTED
+from tiercluster.cluster.protocol.codec import encode_reply
+from tiercluster.cluster.protocol.messages import TRUSTED, Kind, Refusal, Reply, Status
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
 from tiercluster.node.access.check import ANYBODY, Credential
@@ -43,6 +45,18 @@ STUCK_S = 5.0  # a connection that has sent nothing for so long is not merely sl
 SPARE_SOCKETS = 4096  # up to so many connections are remembered even if they have closed
 _UNKNOWN_APPLICATION = -1  # stands for the connections that have not sent a request yet
 _SEND_MORE = int(zmq.SNDMORE) | NOBLOCK
+# The answer to whatever another user sends to a private node. It reveals nothing of the node.
+_FOR_OTHER_USERS = Reply(
+    Kind.HELLO,
+    rid=0,
+    map_version=0,
+    clock_ms=0,
+    status=Status.FORBIDDEN,
+    fields=Refusal(
+        "it serves only the user who started it. Start a node of your own on another port, or ask "
+        "that user to restart it with --credentials and to give you a token"
+    ),
+)
 
 log = structlog.get_logger("tiercluster.clients")
 
@@ -68,17 +82,20 @@ class ClientPort:
         self._poller = poller
         self._counters = counters
         self._sockets = OpenSockets()
+        self._is_private = keys is None and settings.is_private
         self._has_restrictions = bool(keys and keys.restrictions)
         self._server_key = keys.server if keys else None
         self._is_discarding = False  # frames of a refused message are still to be read
         self._last_caller = b"", b""  # the identity and the key of the last request
         self._next_full_warning_at = 0.0
 
-        if keys:
+        if keys or self._is_private:
             _randomize_routing_ids()
         self.socket = _open_router(context, self._server_key)
         self.listener = Listener(self.socket, settings.listen)
-        self.connections = Connections(self.socket, client_connection_table())
+        self.connections = Connections(
+            self.socket, client_connection_table(), is_private=self._is_private
+        )
 
         # Track how much memory each connection's answers and requests take.
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
@@ -149,6 +166,8 @@ class ClientPort:
         except zmq.Again:  # The poller reported a change of the socket's state, not a message.
             pass
 
+        if self._is_private:
+            self.connections.end_doubts()
         if is_readable(router):
             return True
 
@@ -192,6 +211,13 @@ class ClientPort:
         if identity in self._unread_requests.dropped:
             return
 
+        if self._is_private:
+            author = self.connections.author_of(descriptor)
+            if author is not Author.OWN_USER:
+                self._turn_away(author, routing_id, descriptor)
+                return
+            self._sockets.note(identity, descriptor)
+
         if key:
             self._sockets.note(identity, descriptor)
             if descriptor in self.connections.without_room:
@@ -205,6 +231,16 @@ class ClientPort:
 
         is_within_limit = descriptor not in self.connections.without_room
         self.on_request(identity, frames, sender, is_within_limit)
+
+    def _turn_away(self, author: Author, routing_id: bytes, descriptor: int) -> None:
+        """Refuse a request that a private node has received from somebody other than its user."""
+        if author is Author.UNKNOWN:
+            self.connections.shut(descriptor)
+            return
+
+        self._counters["forbidden"] += 1
+        with suppress(zmq.ZMQError):  # The client has hung up, or does not read its answers.
+            send_frames(self.socket, [routing_id, *encode_reply(_FOR_OTHER_USERS)])
 
     def _application_of(self, identity: bytes) -> int:
         """Return the id of the client application that a connection or public key belongs to.
@@ -241,9 +277,9 @@ class ClientPort:
         stays in memory until the client has read it. A ``trailer`` is a small message that follows
         a large answer and is tracked in its place, so that the copy is counted too.
         """
-        # If some applications have restricted rights, never answer a closed connection. One of
-        # them could have connected with the same routing id since, and would get the value.
-        if self._has_restrictions and not self._sockets.is_open(identity):
+        # If somebody can connect who may not read everything, never answer a closed connection.
+        # They could have connected with the same routing id since, and would get the value.
+        if (self._has_restrictions or self._is_private) and not self._sockets.is_open(identity):
             return True
 
         routing_id = identity[:-KEY_CHARACTERS] if self._authorizer else identity
@@ -282,6 +318,8 @@ class ClientPort:
         """Update the count of open connections. Call this when their monitor is readable."""
         connections = self.connections
         connections.read_monitor()
+        connections.end_doubts()
+        self._poller.used.add(self.socket)
         self._counters["hung_up"] = connections.hung_up
 
         if connections.without_room and now >= self._next_full_warning_at:
@@ -417,8 +455,7 @@ def _inode_of(descriptor: int) -> int | None:
 class KeyAuthorizer:
     """Maps public keys to credentials, and makes ZeroMQ's authenticator admit only those keys.
 
-    A node without keys (loopback, or --insecure) has no `KeyAuthorizer`, and everybody may do
-    everything.
+    A node without keys has no `KeyAuthorizer`, and whoever it serves may do everything.
 
     Args:
         directory: The directory with this node's credentials.

@@ -53,6 +53,7 @@ from tiercluster.node.access.security import KeyPair, NodeKeys, Tokens
 from tiercluster.node.access.shares import may_take
 from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 from tiercluster.node.store.parts.service import ChannelOffer
+from tiercluster.platforms.socket_owners import is_from_own_user
 
 from .poller import READ, WRITE, Poller
 
@@ -72,7 +73,8 @@ class DirectPort:
     """A plain TCP or TLS port on which clients send requests without going through ZeroMQ.
 
     ``serve`` is called with a connection's identity, a request's frames, and its sender. At most
-    ``limit`` connections are open; a new client displaces the oldest unauthenticated one.
+    ``limit`` connections are open; a new client displaces the oldest unauthenticated one. With
+    ``is_private``, the connections of other users are closed at once.
 
     Attributes:
         on_arriving: Called periodically with a connection's identity while a long request arrives.
@@ -92,7 +94,9 @@ class DirectPort:
         answers: UnreadAnswers,
         keys: NodeKeys | None = None,
         memory: MemoryBudget = AMPLE,
+        is_private: bool = False,
     ) -> None:
+        self._is_private = is_private
         self.serve = serve
         self.on_arriving: Callable[[bytes], None] = lambda identity: None
         self.on_channel: Callable[[bytes, int], None] | None = None
@@ -392,6 +396,11 @@ class DirectPort:
                 self._watch_listener(0)
                 self._is_accept_paused = True
                 return
+
+            if self._is_private and not is_from_own_user(connection):
+                self._counters["forbidden"] += 1
+                connection.close()
+                continue
 
             self._make_room()
             if len(self._clients) >= self._limit:

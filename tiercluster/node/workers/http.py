@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
+from socketserver import TCPServer
 from typing import Any, NamedTuple, TypeVar
 
 import structlog
@@ -39,7 +40,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
-from tiercluster.common.addresses import join, resolve
+from tiercluster.common.addresses import is_loopback, join, resolve
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.node.access.security import NodeKeys
@@ -53,6 +54,7 @@ from tiercluster.node.monitoring.page.document import (
 )
 from tiercluster.node.monitoring.page.monitoring import OWN_ONLY, liveness, metrics_text, readiness
 from tiercluster.node.monitoring.page.round_robin import RoundRobin
+from tiercluster.platforms.socket_owners import is_from_own_user
 from tiercluster.tiermap import NodeState, TierMap
 
 GetView = Callable[[], NodeView]
@@ -86,6 +88,14 @@ class Response(NamedTuple):
     content_type: str
 
 
+_FOR_OTHER_USERS = Response(
+    403,
+    b"This node serves only the user who started it. To open its HTTP port to other users, start "
+    b"it with --credentials or --insecure.\n",
+    TEXT,
+)
+
+
 class HttpPort(ThreadingHTTPServer):
     """An HTTP server that runs in its own threads until it is stopped.
 
@@ -95,6 +105,8 @@ class HttpPort(ThreadingHTTPServer):
         address: Where to listen, as HOST:PORT.
         handler: Returns the request handler's class, given the port's counters.
         housekeeping: Called with the monotonic time several times a second, for housekeeping.
+        is_private: Whether the node serves only its own user. This port then does the same, unless
+            its address shows that it is meant for other machines.
 
     Raises:
         OSError: The address cannot be bound.
@@ -108,16 +120,31 @@ class HttpPort(ThreadingHTTPServer):
         address: str,
         handler: Callable[[Counter[str]], type[BaseHTTPRequestHandler]],
         housekeeping: Callable[[float], None] = lambda now: None,
+        is_private: bool = False,
     ) -> None:
         self._housekeeping = housekeeping
         self._free_connections = threading.BoundedSemaphore(MAX_CONNECTIONS)
         self._counters = Counter({REFUSED: 0})
 
         self.address_family, socket_address = resolve(address)
+        self._is_private = is_private and is_loopback(socket_address[0])
         super().__init__(socket_address, handler(self._counters))
         self._thread = threading.Thread(
             target=self.serve_forever, kwargs={"poll_interval": 0.2}, daemon=True
         )
+
+    def server_bind(self) -> None:
+        """Bind the port without the base class's reverse DNS lookup, which can take very long."""
+        TCPServer.server_bind(self)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        """Answer a connection's request, in the connection's own thread."""
+        if self._is_private and not is_from_own_user(request):
+            self._counters[REFUSED] += 1
+            refusing_handler = handler_of(lambda path, query: _FOR_OTHER_USERS, self._counters)
+            refusing_handler(request, client_address, self)
+        else:
+            super().finish_request(request, client_address)
 
     @property
     def address(self) -> str:
@@ -163,8 +190,9 @@ class HttpPort(ThreadingHTTPServer):
 class HttpServer(HttpPort):
     """The HTTP port of one member, with its dashboard, metrics and health checks.
 
-    ``is_alive`` returns whether no worker hangs. Anybody can read this port, so it hides the names
-    of namespaces while any application has restricted rights, unless ``shows_names`` is set.
+    ``is_alive`` returns whether no worker hangs. With credentials, anybody can read this port. So
+    it hides the names of namespaces while any application has restricted rights, unless
+    ``shows_names`` is set.
     """
 
     def __init__(
@@ -174,6 +202,7 @@ class HttpServer(HttpPort):
         keys: NodeKeys | None = None,
         is_alive: Callable[[], bool] = lambda: True,
         shows_names: bool = False,
+        is_private: bool = False,
     ) -> None:
         page = StatusPage(view, MemberReports(view().node, keys))
         self._page = page
@@ -185,6 +214,7 @@ class HttpServer(HttpPort):
             address,
             handler=lambda counters: make_handler(view, page, counters, is_alive),
             housekeeping=page.close_if_idle,
+            is_private=is_private,
         )
 
     def use_keys(self, keys: NodeKeys) -> None:

@@ -274,6 +274,7 @@ class Node:
                 keys=keys,
                 is_alive=self.control.is_alive,
                 shows_names=settings.http_shows_names,
+                is_private=settings.is_private,
             )
 
     def start(self) -> None:

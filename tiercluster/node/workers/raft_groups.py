@@ -306,6 +306,7 @@ class RaftWorkers:
             cluster=settings.cluster,
             group=self._participation.group,
             keys=raft_keys_of(self.keys, self._participation.peers),
+            is_private=settings.is_private,
         )
 
     def use_keys(self, keys: NodeKeys) -> None:

@@ -1,9 +1,9 @@
 """The transport between Raft members: one ZeroMQ socket receives, and one for each peer sends.
 
 With keys, every connection uses CURVE, only the peers' keys are accepted, and the sender of a
-message is the peer whose key the connection has proven. Without keys (loopback only), the
-connection's routing id names the sender. Frames are limited in size before they are read, and
-passed on as bytes.
+message is the peer whose key the connection has proven. Without keys, the connection's routing id
+names the sender, and a private node listens only to its own user. Frames are limited in size before
+they are read, and passed on as bytes.
 
 A ROUTER cannot be the receiver: if two connections have the same name, it refuses one or hands the
 name over. After a handover, libzmq 4.3.5 never reads the older connection again, misses its end if
@@ -23,7 +23,13 @@ import zmq
 from zmq.utils import z85
 
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
-from tiercluster.cluster.net.listener import Connections, ConnectionTable, Listener, source_of
+from tiercluster.cluster.net.listener import (
+    Author,
+    Connections,
+    ConnectionTable,
+    Listener,
+    source_of,
+)
 from tiercluster.common.addresses import is_wildcard, split, versions
 from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.raft.files import JournalError
@@ -46,6 +52,7 @@ MAX_CONNECTIONS = 256
 ZAP_VERSION = b"1.0"
 ZAP_OK = b"200"
 ZAP_DENIED = b"400"
+USER_WARNING_INTERVAL_S = 60.0
 ADVERTISED_S = 10.0  # for so long after its hello, a peer is expected at the address in that hello
 
 
@@ -67,6 +74,8 @@ class ZmqWire:
         self.idle_until = -math.inf
         self._node_id = settings.node_id
         self._keys = settings.keys
+        self._is_private = settings.is_private
+        self._next_user_warning_at = -math.inf
         self._peer_by_key = _index_peers_by_key(settings.keys)
 
         self._peers = dict(settings.peers)
@@ -84,7 +93,9 @@ class ZmqWire:
         try:
             self._zap = self._open_zap() if settings.keys else None
             self._listener = self._open_listener()
-            self._connections = Connections(self._listener, ConnectionTable(MAX_CONNECTIONS))
+            self._connections = Connections(
+                self._listener, ConnectionTable(MAX_CONNECTIONS), is_private=settings.is_private
+            )
             self._port = Listener(self._listener, settings.raft_address)
             self._port.bind()
             self._dialers = {
@@ -183,6 +194,7 @@ class ZmqWire:
                 self._connections.read_monitor()
             else:
                 self._deliver_messages()
+        self._connections.end_doubts()
 
     def wake(self) -> None:
         """Make ``poll`` return; from any thread."""
@@ -266,11 +278,30 @@ class ZmqWire:
             except zmq.Again:
                 return
 
+            descriptor = source_of(frames[-1])
+            if self._is_private and not self._admit_own_user(descriptor):
+                continue
+
             sender = self._identify_sender(frames)
             if sender is not None and sender in self._peers:
                 self.deliver(sender, frames[0].bytes)
             elif self._keys:  # The sender's key was revoked, or its message is malformed.
-                self._connections.shut(source_of(frames[-1]))
+                self._connections.shut(descriptor)
+
+    def _admit_own_user(self, descriptor: int) -> bool:
+        """Return whether our own user has sent the message just received, and hang up if not."""
+        author = self._connections.author_of(descriptor)
+        if author is Author.OWN_USER:
+            return True
+
+        self._connections.shut(descriptor)
+        if author is Author.OTHER_USER and monotonic() >= self._next_user_warning_at:
+            self._next_user_warning_at = monotonic() + USER_WARNING_INTERVAL_S
+            log.warning(
+                "refused a Raft connection from another user of this machine: start all nodes as "
+                "the same user, or give them --credentials"
+            )
+        return False
 
     def _identify_sender(self, frames: list[zmq.Frame]) -> str | None:
         """Return the id of the peer that sent a message; None if it is unknown or malformed.

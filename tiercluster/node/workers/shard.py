@@ -11,6 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -132,6 +133,7 @@ class ShardWorker:
             answers=self._clients.unread_answers,
             keys=keys,
             memory=settings.memory,
+            is_private=settings.is_private,
         )
         self._direct.on_arriving = loop.frames_arriving
         self._direct.on_channel = self._on_channel_arrived
@@ -147,13 +149,31 @@ class ShardWorker:
     def bind(self) -> None:
         """Bind the client and direct ports; raise `zmq.ZMQError` or `OSError` on failure."""
         self._clients.listener.bind()
-        if self._settings.direct:
-            self._direct_port_number = self._direct.listen(self._settings.direct)
-        else:  # Use any free port on the client port's host.
-            self._direct_port_number = self._direct.listen(self._settings.listen, port=0)
-
+        self._direct_port_number = self._bind_direct_port()
         self._offer_direct_port(self._direct_port_number)
         self._offer_channels()
+
+    def _bind_direct_port(self) -> int:
+        """Bind the configured direct port, or else the default one, or else any free port."""
+        settings = self._settings
+        if settings.direct:
+            return self._direct.listen(settings.direct)
+
+        default_port = settings.default_direct_port
+        if default_port is not None:
+            with suppress(OSError):
+                return self._direct.listen(settings.listen, default_port)
+
+        port = self._direct.listen(settings.listen, port=0)
+        if not settings.is_private:  # No firewall stands between a private node and its clients.
+            log.warning(
+                "direct_port_moved",
+                port=port,
+                effect="the default direct port is not available; if a firewall blocks this one, "
+                "clients are slower",
+                remedy="choose a fixed port with --direct",
+            )
+        return port
 
     def start(self) -> None:
         self._thread.start()
@@ -190,7 +210,8 @@ class ShardWorker:
         orders_fd = self.orders.fileno()
         peer_sockets = self._peers.receivers.keys()  # a live view, which follows the connections
         client_socket = self._clients.socket
-        connection_monitor = self._clients.connections.monitor
+        connections = self._clients.connections
+        connection_monitor = connections.monitor
         memory_watch = MemoryWatch(core.engine.store, resident_bytes, return_holes, monotonic)
 
         loop.start(boot_id(), is_cold_starting=True, missed_changes=self._missed_changes)
@@ -202,7 +223,7 @@ class ShardWorker:
                 wake_at = memory_watch.due
             self._ready = ready = self._poller.wait(loop.pause_s(wake_at))
 
-            if connection_monitor in ready:
+            if connection_monitor in ready or connections.has_unreported_events:
                 self._count_connections()
 
             has_worker_messages = orders_fd in ready or cold.descriptor in ready

@@ -49,6 +49,7 @@ class RaftSettings:
     group: int = 0  # the group of voters; see groups.py
     advertised: str = ""  # where the others reach this member; empty: they know
     keys: RaftKeys | None = None
+    is_private: bool = False  # only this user's processes may send messages
     fsync: bool = True  # False only for benchmarks, and tests without power cuts
 
     election_min_s: float = 0.4

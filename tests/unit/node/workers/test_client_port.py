@@ -17,6 +17,7 @@ import zmq
 from tests.harness import zmtp
 from tests.harness.cluster import wait_until
 from tests.harness.direct_node import APPLICATION
+from tiercluster.cluster.net import listener
 from tiercluster.node import memory_budget
 from tiercluster.node.access.backpressure import CLIENT_TIMEOUT_S, CROWDED_TIMEOUT_S
 from tiercluster.node.access.security import KeyPair, NodeKeys
@@ -46,8 +47,8 @@ class World:
         self.client.settimeout(120)
         self.send([b"request"])
         self.port.receive()
-        assert self.port.connections.monitor.poll(120_000)
         self.port.count_connections(0.0)
+        assert len(self.port.connections) == 1
         self.counters.clear()
 
     def send(self, frames: list[bytes]) -> None:
@@ -218,3 +219,35 @@ def test_a_revocation_spares_a_socket_that_has_the_descriptor_of_an_earlier_conn
         connections.keep_only(())
         assert heir.send(b"x") == 1
     assert not len(connections)
+
+
+def test_a_queued_request_is_not_credited_to_the_next_connection_on_its_descriptor(
+    connected: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port = connected.port
+    number = connected.client.getpeername()[1]
+
+    def is_counted(count: int) -> bool:
+        port.count_connections(0.0)
+        return len(port.connections) == count
+
+    with monkeypatch.context() as patch:
+        patch.setattr(listener, "is_from_own_user", lambda connection: False)
+        with zmtp.connect(number, b"other") as other_user:
+            wait_until(lambda: is_counted(2), "the other user has connected")
+            _, descriptor = port.connections
+            other_user.sendall(zmtp.message([b"forbidden"]))
+            assert connected.router.poll(120_000)
+            own_socket = socket.socket()  # now, so that it cannot take that descriptor
+            os.dup2(0, spare := other_user.detach())  # hangs up, but frees no descriptor
+        wait_until(lambda: is_counted(1), "the other user has left")
+        wait_until(lambda: not os.path.exists(f"/dev/fd/{descriptor}"), "its descriptor is free")
+
+    with own_socket:
+        own_socket.connect(("127.0.0.1", number))
+        wait_until(lambda: is_counted(2), "our own user has connected")
+        assert list(port.connections)[-1] == descriptor
+        while port.receive():
+            pass
+    os.close(spare)
+    assert connected.served == [[b"request"]]
