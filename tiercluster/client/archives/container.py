@@ -43,7 +43,7 @@ from tiercluster.values.limits import MAX_COST_S, MAX_KEY_BYTES, MAX_TTL_S, MAX_
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, MAX_TAGS, Encoding
 
-from .remote import RemoteFile, is_url, temporary_name
+from .remote import FILE_MODE, RemoteFile, is_url, temporary_name
 
 VERSIONS: Final = {"archive": 1, "values": FORMATS["values"]}
 VALUE_ENCODINGS: Final = frozenset(map(int, Encoding)) - {ENVELOPE, MANIFEST}
@@ -241,8 +241,7 @@ def _create_local_archive(path: str | os.PathLike[str]) -> Iterator[Writer]:
         if target.exists():
             _check_is_replaceable(path, target)
 
-        with open(temporary, "xb") as file:
-            _copy_permissions_if_exists(target, file)
+        with open(temporary, "xb", opener=partial(system.open, mode=FILE_MODE)) as file:
             with _open_writer(file) as writer:
                 yield writer
             sync_file(file.fileno())
@@ -274,11 +273,6 @@ def _temporary_path_beside(target: Path, display_path: str | os.PathLike[str]) -
     finally:
         with suppress(OSError):  # the block may have renamed the file, or never created it
             temporary.unlink()
-
-
-def _copy_permissions_if_exists(source: Path, file: IO[bytes]) -> None:
-    with suppress(FileNotFoundError):
-        system.fchmod(file.fileno(), source.stat().st_mode & 0o777)
 
 
 @contextmanager
@@ -581,7 +575,7 @@ class Archive:
 
     def _check_versions(self, description: dict[str, Any]) -> None:
         """Raise ArchiveError if the archive, or its values, have a format that we cannot read."""
-        if any(description[name] != version for name, version in VERSIONS.items()):
+        if any(description[name] not in range(1, latest + 1) for name, latest in VERSIONS.items()):
             raise ArchiveError(
                 f"{self._path} has a format that this version of tiercluster cannot read: import "
                 "it with the version that exported it, or a later one"

@@ -16,6 +16,7 @@ from tiercluster.common.urls import redact, redact_all
 from tiercluster.errors import ArchiveError
 
 CHUNK_BYTES: Final = 8 * 2**20  # copied at a time; the file system may buffer a larger block
+FILE_MODE: Final = 0o600  # An archive is as private as the cache that it comes from.
 
 _URL_START = re.compile(r"(\w+::)*[A-Za-z][\w+.-]+://")  # a single letter would be a drive
 
@@ -47,6 +48,7 @@ class RemoteFile:
 
             # A cached file system instance could have outdated directory listings.
             self._fs, self._path = fsspec.url_to_fs(url, skip_instance_cache=True)
+            self._is_local = isinstance(self._fs, fsspec.get_filesystem_class("file"))
 
     def folder_error(self) -> ArchiveError:
         """Return the error for a URL that names a folder."""
@@ -81,6 +83,8 @@ class RemoteFile:
         with self._translating_errors("write"):
             upload = self._fs.open(temporary_path, "wb")
             try:
+                if self._is_local:  # Other stores have permissions of their own.
+                    self._fs.chmod(temporary_path, FILE_MODE)
                 for chunk in _read_with_progress(source, size_bytes, progress):
                     upload.write(chunk)
                 upload.close()
