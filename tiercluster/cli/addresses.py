@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tiercluster.common.addresses import join, split
+from tiercluster.common.setting_text import split_items
 
 DEFAULT_PORT = 7701
 DEFAULT_CLUSTER = f"127.0.0.1:{DEFAULT_PORT}"
@@ -16,7 +17,7 @@ def split_list(text: str) -> tuple[str, ...]:
     Raises:
         ValueError: The list is empty, or an address is invalid.
     """
-    seeds = [seed.strip() for seed in text.split(",") if seed.strip()]
+    seeds = split_items(text)
     if not seeds:
         raise ValueError("expected an address: HOST:PORT[,HOST:PORT...]")
     return tuple(join(*split(seed, DEFAULT_PORT)) for seed in seeds)

@@ -18,6 +18,7 @@ import click
 
 from tiercluster import __version__
 from tiercluster.common.credentials import credentials_in
+from tiercluster.common.setting_text import VARIABLE_PREFIX, read_variable
 from tiercluster.common.urls import redact_all
 from tiercluster.platforms.processes import NO_NODES, RUNS_NODES, print_unicode
 from tiercluster.platforms.signals import accept_reloads, defer_reloads
@@ -397,10 +398,17 @@ def _resume_garbage_collection() -> None:
         gc.enable()
 
 
+def _trim_variables() -> None:
+    """Trim our environment variables, before click or any command reads them."""
+    for name in [name for name in os.environ if name.startswith(VARIABLE_PREFIX)]:
+        os.environ[name] = read_variable(os.environ, name)
+
+
 def main() -> None:
     """Run the `tiercluster` command, and exit with its code."""
     defer_reloads()
     _open_standard_streams()
     print_unicode()
+    _trim_variables()
     gc.disable()  # Collections would slow the imports down. `cli` turns them on again.
     cli(prog_name="tiercluster", windows_expand_args=False)  # "*" in a key names no files

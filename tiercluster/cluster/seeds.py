@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from tiercluster.common.addresses import join, split
+from tiercluster.common.setting_text import split_items
 from tiercluster.operations.options import DEFAULT_PORT
 
 MAX_SEEDS = 64
@@ -59,7 +60,7 @@ def parse_proxy(url: object) -> str:
 
 def parse_nodes(nodes: str | Iterable[str]) -> tuple[str, ...]:
     """Parse ``h:p,h:p`` or an iterable of ``h:p`` into addresses; the port is optional."""
-    texts = nodes.split(",") if isinstance(nodes, str) else list(nodes)
+    texts = split_items(nodes) if isinstance(nodes, str) else list(nodes)
     addresses = tuple(dict.fromkeys(_parse_address(text) for text in texts))  # no duplicates
     if not 0 < len(addresses) <= MAX_SEEDS:
         raise ValueError(f"specify 1 to {MAX_SEEDS} nodes, as HOST:PORT[,HOST:PORT...]")

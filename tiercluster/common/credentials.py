@@ -16,6 +16,8 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from .setting_text import read_variable
+
 VARIABLE = "TIERCLUSTER_CREDENTIALS"
 PREFIX = "tiercluster1_"
 KEY_BYTES = 32
@@ -44,7 +46,7 @@ class Line:
 
 def credentials_in(environ: Mapping[str, str]) -> str | None:
     """Return ``TIERCLUSTER_CREDENTIALS``, a directory or encoded keys; None if unset or empty."""
-    return environ.get(VARIABLE, "").strip() or None
+    return read_variable(environ, VARIABLE) or None
 
 
 def credentials_or_default(credentials: str | os.PathLike[str] | None) -> str:

@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from tiercluster.common.credentials import credentials_in
+from tiercluster.common.setting_text import FLAG_WORDS, read_variable
 from tiercluster.common.units import Duration, duration_argument, parse_seconds, size_argument
 from tiercluster.common.urls import refuse_url
 from tiercluster.values.keys import encode_namespace
@@ -163,7 +164,7 @@ def _parse_ttl(text: str) -> float | None:
     return None if text.lower() in ("", "none") else parse_seconds(text)
 
 
-_PERSIST = {"true": True, "1": True, "false": False, "0": False, "none": None, "": None}
+_PERSIST: dict[str, bool | None] = {**FLAG_WORDS, "none": None, "": None}
 _PARSERS: dict[str, Callable[[str], Any]] = {
     "default_ttl": _parse_ttl,
     "serializer": str,
@@ -192,7 +193,7 @@ def arguments_of_url(url: str) -> dict[str, Any]:
     Raises:
         ValueError: The URL has another scheme, or an unknown or invalid option.
     """
-    scheme, _, rest = url.partition("://")
+    scheme, _, rest = url.strip().partition("://")
     if scheme != SCHEME:
         # The message omits the URL: if it is another service's, it may contain a password.
         raise ValueError(f"not a cluster URL: expected {SCHEME}://HOST:PORT/NAMESPACE")
@@ -214,7 +215,7 @@ def arguments_of_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     """Read the arguments of a client from the ``TIERCLUSTER_*`` variables that are not empty."""
     arguments = {}
     for variable, name in _ARGUMENT_BY_VARIABLE.items():
-        text = environment.get(variable)
+        text = read_variable(environment, variable)
         if text:
             arguments[name] = _parse_option(name, text)
 

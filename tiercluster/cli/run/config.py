@@ -28,6 +28,7 @@ from tiercluster.cli.suggestions import correction
 from tiercluster.cluster.net.curve_keys import check_directory
 from tiercluster.common import addresses
 from tiercluster.common.credentials import credentials_in
+from tiercluster.common.setting_text import FLAG_WORDS, VARIABLE_PREFIX, split_items
 from tiercluster.common.units import (
     exact_size,
     parse_seconds,
@@ -40,7 +41,6 @@ from tiercluster.tiermap import MAX_VOTERS, check_domain_name
 
 from . import disk_size, layout
 
-ENV_PREFIX = "TIERCLUSTER_"
 DEFAULT_ORIGIN = "default"
 MAX_FILE_BYTES = 2**20
 MACHINE_NAME_CHARS = 64  # as in Linux
@@ -48,7 +48,7 @@ RAFT_PORT_OFFSET = 100  # from the --listen port to the default Raft port
 MAX_PORT = 65535
 # Variables of the client and of other commands, not settings of a node.
 OTHER_ENV = frozenset(
-    ENV_PREFIX + name
+    VARIABLE_PREFIX + name
     for name in (
         "CACHED",
         "CLUSTER",
@@ -60,13 +60,14 @@ OTHER_ENV = frozenset(
         "DISK_CACHE",
         "DISK_CACHE_SIZE",
         "PERSIST",
+        "PROXY",
         "ON_ERROR",
         "SERIALIZER",
         "TIMEOUT",
     )
 )
 # Kubernetes sets these in every pod if there is a service called "tiercluster".
-_FOREIGN_ENV = re.compile(ENV_PREFIX + r"(SERVICE_\w+|PORT(_\w+)?)")
+_FOREIGN_ENV = re.compile(VARIABLE_PREFIX + r"(SERVICE_\w+|PORT(_\w+)?)")
 
 # Setting names that users understand better than the field's name.
 _RENAMED = {"cluster": "cluster_name", "capacity_bytes": "size", "cold_dirs": "cold_dir"}
@@ -108,7 +109,7 @@ class Setting:
 
     @property
     def env(self) -> str:
-        return ENV_PREFIX + self.name.replace(".", "_").upper()
+        return VARIABLE_PREFIX + self.name.replace(".", "_").upper()
 
     @property
     def is_for_tests(self) -> bool:
@@ -159,6 +160,35 @@ class Effective:
 # --- Reading one value, from any source; ValueError if it is invalid ------------------------------
 
 
+def _trimmed(value: Any) -> Any:
+    """Remove the white space around a string, or around each string of a list or a table."""
+    match value:
+        case str():
+            return value.strip()
+        case list() | tuple():
+            return [_trimmed(item) for item in value]
+        case dict():
+            return {name.strip(): _trimmed(item) for name, item in value.items()}
+        case _:
+            return value
+
+
+def read_list(
+    value: Any, expected: str, is_one_item: Callable[[str], bool] = lambda text: False
+) -> list[Any]:
+    """Return the items of a list, of a comma-separated string, or of a list of such strings."""
+    if isinstance(value, str):
+        return split_items(value)
+    if not isinstance(value, list | tuple):
+        raise ValueError(f"expected {expected}, got {value!r}")
+
+    items = []
+    for item in value:
+        is_list_itself = isinstance(item, str) and "," in item and not is_one_item(item)
+        items += split_items(item) if is_list_itself else [item]
+    return items
+
+
 def read_text(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError(f"expected a string, got {value!r}")
@@ -192,11 +222,9 @@ def read_flag(value: Any) -> bool:
     """Parse a boolean, which may be written as a word such as "yes" or "off"."""
     if isinstance(value, bool):
         return value
-    words = {"true": True, "1": True, "yes": True, "on": True}
-    words |= {"false": False, "0": False, "no": False, "off": False}
-    if not isinstance(value, str) or value.lower() not in words:
+    if not isinstance(value, str) or value.lower() not in FLAG_WORDS:
         raise ValueError(f"expected true or false, got {value!r}")
-    return words[value.lower()]
+    return FLAG_WORDS[value.lower()]
 
 
 def read_size(value: Any) -> int:
@@ -236,10 +264,8 @@ def read_address_or_none(value: Any) -> str:
 
 
 def read_addresses(value: Any) -> str:
-    """Check a comma-separated list of ``HOST:PORT`` addresses, which may be empty."""
-    if value == "":
-        return ""
-    return ",".join(read_address(address) for address in read_text(value).split(","))
+    """Check a list of ``HOST:PORT`` addresses, which may be empty, and join it with commas."""
+    return ",".join(read_address(item) for item in read_list(value, "addresses as HOST:PORT"))
 
 
 def read_shards(value: Any) -> str:
@@ -253,11 +279,13 @@ def read_shards(value: Any) -> str:
 
 def read_paths(value: Any) -> tuple[Path, ...]:
     """Parse ``["/a", "/b"]`` or ``/a,/b`` into absolute paths."""
-    if isinstance(value, str):
-        value = value.split(",") if value else []
-    if not isinstance(value, list | tuple):
-        raise ValueError(f"expected a list of directories, got {value!r}")
-    return tuple(Path(os.path.abspath(read_path(path))) for path in value)
+    paths = read_list(value, "a list of directories", is_one_item=_is_one_path)
+    return tuple(Path(os.path.abspath(read_path(path))) for path in paths)
+
+
+def _is_one_path(text: str) -> bool:
+    """Return whether the commas in a list's item belong to a name, as in ``/mnt/a,b``."""
+    return not all(item.startswith(("/", "~")) for item in split_items(text)[1:])
 
 
 def read_domain_name(value: Any) -> str:
@@ -298,11 +326,8 @@ def read_peers(value: Any) -> tuple[tuple[str, str], ...]:
     if isinstance(value, dict):
         return tuple((node_id, read_address(address)) for node_id, address in value.items())
 
-    if isinstance(value, str):
-        value = [item for item in value.split(",") if item.strip()]
-    if not isinstance(value, list | tuple):
-        raise ValueError(f"expected peers as ID=HOST:RAFTPORT, got {value!r}")
-    return tuple(_parse_peer(read_text(item).strip()) for item in value)
+    peers = read_list(value, "peers as ID=HOST:RAFTPORT")
+    return tuple(_parse_peer(read_text(peer)) for peer in peers)
 
 
 def _parse_peer(text: str) -> tuple[str, str]:
@@ -310,7 +335,7 @@ def _parse_peer(text: str) -> tuple[str, str]:
     node_id, equals_sign, address = text.partition("=")
     if not node_id or not equals_sign or not address:
         raise ValueError(f"{text!r} is not a valid peer: expected ID=HOST:RAFTPORT")
-    return node_id, read_address(address)
+    return node_id.strip(), read_address(address.strip())
 
 
 _READERS: dict[Any, Callable[[Any], Any]] = {
@@ -372,7 +397,7 @@ def _choose_reader(setting_name: str, field_name: str, field_type: Any) -> Calla
 
 SETTINGS: dict[str, Setting] = {setting.name: setting for setting in _list_settings(NodeSettings)}
 _BY_ENV = {setting.env: setting for setting in SETTINGS.values()} | {
-    f"{ENV_PREFIX}{tier.upper()}": SETTINGS[f"{tier}.size"] for tier in _TIER_NAMES
+    f"{VARIABLE_PREFIX}{tier.upper()}": SETTINGS[f"{tier}.size"] for tier in _TIER_NAMES
 }
 _TABLES = {setting.path[0] for setting in SETTINGS.values() if len(setting.path) > 1}
 
@@ -429,12 +454,16 @@ def from_env(environ: Mapping[str, str]) -> dict[str, Given]:
     problems: list[str] = []
     for variable, value in sorted(environ.items()):
         has_other_purpose = variable in OTHER_ENV or _FOREIGN_ENV.fullmatch(variable)
-        if not variable.startswith(ENV_PREFIX) or has_other_purpose:
+        if not variable.startswith(VARIABLE_PREFIX) or has_other_purpose:
             continue
 
         if variable in _BY_ENV:
             setting = _BY_ENV[variable]
-            given[setting.name] = Given(value, origin=variable)
+            is_unset = setting.name == "credentials" and not credentials_in(
+                environ
+            )  # as in clients
+            if not is_unset:
+                given[setting.name] = Given(value, origin=variable)
         else:
             known_variables = (*_BY_ENV, *OTHER_ENV)
             problems.append(
@@ -492,7 +521,7 @@ def _read_config_file(file: Path) -> str:
             content = stream.read(MAX_FILE_BYTES + 1)
         if len(content) > MAX_FILE_BYTES:
             raise ConfigError([f"{file} exceeds the limit of {MAX_FILE_BYTES} bytes"])
-        return content.decode()
+        return content.decode("utf-8-sig")
     except OSError as error:
         raise ConfigError([f"cannot read {file}: {error.strerror}"]) from error
     except UnicodeDecodeError as error:
@@ -543,7 +572,7 @@ def _parse_values(given: Mapping[str, Given]) -> dict[str, Any]:
     problems: list[str] = []
     for name, unparsed in given.items():
         try:
-            values[name] = SETTINGS[name].read(unparsed.value)
+            values[name] = SETTINGS[name].read(_trimmed(unparsed.value))
         except ValueError as error:
             problems.append(f"{name} ({unparsed.origin}): {error}")
 
