@@ -13,6 +13,8 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from tiercluster.memoize.catalog.reports import escape_unprintable
+
 STYLES = {
     "UP": "green",
     "DOWN": "bold red",
@@ -99,10 +101,10 @@ def records(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
 def styled(value: object) -> Text:
     """Convert a table cell to text, in colour if it is a state such as UP or DOWN.
 
-    Names come from clients, so characters that stdout cannot encode are escaped.
+    Names come from users, so control characters and any that stdout cannot encode are escaped.
     """
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
-    text = str(value).encode(encoding, "backslashreplace").decode(encoding)
+    text = escape_unprintable(str(value)).encode(encoding, "backslashreplace").decode(encoding)
     return Text(text, style=STYLES.get(text, ""))
 
 

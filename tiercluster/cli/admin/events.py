@@ -18,6 +18,7 @@ from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.rendering import console, print_json, print_table, styled
 from tiercluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.node.monitoring.health.findings import explain_reason
 from tiercluster.tiermap import Event, NodeState, event_to_json
 
@@ -54,13 +55,13 @@ def event_blocks(history: Iterable[Event]) -> Iterator[Group]:
         change = Text.assemble(
             f"{event.version:>5}  {time_of_day}  {event.ref}  {_previous_state(event)} -> ",
             styled(event.to_state),
-            f"  by {event.by}",
+            f"  by {escape_unprintable(event.by)}",
         )
         lines.append(change)
 
         for detail in (explain_reason(event.reason), _format_evidence(event)):
             if detail:
-                lines.append(Padding(detail, (0, 0, 0, INDENT)))
+                lines.append(Padding(styled(detail), (0, 0, 0, INDENT)))
         yield Group(*lines)
 
 
@@ -184,4 +185,4 @@ def _print_lines(history: Iterable[Event], as_json: bool) -> None:
         if as_json:
             print_json(event_to_json(event), one_line=True)
         else:
-            click.echo("  ".join(map(str, event_row(event))))
+            click.echo("  ".join(styled(cell).plain for cell in event_row(event)))

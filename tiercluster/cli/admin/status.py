@@ -12,7 +12,7 @@ from tiercluster.cli.connections import fetch_view, open_admin
 from tiercluster.cli.exit_codes import Code, print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cache, wait_flags
-from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.rendering import print_json, print_table, styled
 from tiercluster.common.units import short_size
 from tiercluster.node.monitoring.health.findings import (
     IDLE,
@@ -135,7 +135,7 @@ def _print_status(view: View, only: Sequence[Member] | None) -> None:
     click.echo(headline(view))
     problems = notes(view)
     for problem in problems:
-        click.echo(problem)
+        click.echo(styled(problem).plain)
     if problems:
         click.echo("`tiercluster doctor` says what to do")
 

@@ -12,7 +12,7 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.groups import CommandGroup
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import force_drain_flag, json_flag, reach_cluster, wait_flags
-from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.rendering import print_json, print_table, styled
 from tiercluster.cluster.protocol.last_copies import loss_by
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.common.units import short_size
@@ -300,7 +300,8 @@ def _summarize_state(explanation: dict[str, Any]) -> list[str]:
 
 def _print_explanation(explanation: dict[str, Any]) -> None:
     """Print a tier's state, followed by the events that led to it."""
-    click.echo("\n".join(_summarize_state(explanation)))
+    for line in _summarize_state(explanation):
+        click.echo(styled(line).plain)
     if not explanation["history"]:
         click.echo("no decisions recorded")
         return

@@ -87,3 +87,23 @@ def test_a_node_that_joins_is_not_said_to_have_left(run: Run) -> None:
     assert "LEFT" not in run("events").out
     assert run("events").out.splitlines()[1].split()[3:6] == ["n1", "(new)", "UP"]
     assert run("events", "--json").lines[0]["from"] == "LEFT"
+
+
+@pytest.mark.parametrize("command", [("events",), ("tier", "why", "n2/cold"), ("status",)])
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_control_characters_in_users_text_are_escaped(
+    run: Run,
+    cluster: StagedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    command: tuple[str, ...],
+    is_terminal: bool,
+) -> None:
+    text = "ada\x1b]0;x\x07\nforged"
+    cluster.commit(replace(failed("n2/cold"), by=text, reason=text, evidence=(("detail", text),)))
+    if is_terminal:
+        monkeypatch.setenv("TTY_COMPATIBLE", "1")
+
+    ran = run(*command)
+    assert r"ada\x1b]0;x\x07\nforged" in ran.out
+    assert "\x1b]" not in ran.out + ran.err
+    assert "\nforged" not in ran.out + ran.err
