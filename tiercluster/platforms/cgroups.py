@@ -2,10 +2,14 @@
 
 The kernel kills a process when its group, or any group above that, runs out of memory. Limits
 apply to all processes of a group together. Swap is ignored, as most containers have none.
+
+``memory.high`` (systemd's ``MemoryHigh=``) counts as a limit too. Above it, the kernel does not
+kill a process, but slows it almost to a halt.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +17,9 @@ from typing import Final
 
 # Version 1 reports "no limit" as a number just below 2**63, which depends on the page size.
 _UNLIMITED_BYTES: Final = 2**62
+# In memory.stat of version 1: the lowest limit of the group and those above it. ECS sets a task's
+# limit on a group that its containers cannot see.
+_INHERITED_LIMIT: Final = "hierarchical_memory_limit"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,18 +44,18 @@ class _Version:
     """Where a version of cgroups reports a group's memory."""
 
     mount_point: str
-    limit_file: str
+    limit_files: tuple[str, ...]
     unreclaimable_counters: tuple[str, ...]  # in memory.stat; they include the groups below
 
 
 _V1: Final = _Version(
     mount_point="sys/fs/cgroup/memory",
-    limit_file="memory.limit_in_bytes",
+    limit_files=("memory.limit_in_bytes",),
     unreclaimable_counters=("total_rss", "total_shmem"),
 )
 _V2: Final = _Version(
     mount_point="sys/fs/cgroup",
-    limit_file="memory.max",
+    limit_files=("memory.max", "memory.high"),
     unreclaimable_counters=("anon", "shmem"),
 )
 
@@ -61,8 +68,18 @@ def read_memory_limit(root: Path = Path("/")) -> MemoryLimit | None:
     Args:
         root: The directory that contains ``proc`` and ``sys``.
     """
-    groups = (_read_group(folder, version) for folder, version in _own_groups(root))
-    limits = [limit for limit in groups if limit is not None]
+    # A group's counters can lag far behind, but it uses at least what this process or a group
+    # below it does.
+    used_bytes = _own_anonymous_bytes(root)
+    limits = []
+    for folder, version in _own_groups(root):
+        counters = _read_counters(folder / "memory.stat")
+        reported_bytes = sum(counters.get(name, 0) for name in version.unreclaimable_counters)
+        used_bytes = max(used_bytes, reported_bytes)
+
+        limit_bytes = _read_limit(folder, version, counters)
+        if limit_bytes is not None:
+            limits.append(MemoryLimit(limit_bytes, used_bytes, max(limit_bytes - used_bytes, 0)))
     if not limits:
         return None
 
@@ -95,24 +112,25 @@ def _own_groups(root: Path) -> Iterator[tuple[Path, _Version]]:
             yield root / version.mount_point / level, version
 
 
-def _read_group(folder: Path, version: _Version) -> MemoryLimit | None:
-    """Return the limit and the use of one group, or None if it has no limit of its own."""
-    limit_text = _read_text(folder / version.limit_file).strip()
-    if not limit_text.isdecimal() or int(limit_text) >= _UNLIMITED_BYTES:
-        return None
-    limit_bytes = int(limit_text)
+def _read_limit(folder: Path, version: _Version, counters: dict[str, int]) -> int | None:
+    """Return the lowest limit that a group's files name, or None if they name none."""
+    texts = (_read_text(folder / name).strip() for name in version.limit_files)
+    limits = [int(text) for text in texts if text.isdecimal()]
+    limits.append(counters.get(_INHERITED_LIMIT, _UNLIMITED_BYTES))
+    lowest = min(limits)
+    return lowest if lowest < _UNLIMITED_BYTES else None
 
-    used_bytes = 0
-    for line in _read_text(folder / "memory.stat").splitlines():
-        counter, _, amount = line.partition(" ")
-        if counter in version.unreclaimable_counters and amount.isdecimal():
-            used_bytes += int(amount)
 
-    return MemoryLimit(
-        limit_bytes=limit_bytes,
-        used_bytes=used_bytes,
-        free_bytes=max(limit_bytes - used_bytes, 0),
-    )
+def _read_counters(file: Path) -> dict[str, int]:
+    """Parse lines such as ``total_rss 4096``."""
+    pairs = (line.partition(" ") for line in _read_text(file).splitlines())
+    return {name: int(amount) for name, _, amount in pairs if amount.isdecimal()}
+
+
+def _own_anonymous_bytes(root: Path) -> int:
+    """Return the resident memory of this process that no file backs; 0 if that is unknown."""
+    match = re.search(r"^RssAnon:\s*(\d+) kB", _read_text(root / "proc/self/status"), re.MULTILINE)
+    return int(match[1]) * 1024 if match else 0
 
 
 def _read_text(file: Path) -> str:

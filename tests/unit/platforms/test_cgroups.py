@@ -73,3 +73,30 @@ def test_there_is_no_limit_without_cgroups_or_in_unlimited_groups(tmp_path: Path
     add_v1_group(tmp_path, "app", limit=V1_UNLIMITED, processes=100)
     add_v2_group(tmp_path, "app", limit="max", processes=100)
     assert read_memory_limit(tmp_path) is None
+
+
+def test_v1_finds_the_limit_of_a_group_that_the_container_cannot_see(tmp_path: Path) -> None:
+    write(tmp_path / "proc/self/cgroup", "4:memory:/ecs/task/container\n")
+    add_v1_group(tmp_path, "", limit=V1_UNLIMITED, processes=300)
+    with (tmp_path / "sys/fs/cgroup/memory/memory.stat").open("a") as counters:
+        counters.write("hierarchical_memory_limit 1000\n")
+    assert read_memory_limit(tmp_path) == MemoryLimit(1000, used_bytes=300, free_bytes=700)
+
+
+@pytest.mark.parametrize(("hard", "high"), [("max", 1000), (2000, 1000), (1000, "max")])
+def test_v2_takes_the_lower_of_its_two_limits(tmp_path: Path, hard: int | str, high: int) -> None:
+    write(tmp_path / "proc/self/cgroup", "0::/\n")
+    add_v2_group(tmp_path, "", limit=hard, processes=300)
+    write(tmp_path / "sys/fs/cgroup/memory.high", f"{high}\n")
+    assert read_memory_limit(tmp_path) == MemoryLimit(1000, used_bytes=300, free_bytes=700)
+
+
+@pytest.mark.parametrize(("own_group", "own_kib"), [(2048, 1), (100, 2)])
+def test_a_counter_that_lags_does_not_hide_what_is_used_below(
+    tmp_path: Path, own_group: int, own_kib: int
+) -> None:
+    write(tmp_path / "proc/self/cgroup", "4:memory:/pod/app\n")
+    write(tmp_path / "proc/self/status", f"VmRSS:\t 9 kB\nRssAnon:\t {own_kib} kB\n")
+    add_v1_group(tmp_path, "pod", limit=3000, processes=500)
+    add_v1_group(tmp_path, "pod/app", limit=V1_UNLIMITED, processes=own_group)
+    assert read_memory_limit(tmp_path) == MemoryLimit(3000, used_bytes=2048, free_bytes=952)
