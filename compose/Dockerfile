@@ -14,8 +14,8 @@ USER 10001:10001
 ENV PYTHONUNBUFFERED=1 TIERCLUSTER_DATA=/data
 VOLUME ["/data"]
 EXPOSE 7601 7701 7801 7901
-# Without urllib: it takes four times the CPU, and this runs every two seconds.
+COPY compose/healthcheck.py /usr/local/lib/tiercluster-healthcheck.py
 HEALTHCHECK --interval=2s --timeout=5s --start-period=30s --retries=5 \
-    CMD ["python3", "-IS", "-c", "import os, socket; s = socket.create_connection(('127.0.0.1', os.environ['TIERCLUSTER_HTTP'].rpartition(':')[2]), 4); s.sendall(b'GET /readyz HTTP/1.0\\r\\n\\r\\n'); assert b' 200 ' in s.recv(99)"]
+    CMD ["python3", "-IS", "/usr/local/lib/tiercluster-healthcheck.py"]
 ENTRYPOINT ["tiercluster"]
 CMD ["start"]

@@ -12,6 +12,7 @@ x-settings: &settings
   TIERCLUSTER_HOST: docker  # not the container's name: all of them share one machine
   TIERCLUSTER_CREDENTIALS: /credentials
   TIERCLUSTER_JOIN: cluster:7701
+  TIERCLUSTER_STAY_AFTER_STOP: "true"  # or the restart would undo `tiercluster stop`
 
 x-first: &first  # they begin the cluster; who votes later on is up to `tiercluster voter`
   <<: *settings
@@ -19,18 +20,13 @@ x-first: &first  # they begin the cluster; who votes later on is up to `tierclus
 
 x-image: &image
   image: tiercluster:dev
-  build:
-    context: ..
-    dockerfile: compose/Dockerfile
-    args:
-      BASE: ${BASE:-python:3.12-slim}
-      PIP_FLAGS: ${PIP_FLAGS:-}
+  pull_policy: never  # the service `credentials` builds it
 
 x-node: &node
   <<: *image
   init: true
   mem_limit: 512m  # for the default tiers; at least 235 MiB + 1.15 x (hot + warm)
-  restart: on-failure  # not `always`, which would undo `tiercluster stop`
+  restart: unless-stopped  # also after a reboot
   read_only: true
   tmpfs: ["/tmp"]
   cap_drop: [ALL]
@@ -46,7 +42,13 @@ x-networks: &any  # one name for all of them, as a later one does not know who w
 
 services:
   credentials:
-    <<: *image
+    image: tiercluster:dev
+    build:  # only here: services that build the same image in parallel make `up` fail
+      context: ..
+      dockerfile: compose/Dockerfile
+      args:
+        BASE: ${BASE:-python:3.12-slim}
+        PIP_FLAGS: ${PIP_FLAGS:-}
     command: ["keygen", "--out", "/credentials", "--node", "n1", "--node", "n2", "--node", "n3", "--client", "app"]
     healthcheck:
       disable: true
@@ -101,7 +103,7 @@ services:
     networks: *any
 
   shell:
-    image: tiercluster:dev
+    <<: *image
     profiles: ["shell"]
     healthcheck:
       disable: true

@@ -2,24 +2,24 @@
 #   export SERVER=cache.example.com COMPOSE_FILE=compose/one-server.yaml
 #   docker compose up -d --wait
 #   docker compose run --rm keygen --client team --token
-# The last command prints the line for TIERCLUSTER_CREDENTIALS. After it has created another client,
-# run `docker compose exec server sh -c 'kill -HUP 1'`.
+# The last command prints the token for TIERCLUSTER_CREDENTIALS. Run it with another name to add a colleague.
 # For other commands: `docker compose run --rm shell status`.
 # To grow to three nodes, get the directory for the guide with `docker compose cp server:/credentials .`
 name: tiercluster-server
 
 x-image: &image
   image: tiercluster:dev
-  build:
-    context: ..
-    dockerfile: compose/Dockerfile
-    args:
-      BASE: ${BASE:-python:3.12-slim}
-      PIP_FLAGS: ${PIP_FLAGS:-}
+  pull_policy: never  # the service `keygen` builds it
 
 services:
   keygen:
-    <<: *image
+    image: tiercluster:dev
+    build:  # only here: services that build the same image in parallel make `up` fail
+      context: ..
+      dockerfile: compose/Dockerfile
+      args:
+        BASE: ${BASE:-python:3.12-slim}
+        PIP_FLAGS: ${PIP_FLAGS:-}
     entrypoint: ["tiercluster", "keygen", "--out", "/credentials"]
     command: ["--client", "team"]  # not --token: a container's output is logged
     healthcheck:
@@ -59,7 +59,7 @@ services:
     volumes: ["data:/data", "credentials:/credentials:ro"]
 
   shell:
-    image: tiercluster:dev
+    <<: *image
     profiles: ["shell"]
     healthcheck:
       disable: true

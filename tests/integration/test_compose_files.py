@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
+from functools import partial
 from typing import Any
 
 import pytest
 
 from tests import ROOT
 from tiercluster.cli.run.config import load
+from tiercluster.node.workers.http import TEXT, HttpPort, Response, handler_of
 
 yaml = pytest.importorskip("yaml")
 COMPOSE = ROOT / "compose"
@@ -70,3 +74,33 @@ def test_no_guide_sends_a_signal_through_docker() -> None:
     """Docker would take it for a manual stop, and not restart the container after a crash."""
     for file in [*COMPOSE.glob("*.*"), *(ROOT / "docs").rglob("*.md")]:
         assert not re.search(r"docker (compose )?kill +-", file.read_text()), file
+
+
+@pytest.mark.parametrize("file", ["compose.yaml", "one-server.yaml"])
+def test_one_service_builds_the_image_and_the_nodes_survive_a_reboot(file: str) -> None:
+    services = yaml.safe_load((COMPOSE / file).read_text())["services"].values()
+    ours = [service for service in services if service["image"] == "tiercluster:dev"]
+    assert sum("build" in service for service in ours) == 1
+    assert all(service.get("pull_policy") == "never" for service in ours if "build" not in service)
+
+    nodes = [service for service in ours if "TIERCLUSTER_LISTEN" in service.get("environment", ())]
+    assert {node["restart"] for node in nodes} == {"unless-stopped"}
+    assert {node["environment"]["TIERCLUSTER_STAY_AFTER_STOP"] for node in nodes} == {"true"}
+
+
+def test_the_health_check_asks_the_http_port_if_there_is_one() -> None:
+    def is_healthy(**env: str) -> bool:
+        command = [sys.executable, "-IS", COMPOSE / "healthcheck.py"]
+        return subprocess.run(command, env=env, capture_output=True, check=False).returncode == 0
+
+    assert "!compose/healthcheck.py" in (ROOT / ".dockerignore").read_text()
+    assert is_healthy()
+    for status in (200, 503):
+        answer = Response(status, b"", TEXT)
+        port = HttpPort("127.0.0.1:0", partial(handler_of, lambda *_, answer=answer: answer))
+        port.start()
+        try:
+            address = port.address.replace("127.0.0.1", "0.0.0.0")
+            assert is_healthy(TIERCLUSTER_HTTP=address) == (status == 200)
+        finally:
+            port.stop()

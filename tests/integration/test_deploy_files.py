@@ -72,3 +72,10 @@ def test_kubernetes_knows_every_field() -> None:
     schemas = pytest.importorskip("kubernetes_validate", reason="needs kubernetes-validate")
     for resource in resources():
         schemas.validate(resource, schemas.latest_version(), strict=True)
+
+
+def test_the_unit_allows_the_disk_process_its_calls_and_never_gives_up() -> None:
+    general, _, service = UNIT.partition("[Service]")
+    assert "StartLimitIntervalSec=0" in general.splitlines()
+    assert "SystemCallFilter=@system-service mincore" in service.splitlines()
+    assert "SystemCallErrorNumber=EPERM" in service.splitlines()
