@@ -168,6 +168,8 @@ class ErrorCause(Enum):
     NO_ROOM = auto()  # No tier could store a value.
     CREDENTIALS_REQUIRED = auto()
     CREDENTIALS_REJECTED = auto()
+    CREDENTIALS_UNKNOWN = auto()  # They are for this cluster, but the node does not list them.
+    OTHER_USERS_NODE = auto()  # A node without credentials serves only the user who started it.
     NO_MEMBER_REACHABLE = auto()
     NO_RESPONSE = auto()
     VOTERS_UNREACHABLE = auto()  # A node cannot reach a majority of the Raft voters.

@@ -68,10 +68,14 @@ def advice_on(error: Exception) -> str:
     Returns:
         Text that starts with "; ", or an empty string if there is no advice.
     """
-    if isinstance(error, errors.Unauthorized):
-        return "; pass the operator's credentials with --credentials DIR"
-
     match cause_of(error):
+        case None if isinstance(error, errors.Unauthorized):
+            return "; pass the operator's credentials with --credentials DIR"
+        case ErrorCause.CREDENTIALS_UNKNOWN:
+            return (
+                "; they may have been revoked. If they are new, ask the operator to add their file "
+                "clients/NAME/client.key to this node's credentials directory"
+            )
         case ErrorCause.CREDENTIALS_REQUIRED:
             return "; to give this command the cluster's credentials, pass --credentials DIR"
         case ErrorCause.CREDENTIALS_REJECTED:

@@ -49,10 +49,12 @@ from tiercluster.node.access.security import (
     application_folders,
     key_files,
     key_folders,
+    public_key_text,
     rights_in,
-    with_rights,
 )
 from tiercluster.values.signed import checked_secrets, find_secret
+
+from .key_exports import export_keys, is_export_of
 
 START = "start"
 SWITCH = "switch"
@@ -117,10 +119,10 @@ class OutOfOrder(Exception):
 @click.option(
     "--export",
     type=Location(file_okay=False),
-    metavar="NEW",
+    metavar="COPIES",
     help=(
-        "Also create the directory NEW, with a subdirectory for each node that holds only the "
-        "files that this node needs."
+        "Also create or update the directory COPIES, with a subdirectory for each node that holds "
+        "only the files that this node needs."
     ),
 )
 @click.option(
@@ -149,8 +151,9 @@ def keygen(
     Existing credentials are kept, so you can add more to the same directory. DIR itself is for the
     operator, and grants full access. A node needs the public files in DIR, but only two of the
     secret keys: `cluster.key_secret`, and the node's own in DIR/nodes. --export writes such a copy
-    for each node, into a directory that does not exist yet. DIR/clients/NAME is self-contained and
-    lets one application read and write.
+    for each node, or updates the copies of an earlier export. DIR/clients/NAME is self-contained
+    and lets one application read and write. A running node accepts a new application as soon as its
+    directory has DIR/clients/NAME/client.key.
 
     --token prints a token that contains everything one application needs, for
     TIERCLUSTER_CREDENTIALS or a CI secret. It includes the secret for signed pickles:
@@ -180,9 +183,12 @@ def keygen(
             "the installed pyzmq uses a libzmq without CURVE encryption, which credentials need; "
             "reinstall pyzmq from its wheel on PyPI",
         )
-    if export is not None and export.exists():
-        # Writing over an earlier export would leave revoked credentials in it.
-        raise Stop(Code.REFUSED, f"{export} already exists: remove it, or --export to another path")
+    if export is not None and export.exists() and not is_export_of(out, export):
+        raise Stop(
+            Code.REFUSED,
+            f"{export} already exists, and is not an export of the credentials in {out}: remove "
+            "it, or --export to another path",
+        )
     if export is not None and _are_nested(out, export):
         raise click.UsageError("--export needs a directory of its own, separate from --out")
 
@@ -208,7 +214,7 @@ def keygen(
         else:
             _rotate(out, nodes, clients, step, as_json)
         if export is not None:
-            _export(out, export)
+            export_keys(out, export)
     except ValueError as error:  # an unreadable folder
         raise Stop(Code.FAILED, str(error)) from error
 
@@ -248,11 +254,13 @@ def _create_missing_keys(
         _copy_server_keys(out, out / CLIENTS / name)
         if rights is not None:
             file = _public_key_file(out / CLIENTS / name / CLIENT)
-            replace_file(file, with_rights(file.read_bytes(), rights))
-            print_note(
-                f"the access rights of {name} were written to {file}: copy that file to every "
-                "node, and send each node SIGHUP"
-            )
+            replace_file(file, public_key_text(read_public(file), rights))
+            is_new_client = f"{CLIENTS}/{name}/{CLIENT}" in made
+            if not is_new_client:
+                print_note(
+                    f"the access rights of {name} were written to {file}: copy that file to every "
+                    "node, and send each node SIGHUP"
+                )
     return made, [stem for stem in wanted if stem not in made]
 
 
@@ -268,10 +276,17 @@ def _print_created_keys(
         return
 
     cluster_existed = SERVER in kept
-    if made and cluster_existed:
+    new_clients = [stem for stem in made if Path(stem).is_relative_to(CLIENTS)]
+    if cluster_existed and len(made) > len(new_clients):
         print_note(
             "to make running nodes accept the new credentials, copy the new .key files to every "
             "node, and send each node SIGHUP"
+        )
+    elif cluster_existed and new_clients:
+        files = " and ".join(f"{stem}{PUBLIC}" for stem in new_clients)
+        print_note(
+            f"a running node that uses {out} accepts the new credentials at once; if a node has "
+            f"its own copy of that directory, add {files} to the copy"
         )
     if token:
         print_note(
@@ -380,32 +395,6 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
             "new tokens get a new secret for signing pickles: pickled results are computed again, "
             "and the caches of web frameworks start empty; all other values are kept"
         )
-
-
-def _export(out: Path, target: Path) -> None:
-    """Write a directory for each node, with all public keys and only the secrets that it needs.
-
-    During a rotation, a node accepts the next and the old public keys, but authenticates only with
-    its current secrets.
-    """
-    folders = [folder / generation for folder in key_folders(out) for generation in GENERATIONS]
-    public_files = [file for folder in folders for file in key_files(out, folder)]
-    cluster_secret = out / f"{SERVER}{SECRET}"
-    target.mkdir(parents=True, mode=0o700)
-
-    # Go by the public keys, because a revoked node has none.
-    for node_key in key_files(out, out / NODES):
-        node = node_key.stem
-        node_secret = node_key.with_suffix(SECRET)
-        if not node_secret.exists():
-            print_note(f"did not export {node}: there is no {node_secret}")
-            continue
-
-        for file in (*public_files, cluster_secret, node_secret):
-            destination = target / node / file.relative_to(out)
-            destination.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(file, destination)
-        print_note(f"exported the credentials of {node} to {target / node}")
 
 
 def _copy_server_keys(out: Path, application: Path) -> None:
@@ -533,7 +522,7 @@ def _activate_key(folder: Path, next_file: Path) -> None:
 
     for secret in next_file.parent.glob(f"{next_file.stem}{SECRET}"):
         os.replace(secret, folder / secret.name)
-    replace_file(current_file, with_rights(next_file.read_bytes(), rights))
+    replace_file(current_file, public_key_text(read_public(next_file), rights))
 
 
 def _finish_rotation(out: Path) -> list[Path]:

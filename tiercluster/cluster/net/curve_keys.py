@@ -237,11 +237,13 @@ def is_present(path: Path) -> bool:
 def files_in(folder: Path) -> list[Path]:
     """List a folder's files in sorted order. A missing folder counts as empty.
 
+    Hidden files are left out, such as the ``._NAME`` that the tar of macOS adds for each file.
+
     Raises:
         ValueError: The folder is unreadable, which `glob` would mistake for empty.
     """
     with _ignore_missing_file(folder):
-        return sorted(folder.iterdir())
+        return sorted(file for file in folder.iterdir() if not file.name.startswith("."))
     return []
 
 

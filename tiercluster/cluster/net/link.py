@@ -30,7 +30,7 @@ from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Kind, Reply
 from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.common.credentials import HOW_TO_GET
 from tiercluster.common.names import NAMES
-from tiercluster.errors import ErrorCause, TierclusterError, Unauthorized, Unavailable
+from tiercluster.errors import ErrorCause, TierclusterError, Unauthorized, Unavailable, with_cause
 from tiercluster.operations.operations import NEAR, Path
 from tiercluster.platforms.polling import wait_for_descriptors
 from tiercluster.platforms.sockets import ZMQ_CONNECTION_RESET
@@ -510,7 +510,8 @@ class Link:
     def _note_handshake_failed(self, event: int, now: float) -> None:
         """Record a handshake that has failed, or has only timed out, which blames no key."""
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-            self.refusal = Unauthorized(f"{self.address} does not accept this client's credentials")
+            error = Unauthorized(f"{self.address} does not accept this client's credentials")
+            self.refusal = with_cause(error, ErrorCause.CREDENTIALS_UNKNOWN)
             self.failed_at = now
         elif event in WRONG_SERVER_KEY_EVENTS:
             self.failed_at = now

@@ -845,7 +845,7 @@ class Session:
         if isinstance(reply.fields, Refusal) and reply.status is Status.FORBIDDEN:
             link.offset_ms = None  # The link is not ready, although the node has answered.
             text = f"the node at {link.address} refuses this client: {reply.fields.text}"
-            self._refuse_link(link, Unauthorized(text))
+            self._refuse_link(link, with_cause(Unauthorized(text), ErrorCause.OTHER_USERS_NODE))
         elif isinstance(reply.fields, Refusal):
             self._handle_invalid_reply(link, reply.fields.text)
         elif reply.kind is Kind.MAP_PUSH:

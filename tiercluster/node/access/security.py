@@ -23,6 +23,7 @@ import hmac
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -54,7 +55,9 @@ MAX_KEYS = 10_000  # per folder
 OPERATOR = Credential("(operator)", Role.ADMIN)
 # The last section of an application's public file. In a file of their own, rights could be left
 # out of a copy, and the key would then admit to everything.
-_RIGHTS_SECTION = re.compile(rb"^rights\b", re.MULTILINE)
+_RIGHTS_HEADING = re.compile(r"^[^\S\n]*rights[^\S\n]*(#.*)?$", re.MULTILINE)
+# The lines that may come before that section.
+_KEY_LINE = re.compile(r"|#.*|metadata|curve|(?P<field>public-key|valid-beside)\s*=\s*\S+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +146,7 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
     # operator's.
     operator_key_file = _client_key_file(directory)
 
-    return NodeKeys(
+    keys = NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
         servers=server_keys(directory),
@@ -152,6 +155,51 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         admins=frozenset(read_generations(operator_key_file)),
         old_folders=old_folders,
     )
+
+    for file in (operator_key_file, *node_files):
+        if rights_in(file).is_restricted:
+            raise ValueError(
+                f"{file} has restricted rights, but a key in that place may do everything: an "
+                f"application's key belongs in {directory / CLIENTS}/NAME"
+            )
+    return keys
+
+
+def find_new_application(
+    directory: Path, public_key: bytes, known: Mapping[bytes, Credential]
+) -> dict[bytes, Credential]:
+    """Look for the application with this key among those that were added to the directory.
+
+    Only new names count. Replacing an application's key revokes the old one, and takes a reload.
+
+    Args:
+        directory: The directory of the keys.
+        public_key: The key that a client has presented.
+        known: The credentials that the node accepts now.
+
+    Returns:
+        The application's credential under each of its keys; nothing if there is none.
+
+    Raises:
+        ValueError: The application's file has invalid rights, or ``clients/`` is unreadable.
+    """
+    known_names = {credential.name for credential in known.values()}
+    new_files = [
+        _client_key_file(folder)
+        for folder in files_in(directory / CLIENTS)
+        if _application_name(folder) not in known_names
+    ]
+
+    files_with_key = []
+    for file in new_files[:MAX_KEYS]:
+        with suppress(ValueError):  # Somebody else's file may be half copied.
+            if public_key in read_generations(file):
+                files_with_key.append(file)
+    return _load_applications(files_with_key)
+
+
+def _application_name(folder: Path) -> str:
+    return printable(os.fsencode(folder.name))
 
 
 def _old_folders_in_rotation(directory: Path, applications: list[Path]) -> tuple[str, ...]:
@@ -175,8 +223,7 @@ def _load_applications(files: list[Path]) -> dict[bytes, Credential]:
     credentials: dict[bytes, Credential] = {}
     for file in files:
         for public_key in read_generations(file):
-            name = printable(os.fsencode(file.parent.name))
-            credential = Credential(name, Role.CLIENT, rights_in(file))
+            credential = Credential(_application_name(file.parent), Role.CLIENT, rights_in(file))
 
             first_with_key = credentials.setdefault(public_key, credential)
             if first_with_key.rights != credential.rights:
@@ -192,22 +239,41 @@ def rights_in(file: Path) -> Rights:
     """Read the rights from a public key's file. A file without that section is unrestricted.
 
     Raises:
-        ValueError: The file is unreadable, or its rights are invalid.
+        ValueError: The file is unreadable, or any of its lines is not understood.
     """
     try:
-        text = file.read_bytes()
-        heading = _RIGHTS_SECTION.search(text)
+        text = file.read_text(encoding="utf-8-sig")
+        heading = _RIGHTS_HEADING.search(text)
         if heading is None:
+            _check_key_section(text)
             return UNRESTRICTED
-        return parse_rights(text[heading.end() :])
+
+        _check_key_section(text[: heading.start()])
+        return parse_rights(text[heading.end() :].encode())
     except (OSError, ValueError, RecursionError) as error:
         raise ValueError(f"cannot use the rights in {file}: {error}") from None
 
 
-def with_rights(text: bytes, rights: Rights) -> bytes:
-    """Return the text of a public key's file, with its rights section replaced."""
-    before_rights = _RIGHTS_SECTION.split(text, maxsplit=1)[0]
-    key_section = before_rights.rstrip() + b"\n"
+def _check_key_section(text: str) -> None:
+    """Raise ValueError for a line that does not belong before the rights in a public key's file.
+
+    Such a line may have been meant to restrict the key. It is not quoted, as it may be a secret.
+    """
+    seen_fields = set()
+    for number, line in enumerate(text.splitlines(), start=1):
+        match = _KEY_LINE.fullmatch(line.strip())
+        if match is None or match["field"] in seen_fields:
+            raise ValueError(
+                f"line {number} is not understood. Restore the file that `tiercluster keygen` has "
+                "created, and set rights with its options --read and --write"
+            )
+        if match["field"]:
+            seen_fields.add(match["field"])
+
+
+def public_key_text(public_key: bytes, rights: Rights) -> bytes:
+    """Return the text of a file with this public key and these rights."""
+    key_section = b'metadata\ncurve\n    public-key = "%b"\n' % public_key
     if not rights.is_restricted:
         return key_section
     return key_section + b"rights\n" + format_rights(rights)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
@@ -27,7 +28,7 @@ from tiercluster.cluster.protocol.messages import TRUSTED, Kind, Refusal, Reply,
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
 from tiercluster.node.access.check import ANYBODY, Credential
-from tiercluster.node.access.security import KeyPair, NodeKeys, load_node_keys
+from tiercluster.node.access.security import KeyPair, NodeKeys, find_new_application, load_node_keys
 from tiercluster.node.access.shares import holding_more
 from tiercluster.node.settings import NodeSettings
 from tiercluster.platforms.traffic import traffic_of
@@ -41,6 +42,7 @@ MAX_FRAMES = 3  # of a request: identity, header, body
 DISCARDED_AT_ONCE = 256  # frames of a message that has more
 FULL_WARNING_INTERVAL_S = 60.0  # between two warnings that there is no room for connections
 UNKNOWN_KEY_WARNING_INTERVAL_S = 10.0
+ADMISSION_S = 2.0  # how long a new application's handshake waits for the node to accept its key
 STUCK_S = 5.0  # a connection that has sent nothing for so long is not merely slow
 SPARE_SOCKETS = 4096  # up to so many connections are remembered even if they have closed
 _UNKNOWN_APPLICATION = -1  # stands for the connections that have not sent a request yet
@@ -57,6 +59,9 @@ _FOR_OTHER_USERS = Reply(
         "that user to restart it with --credentials and to give you a token"
     ),
 )
+
+# Asks the node to accept the new application with this public key. It must not block.
+Admit = Callable[[bytes], None]
 
 log = structlog.get_logger("tiercluster.clients")
 
@@ -78,6 +83,7 @@ class ClientPort:
         poller: Poller,
         keys: NodeKeys | None,
         counters: Counter[str],
+        admit: Admit | None = None,
     ) -> None:
         self._poller = poller
         self._counters = counters
@@ -109,7 +115,7 @@ class ClientPort:
         self._authorizer: KeyAuthorizer | None = None
         self._authenticator: ThreadAuthenticator | None = None
         if keys and settings.credentials:
-            self._authorizer = KeyAuthorizer(keys, settings.credentials, settings.key_name)
+            self._authorizer = KeyAuthorizer(keys, settings.credentials, settings.key_name, admit)
             self._authenticator = self._authorizer.start_authenticator(context)
 
         poller.register(self.socket)
@@ -460,9 +466,13 @@ class KeyAuthorizer:
     Args:
         directory: The directory with this node's credentials.
         node: The name of this node's key there.
+        admit: Called when an application connects that has been added to the directory since the
+            keys were loaded. Without it, such an application is refused.
     """
 
-    def __init__(self, keys: NodeKeys, directory: Path, node: str) -> None:
+    def __init__(self, keys: NodeKeys, directory: Path, node: str, admit: Admit | None) -> None:
+        self._admit = admit
+        self._keys_changed = threading.Condition()
         self.credentials = keys.credentials
         self._directory = directory
         self._node = node
@@ -474,13 +484,39 @@ class KeyAuthorizer:
         This is one assignment, so the authenticator's thread never sees half of it.
         """
         self.credentials = keys.credentials
+        with self._keys_changed:
+            self._keys_changed.notify_all()
 
     def callback(self, domain: str, key: bytes) -> bool:
         """Return whether to admit a new connection's key. ZeroMQ's authenticator calls this."""
-        is_known = key in self.credentials
-        if not is_known:
+        if key in self.credentials:
+            return True
+
+        try:
+            is_admitted = self._admit_if_added(key)
+        except ValueError as error:
+            if self._is_warning_due():
+                log.warning("key_not_usable", error=str(error), effect="a client was refused")
+            return False
+
+        if not is_admitted and self._is_warning_due():
             self._log_unknown_key(key)
-        return is_known
+        return is_admitted
+
+    def _admit_if_added(self, key: bytes) -> bool:
+        """Have the node accept a key if it is a new application's, and wait until it does.
+
+        Raises:
+            ValueError: The application's file cannot be used.
+        """
+        if self._admit is None:
+            return False
+        if not find_new_application(self._directory, key, self.credentials):
+            return False
+
+        self._admit(key)
+        with self._keys_changed:
+            return self._keys_changed.wait_for(lambda: key in self.credentials, ADMISSION_S)
 
     def start_authenticator(self, context: Context) -> ThreadAuthenticator:
         """Start and return the thread that authenticates this context's CURVE connections."""
@@ -489,13 +525,15 @@ class KeyAuthorizer:
         authenticator.configure_curve_callback(domain="*", credentials_provider=self)
         return authenticator
 
-    def _log_unknown_key(self, key: bytes) -> None:
-        """Warn that an unknown key has tried to connect, but rarely enough not to flood the log."""
+    def _is_warning_due(self) -> bool:
+        """Return True rarely enough that refused clients cannot flood the log."""
         now = monotonic()
         if now < self._next_warning_at:
-            return
+            return False
         self._next_warning_at = now + UNKNOWN_KEY_WARNING_INTERVAL_S
+        return True
 
+    def _log_unknown_key(self, key: bytes) -> None:
         owner = self._find_owner_on_disk(key)
         remedy = f"kill -HUP {os.getpid()}"  # makes this process reload its keys
         if not owner:

@@ -10,6 +10,7 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -38,7 +39,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.units import short_size
 from tiercluster.errors import TierclusterError
-from tiercluster.node.access.security import NodeKeys, load_node_keys
+from tiercluster.node.access.security import NodeKeys, find_new_application, load_node_keys
 from tiercluster.node.common.messages import KeysNotRenewed, LendDisk, UseKeys
 from tiercluster.node.control.actions import StatusesHeard
 from tiercluster.node.control.identity import DataFound, Start, plan_start
@@ -94,6 +95,13 @@ class MainMessage(Enum):
 
     ENDED = "ended"
     RENEW_KEYS = "renew keys"
+
+
+@dataclass(frozen=True, slots=True)
+class ApplicationAdded:
+    """Tells the main thread that the client with this key belongs to a new application."""
+
+    public_key: bytes
 
 
 class StartError(Exception):
@@ -193,6 +201,8 @@ def wait_for_end(node: Node) -> None:
                 return
             case MainMessage.RENEW_KEYS:
                 node.renew_keys()
+            case ApplicationAdded(public_key):
+                node.admit_application(public_key)
             case None:  # The pause is over.
                 trim_duration_s = return_free_pages()
                 pause_s = max(TRIM_INTERVAL_S, TRIM_PAUSE_FACTOR * trim_duration_s)
@@ -231,7 +241,7 @@ class Node:
         settings, saved_state = _plan_start(settings, on_disk)
         self._settings = settings
 
-        keys = _load_keys(settings)
+        self._keys = keys = _load_keys(settings)
         _check_voter_keys(settings, keys)
         link_keys = keys.for_links if keys else None
         _refuse_duplicate_id(settings, saved_state.map, link_keys)
@@ -247,7 +257,7 @@ class Node:
 
         # Create the workers. Their threads do not run until `start`.
         process_id = uuid.uuid4().hex
-        self.inbox: Inbox[MainMessage] = Inbox(INBOX_LIMIT)  # for the main thread
+        self.inbox: Inbox[MainMessage | ApplicationAdded] = Inbox(INBOX_LIMIT)  # main thread's
         self._saver = MapSaver(settings.data, settings.id, saved_state)
         self.control = ControlWorker(
             settings,
@@ -262,7 +272,9 @@ class Node:
             saved=saved_state,
             save=self._saver.save,
         )
-        self._shard = ShardWorker(settings, process_id, self.control.report, keys, missed_changes)
+        self._shard = ShardWorker(
+            settings, process_id, self.control.report, keys, missed_changes, self._on_new_key
+        )
 
         self._http = None
         if settings.http:
@@ -317,9 +329,39 @@ class Node:
 
     def on_hangup(self, number: int, frame: object) -> None:
         """Handle SIGHUP: have the main thread reload the keys."""
-        # If a message is queued, another is not needed: it is RENEW_KEYS already, or ENDED.
-        if not self.inbox:
+        # Leave room for ENDED. Of two queued messages, one is RENEW_KEYS or ENDED already.
+        if len(self.inbox) < 2:
             self.inbox.tell(MainMessage.RENEW_KEYS)
+
+    def _on_new_key(self, public_key: bytes) -> None:
+        """Have the main thread admit a new application. The authenticator's thread calls this."""
+        if not self.inbox:  # Otherwise the client is refused this time, and tries again.
+            self.inbox.tell(ApplicationAdded(public_key))
+
+    def admit_application(self, public_key: bytes) -> None:
+        """Accept the application with this key, and leave all other keys as they are.
+
+        A reload would also apply other changes in the directory, such as a step of a rotation,
+        which the nodes must take one at a time.
+        """
+        keys = self._keys
+        directory = self._settings.credentials
+        assert keys is not None
+        assert directory is not None
+
+        # Read the file here, or a reload that has just revoked the application could be undone.
+        with suppress(ValueError):  # The file has changed meanwhile. The authenticator reports it.
+            added = find_new_application(directory, public_key, keys.credentials)
+            if added:
+                self._use_keys(replace(keys, clients={**added, **keys.clients}))
+                log.info("application_added", credential=added[public_key].name)
+
+    def _use_keys(self, keys: NodeKeys) -> None:
+        self._keys = keys
+        if self._http is not None:  # first, so that it hides names before a new client can ask
+            self._http.use_keys(keys)
+        self._shard.orders.tell(UseKeys(keys))
+        self.control.inbox.tell(UseKeys(keys))
 
     def renew_keys(self) -> None:
         """Read the key directory again, and use its keys.
@@ -343,11 +385,7 @@ class Node:
         if keys is None:  # The node runs without keys.
             return
 
-        self._shard.orders.tell(UseKeys(keys))
-        self.control.inbox.tell(UseKeys(keys))
-        if self._http is not None:
-            self._http.use_keys(keys)
-
+        self._use_keys(keys)
         log.info(
             "keys_renewed",
             own=keys.own.public.decode(),

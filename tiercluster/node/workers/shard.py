@@ -47,7 +47,7 @@ from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.heap import resident_bytes, return_holes
 from tiercluster.tiermap import MAX_MEMBERS, TierMap
 
-from .client_port import ClientPort
+from .client_port import Admit, ClientPort
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
 from .inbox import Inbox
@@ -78,6 +78,7 @@ class ShardWorker:
         tell_control: Callable[[ShardReport], object],
         keys: NodeKeys | None = None,
         missed_changes: bytes = b"",
+        admit: Admit | None = None,
     ) -> None:
         self._settings = settings
         self._has_keys = keys is not None
@@ -101,7 +102,7 @@ class ShardWorker:
         self._core = core = ShardCore(settings, process_id, monotonic())
         counters = core.reports.counters
         step = partial(drive, core, self)
-        self._clients = ClientPort(settings, self._context, poller, keys, counters)
+        self._clients = ClientPort(settings, self._context, poller, keys, counters, admit)
         self._audit = AuditLog(structlog.get_logger("tiercluster.audit").info)
         access = AccessCheck(self._audit, core.engine.denials)
         self._loop = loop = ShardLoop(

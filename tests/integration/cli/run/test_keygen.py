@@ -364,3 +364,30 @@ def test_a_pair_that_does_not_belong_together_is_refused(keys: Path) -> None:
     with pytest.raises(ValueError, match="does not match its secret key") as error:
         load_node_keys(keys, "n1")
     assert secret.strip().strip('"') not in str(error.value)
+
+
+def test_an_earlier_export_is_brought_up_to_date(run: Run, keys: Path) -> None:
+    def files(folder: Path) -> dict[Path, bytes | None]:
+        return {
+            path.relative_to(folder): path.read_bytes() if path.is_file() else None
+            for path in folder.rglob("*")
+        }
+
+    kept = keys.with_name("kept")
+    run("keygen", "--out", str(keys), "--export", str(kept))
+    shutil.rmtree(keys / "clients/web")
+    (keys / "nodes/n3.key").unlink()
+
+    for number, flags in enumerate([("--client=ada",), *(("--rotate", step) for step in STEPS)]):
+        assert run("keygen", "--out", str(keys), *flags, "--export", str(kept)).code == 0
+        fresh = keys.with_name(f"fresh{number}")
+        run("keygen", "--out", str(keys), "--export", str(fresh))
+        assert files(kept) == files(fresh)
+
+
+def test_the_export_of_another_cluster_is_not_overwritten(run: Run, keys: Path) -> None:
+    export = keys.with_name("export")
+    run("keygen", "--out", str(keys.with_name("other")), "--export", str(export))
+    before = load_node_keys(export / "n1", "n1")
+    assert run("keygen", "--out", str(keys), "--export", str(export)).code == 6
+    assert load_node_keys(export / "n1", "n1") == before
