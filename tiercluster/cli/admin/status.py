@@ -135,7 +135,7 @@ def _print_status(view: View, only: Sequence[Member] | None) -> None:
     click.echo(headline(view))
     problems = notes(view)
     for problem in problems:
-        click.echo(styled(problem).plain)
+        click.echo(problem)
     if problems:
         click.echo("`tiercluster doctor` says what to do")
 
@@ -222,7 +222,7 @@ def notes(view: View) -> list[str]:
     Advice on the spread over hosts and zones is left to `doctor`.
     """
     texts = [
-        finding.text
+        styled(finding.text).plain
         for finding in causes(findings(view))
         if finding.kind not in (*SHOWN, *OF_LAYOUT)
     ]

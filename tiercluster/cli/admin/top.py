@@ -18,7 +18,7 @@ from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import one_line, print_note
 from tiercluster.cli.invocation import Invocation, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
-from tiercluster.cli.rendering import console, print_json, print_lines, styled, table
+from tiercluster.cli.rendering import console, print_json, print_lines, table
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.node.monitoring.health.machines import is_grouped, machines
@@ -139,7 +139,7 @@ def frame(view: View, rates: dict[str, float]) -> Group:
     """Render one screen: the headline, the notes, and the tables of machines and tiers."""
     content = tables(view)
     parts: list[RenderableType] = [Text(headline(view), style="bold")]
-    parts += [Text(styled(note).plain, style="yellow") for note in notes(view)]
+    parts += [Text(note, style="yellow") for note in notes(view)]
 
     for columns, rows in ((MACHINE_COLUMNS, content.machines), (TIER_COLUMNS, content.tiers)):
         if rows:

@@ -182,7 +182,7 @@ def read_list(
     if not isinstance(value, list | tuple):
         raise ValueError(f"expected {expected}, got {value!r}")
 
-    items = []
+    items: list[Any] = []
     for item in value:
         is_list_itself = isinstance(item, str) and "," in item and not is_one_item(item)
         items += split_items(item) if is_list_itself else [item]

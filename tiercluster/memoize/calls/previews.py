@@ -118,15 +118,15 @@ def _is_printable_scalar(value: Any) -> bool:
 def _format_collection(value: Any, hidden_types: tuple[type, ...]) -> str:
     """Show the items of a short list or tuple, and only the length of any other collection.
 
-    An item has no name that would reveal a secret, as in ``("alice", password)``. So items that are
-    text are shown only by class name.
+    An item has no name that would reveal a secret, as in ``("alice", password)``. So strings
+    are shown only by class name.
     """
     cls = type(value)
     is_short_sequence = cls in (list, tuple) and len(value) <= MAX_PREVIEW_ITEMS
     if not is_short_sequence or _announces_secret(value):
         return f"<{cls.__name__} of {len(value):,}>"
 
-    hidden_in_items = (*hidden_types, str, PurePath, list, tuple)
+    hidden_in_items = (*hidden_types, str, list, tuple)
     items = ", ".join(_format_value(item, hidden_in_items) for item in value)
     return f"[{items}]" if cls is list else f"({items})"
 

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.harness.cluster import ClusterUnderTest
+from tests.harness.cluster import ClusterUnderTest, wait_until
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.http import HttpPort
 
@@ -38,11 +38,9 @@ def test_a_node_takes_the_default_direct_port_or_else_a_free_one(
 
         cluster.wait_until_stable()
         with cluster.client() as client:
-            assert client.set("large", os.urandom(3_000_000))
+            assert client.set("large", os.urandom(9_000_000))
         with cluster.admin() as admin:
-            status = admin.status_of("n1")
-        assert status is not None
-        assert status.count("part_bytes_direct") > 0
+            wait_until(lambda: admin.status_of("n1").count("part_bytes_direct"), "it is counted")
 
 
 def test_the_http_port_binds_without_a_reverse_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
