@@ -88,6 +88,7 @@ nav:
       - Test code that uses a cache: functions/testing.md
   - Share:
       - Share results with a colleague: share/one-server.md
+      - Add a colleague: share/add-a-colleague.md
       - Cache in CI: share/ci.md
       - Export and import results: share/archives.md
       - Run under SLURM: share/slurm.md

@@ -80,7 +80,7 @@ class Machines:
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
-    with reserved_ports((1, 2, 3, 101, 102, 103)) as port, ExitStack() as stack:
+    with reserved_ports((-99, -98, -97, 1, 2, 3, 101, 102, 103)) as port, ExitStack() as stack:
         yield Machines(tmp_path, port, stack)
 
 
@@ -140,6 +140,22 @@ def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_pa
     machines.exports = machines.exports.replace("10.0.0.1:7701", nodes)
     assert machines.python("colleague", job, line) == REPORT
     assert not any(line[20:40] in log.read_text() for log in tmp_path.glob("n?.err"))
+
+
+@pytest.mark.parametrize("flags", ["", "--shards 2"])
+def test_a_colleague_is_added_with_one_command(machines: Machines, flags: str) -> None:
+    keygen, start = left_to("test_the_guide_leads_to_a_hit_and_to_three_voters")[0].splitlines()
+    add, connect = left_to("test_a_colleague_is_added_with_one_command")
+    team = machines.sh("n1", f"{keygen} 2>log").strip()
+    machines.start("n1", f"{start} {flags}")
+    machines.exports = connect
+    assert machines.python("mine", WITH_A_WORKER, team).endswith("computing\na model\n")
+
+    ada = machines.sh("n1", f"{add.strip()} 2>log").strip()
+    assert ada != team
+    output = machines.python("ada", WITH_A_WORKER, ada)
+    assert output.endswith("a model\n")
+    assert "computing" not in output
 
 
 def with_helpers(machines: Machines, flags: str) -> list[Process]:
