@@ -20,7 +20,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    import psutil
+    import psutil  # type: ignore[import-untyped, unused-ignore]
 
 _ROOT = 0
 
