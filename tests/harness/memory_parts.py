@@ -29,7 +29,7 @@ from tiercluster.node.store.parts import collector
 from tiercluster.node.store.parts.part_table import PartTable
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.parts import Part, read_part
-from tiercluster.operations.steps import Pause, Procedure, Step, run
+from tiercluster.operations.steps import CpuWork, Pause, Procedure, Step, run
 
 from .memory_cluster import MemoryCluster, MemoryNode, joined
 from .memory_node import calls
@@ -79,11 +79,13 @@ class Nodes:
     def run(self, procedure: Procedure[Any]) -> Any:
         return run(procedure, self._carry_out)
 
-    def _carry_out(self, step: Step) -> None:
+    def _carry_out(self, step: Step) -> Any:
         self.steps.append(step)
+        if isinstance(step, CpuWork):
+            return step.function()
         if isinstance(step, Pause):
             self.now += step.seconds
-            return
+            return None
         assert isinstance(step, Operation)
         self.now += 1e-6  # nodes tell by the time which of two things came first
         self.before(step)
@@ -93,6 +95,7 @@ class Nodes:
         step.store_id = self.cluster.map.identity
         if not isinstance(step, MapOp):
             self.send(step)
+        return None
 
     def send(self, operation: Operation) -> None:
         for index, key in enumerate(operation.keys):

@@ -10,11 +10,12 @@ from unittest.mock import patch
 from tiercluster.calls import files
 from tiercluster.cluster.large import disk_cache, download, transfer, upload
 from tiercluster.node.store.parts import service
-from tiercluster.operations import parts
+from tiercluster.operations import compression, parts
 from tiercluster.values import serialization
 
 PART_PIECES = 4
 RELAYED_PIECES = 2
+FRAMES_PER_PIECE = 4
 
 
 @contextmanager
@@ -26,6 +27,7 @@ def small_parts(piece_bytes: int, *more: tuple[Any, str, Any]) -> Iterator[None]
     """
     changes = [
         (parts, "PIECE_BYTES", piece_bytes),
+        (compression, "FRAME_BYTES", piece_bytes // FRAMES_PER_PIECE),
         *((module, "PART_PIECES", PART_PIECES) for module in (parts, upload, disk_cache, service)),
         *((module, "RELAYED_PIECES", RELAYED_PIECES) for module in (transfer, download, service)),
         (disk_cache, "MAX_STEP_PIECES", 2 * PART_PIECES),

@@ -1,7 +1,8 @@
 """The cache calls (get, set, add and so on), as generators that yield their requests to the store.
 
 A value with metadata, such as tags, is stored in an *envelope*; its stored bytes are *sealed*. A
-large value is stored as files, and the envelope under its key holds only their *manifest*.
+large value is stored as files, and the envelope under its key holds only their *manifest*. A
+value that the client has compressed is in an envelope too.
 """
 
 from __future__ import annotations
@@ -30,6 +31,9 @@ from tiercluster.errors import (
     public_name,
     with_cause,
 )
+from tiercluster.operations import compression
+from tiercluster.operations.compressor import compress
+from tiercluster.operations.decompressor import decompress
 from tiercluster.operations.interface import NotKept, PartGone
 from tiercluster.operations.operations import (
     UNSTORED,
@@ -61,6 +65,7 @@ from tiercluster.values.numbers import integer
 from tiercluster.values.pieces import joined, view_of
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import (
+    COMPRESSED,
     DEFAULT,
     ENVELOPE,
     IN_SECTIONS,
@@ -118,11 +123,12 @@ _log = logging.getLogger("tiercluster")
 
 
 class Description(NamedTuple):
-    """Where a value was found, its serialized size, and whether it is stored as files (parts)."""
+    """Where a value was found, its serialized and stored sizes, and whether it is in files."""
 
     node: str
     tier: str
     size_bytes: int
+    stored_bytes: int
     is_large: bool
 
 
@@ -198,6 +204,10 @@ class Api:
 
         # Most writes are of small values without metadata, so their flags are computed only once.
         self._plain_flags = self.add_storage_flags(0, NO_METADATA)
+        # Up to this size, a value is neither compressed nor stored as a file.
+        self._plain_bytes = self.store.file_bytes
+        if self.store.wants_compression:
+            self._plain_bytes = min(self._plain_bytes, compression.MIN_VALUE_BYTES - 1)
 
     @property
     def is_closed(self) -> bool:
@@ -256,13 +266,33 @@ class Api:
         persist = self.persists(given.persist, given.cost_s)
         return self.tags.add_tokens(tags, given, persist=persist)
 
+    def compress(self, data: bytes | Large, flags: int) -> Procedure[tuple[bytes | Large, int]]:
+        """Compress a serialized value that fits an entry, if the store wants that and it pays.
+
+        Any other value is returned as it is. The store compresses a larger value while sending it.
+        """
+        if isinstance(data, bytes) and len(data) <= self._plain_bytes:
+            return data, flags
+
+        value = data if isinstance(data, Large) else Large((data,), flags, may_be_entry=True)
+        if not self.store.wants_compression or not value.may_be_entry or value.flags == COMPRESSED:
+            return data, flags
+        if compression.estimate_stored_bytes(value.buffers) is None:
+            return data, flags
+
+        buffers = yield from compress(value.buffers, value.flags)
+        compressed = value._replace(buffers=buffers, flags=COMPRESSED)
+        if compressed.size_bytes >= compression.MAX_STORED_SHARE * value.size_bytes:
+            return data, flags  # The samples were not typical.
+        return compressed, ENVELOPE
+
     def build_entry(
         self, data: bytes | Large, flags: int, metadata: Metadata, *, is_bulk: bool = False
     ) -> tuple[bytes | Large, int]:
         """Combine a serialized value with its metadata, and return the data and flags to store.
 
         The data is `Large` if the value should be stored as a file, and bytes if it should be
-        stored inline. For a value with tags, use `prepare_entry` instead.
+        stored inline. Call `compress` first, or use `prepare_entry`, which also handles tags.
 
         Args:
             data: The serialized value.
@@ -287,12 +317,22 @@ class Api:
         persists = self.persists(metadata.persist, metadata.cost_s)
         if not value.may_be_entry:  # The value cannot be stored inline, whatever the speed.
             return False
-        if value.size_bytes <= self.store.file_bytes:
+
+        # Files are persistent by default, and that must not depend on how well a value compresses.
+        original_bytes = value.size_bytes
+        if value.flags == COMPRESSED:
+            original_bytes = compression.read_header(view_of(value.buffers[0])).size_bytes
+        if original_bytes <= self.store.file_bytes:
             return True
-        if not self.store.prefers_file(value.size_bytes, persists=persists, is_bulk=is_bulk):
+        if not self.store.prefers_file(original_bytes, persists=persists, is_bulk=is_bulk):
             return True
 
-        # A file would be quicker to write, but only entries are compressed.
+        if self.store.wants_compression:
+            # Only larger values are meant for the reader's disk cache, which takes only files.
+            is_small = original_bytes <= self.store.inline_bytes
+            return is_small and persists and value.size_bytes <= self.store.file_bytes
+
+        # A file would be quicker to write, but the store compresses entries more tightly.
         return _compresses_well(view_of(value.buffers[0]), value.flags)
 
     def prepare_entry(
@@ -303,6 +343,7 @@ class Api:
         If the value must survive a crash, this first makes the validity tokens of its tags durable
         too. Losing a token would invalidate the value.
         """
+        data, flags = yield from self.compress(data, flags)
         data, flags = self.build_entry(data, flags, metadata)
         yield from self.persist_tokens(flags, metadata)
         return data, flags
@@ -448,6 +489,9 @@ class Api:
         for index, (metadata, data, flags) in entries.items():
             if flags == MANIFEST:
                 large_indexes.append(index)
+            elif flags == COMPRESSED:
+                yield from self._decompress(read, index, entries[index])
+                metadata_by_index[index] = metadata
             else:
                 read.put(index, self.values.with_trace(data, flags, metadata.trace), flags)
                 metadata_by_index[index] = metadata
@@ -461,6 +505,16 @@ class Api:
                 retry = self._read_again(read, index, stored[index], tries - 1)
                 metadata_by_index |= yield from retry
         return metadata_by_index
+
+    def _decompress(self, read: GetOp, index: int, entry: Envelope) -> Procedure[None]:
+        """Decompress the value of ``entry``, and put it in ``read`` at ``index``."""
+        try:
+            data, flags = yield from decompress(entry.data)
+        except compression.Damaged:
+            # Leave the error to the decoding of this value, so that it does not fail a whole batch.
+            read.put(index, b"", COMPRESSED)
+        else:
+            read.put(index, self.values.with_trace(data, flags, entry.metadata.trace), flags)
 
     def _download(self, read: GetOp, index: int, entry: Envelope) -> Procedure[bool]:
         """Download the large value that ``entry`` describes, and put it in ``read`` at ``index``.
@@ -479,14 +533,17 @@ class Api:
         download = self.store.download(read, read.keys[index], manifest)
         # Some decoders save a copy by taking over the buffer, which must then be writable.
         is_writable = (
-            needs_writable_buffer(manifest.flags, manifest.size_bytes) or self.values.signs
+            needs_writable_buffer(manifest.flags, manifest.value_bytes) or self.values.signs
         )
         try:
             content = yield from download.whole(is_writable)
         except PartGone:
             return False
+        except compression.Damaged:
+            read.put(index, b"", COMPRESSED)  # As above, decoding reports this.
+            return True
         except MemoryError:
-            raise out_of_memory(manifest.size_bytes) from None
+            raise out_of_memory(manifest.value_bytes) from None
 
         # Only report values that are too large to arrive with the reply to the read.
         if self.on_download is not None and not manifest.is_inlined(self.store.inline_bytes):
@@ -603,13 +660,19 @@ class Api:
             return None
 
         tier = _tier_name(result)
-        if entry.flags == MANIFEST:
-            # The entry of a large value only describes its files. If that description is corrupt,
-            # we report the entry's own size.
-            with suppress(SerializationError):
-                size_bytes = read_manifest(entry.data).size_bytes
-                return Description(result.node, tier, size_bytes, is_large=True)
-        return Description(result.node, tier, len(entry.data), is_large=False)
+        stored_bytes = len(entry.data)
+
+        # If the entry's description of its value is corrupt, we report the entry's own size.
+        with suppress(SerializationError):
+            if entry.flags == MANIFEST:
+                manifest = read_manifest(entry.data)
+                return Description(
+                    result.node, tier, manifest.value_bytes, manifest.size_bytes, is_large=True
+                )
+            if entry.flags == COMPRESSED:
+                size_bytes = compression.read_header(entry.data).size_bytes
+                return Description(result.node, tier, size_bytes, stored_bytes, is_large=False)
+        return Description(result.node, tier, stored_bytes, stored_bytes, is_large=False)
 
     def get_many(self, keys: Iterable[Key], results: dict[Any, Any]) -> Procedure[dict[Any, Any]]:
         """Read several keys, add the values that exist to ``results``, and return that dict.
@@ -736,12 +799,17 @@ class Api:
             The data and flags to store for each value, or None if the cache has no room for the
             tags.
         """
+        # Compress before the first request, with which the call's timeout begins.
+        compressed_values = []
+        for data, flags in values:
+            compressed_values.append((yield from self.compress(data, flags)))
+
         try:
             metadata = yield from self.add_tag_tokens(tags, base_metadata)
             if metadata is not None:
                 entries = [
                     self.build_entry(data, flags, metadata, is_bulk=len(keys) > 1)
-                    for data, flags in values
+                    for data, flags in compressed_values
                 ]
                 if any(flags & PERSISTENT for _, flags in entries):
                     yield from self.persist_tokens(PERSISTENT, metadata)
@@ -760,7 +828,7 @@ class Api:
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
 
-        if metadata is NO_METADATA and type(data) is bytes and len(data) <= self.store.file_bytes:
+        if metadata is NO_METADATA and type(data) is bytes and len(data) <= self._plain_bytes:
             # Hot path: a small value without metadata is stored as it is.
             flags |= self._plain_flags
         else:
@@ -851,9 +919,9 @@ class Api:
         encoded_keys = self.space.encode_keys(keys)
         datas, flags = self.values.encode_many(items.values(), encoded_keys)
 
-        # Take the general path if there are tags, or any value may need a file. The serializer
-        # marks a very large value with the flags ENVELOPE, and the store has a threshold, too.
-        if tags or ENVELOPE in flags or max(map(len, datas), default=0) > self.store.file_bytes:
+        # Take the general path if there are tags, or any value may need compression or a file.
+        # The serializer marks a very large value with the flags ENVELOPE.
+        if tags or ENVELOPE in flags or max(map(len, datas), default=0) > self._plain_bytes:
             values = zip(datas, flags, strict=True)
             entries = yield from self._build_entries_or_delete(keys, values, tags, metadata)
             if entries is None:

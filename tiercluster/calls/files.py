@@ -14,6 +14,7 @@ from typing import Any
 from tiercluster.common.threads import process
 from tiercluster.common.units import parse_size
 from tiercluster.errors import SerializationError, Unavailable
+from tiercluster.operations.decompressor import decompress
 from tiercluster.operations.interface import Download, PartGone, Upload
 from tiercluster.operations.operations import GetOp, Use
 from tiercluster.operations.parts import Manifest, bytes_of, pieces, read_manifest
@@ -22,6 +23,7 @@ from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import (
+    COMPRESSED,
     ENVELOPE,
     MANIFEST,
     RAW,
@@ -104,6 +106,9 @@ def _open_for_reading(api: Api, key: Key) -> Procedure[Reading]:
     api.lookups.count(is_hit=entry is not None)
     if entry is None:
         raise KeyError(key)
+    if entry.flags == COMPRESSED:
+        data, flags = yield from decompress(entry.data)
+        entry = Envelope(entry.metadata, memoryview(data), flags)
 
     # The entry of a large value holds only a manifest, which describes the value's files.
     manifest = read_manifest(entry.data) if entry.flags == MANIFEST else None
@@ -112,7 +117,7 @@ def _open_for_reading(api: Api, key: Key) -> Procedure[Reading]:
         # In a local variable, the error would form a cycle that keeps the value in memory.
         raise _not_bytes_error(key, entry, manifest)
     if manifest is None:
-        return Reading(bytes(entry.data))
+        return Reading(entry.data)
 
     download = api.store.download(read, encoded_key, manifest)
     try:
@@ -126,7 +131,7 @@ def _not_bytes_error(key: Key, entry: Envelope, manifest: Manifest | None) -> No
     """Build the error for opening a value that is not bytes. Only a large value has a manifest."""
     error = NotBytes(f"the value of {key!r} is not bytes: read it with get()")
     if manifest is not None:
-        error.size_bytes = manifest.size_bytes
+        error.size_bytes = manifest.value_bytes
     else:
         error.size_bytes = len(entry.data)
         error.encoded = (bytes(entry.data), entry.flags)  # saves the caller a second read
@@ -150,7 +155,7 @@ class Reading:
         else:
             self._download = source
             self._buffer = memoryview(b"")
-            self.size_bytes = source.manifest.size_bytes
+            self.size_bytes = source.manifest.value_bytes
 
     def seek(self, offset: int, whence: int) -> int:
         """Move to another position like `io.IOBase.seek`, and return the new position."""

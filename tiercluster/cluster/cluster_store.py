@@ -26,9 +26,11 @@ from tiercluster.values.keys import Space
 from tiercluster.values.serialization import Large, Metadata
 
 from . import scans
+from .large.compressed import CompressingUpload, DecompressingDownload
 from .large.download import Download
+from .large.storing import store
 from .large.transfer import Transfer, TransferContext, UploadQueue
-from .large.upload import Upload, store
+from .large.upload import Upload
 from .net.curve_keys import CurveKeys, line_of, load_client_keys
 from .net.link import Link
 from .protocol.messages import MAX_FOUND_PARTS, Hello, Kind
@@ -68,6 +70,7 @@ class ClusterStore(Store):
 
     directory = None
     file_bytes = FILE_BYTES
+    wants_compression = True
 
     def __init__(
         self,
@@ -285,12 +288,13 @@ class ClusterStore(Store):
         access = self._medium_value_access if value.may_be_entry else self.access
         return store(access, key, value, commit)
 
-    def upload(self, key: bytes, metadata: Metadata) -> Upload:
-        return Upload(self.access, key, metadata, MAX_PAUSE_S)
+    def upload(self, key: bytes, metadata: Metadata) -> CompressingUpload:
+        return CompressingUpload(Upload(self.access, key, metadata, MAX_PAUSE_S))
 
     def download(self, read: Operation, key: bytes, manifest: Manifest) -> interface.Download:
         """Prepare the download of a large value, through the local disk cache if there is one."""
-        download = Download(self.access, read, key, manifest)
+        download_class = Download if manifest.header is None else DecompressingDownload
+        download = download_class(self.access, read, key, manifest)
         if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
             # The value was small enough to come with the owner's reply, but it did not.
             download.avoid_owner(read)

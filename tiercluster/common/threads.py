@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import _thread
 import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 
 from tiercluster.platforms.portable import system
 
@@ -35,6 +37,14 @@ def fork_lock() -> threading.RLock:
 
 
 system.register_at_fork(after_in_child=_renew)
+
+
+def start_helpers(work: Callable[[], None], count: int) -> None:
+    """Run ``work`` in up to ``count`` new threads. The caller must not depend on any of them."""
+    with suppress(RuntimeError):  # The process may be out of threads, or exiting.
+        for _ in range(count):
+            # Unlike `Thread.start`, this does not wait until the new thread is running.
+            _thread.start_new_thread(work, ())
 
 
 class OnDemand:

@@ -28,27 +28,32 @@ def fill_new_buffer(
     Raises:
         SerializationError: There is not enough memory.
     """
+    if is_writable:
+        view = memoryview(allocate_writable(size_bytes))
+        yield from fill(view)
+        return view
+
     try:
-        # A BytesIO lets us fill a `bytes` object in place.
-        buffer = _allocate_writable(size_bytes) if is_writable else BytesIO(bytes(size_bytes))
+        buffer = BytesIO(bytes(size_bytes))  # A BytesIO lets us fill a `bytes` object in place.
+    except MemoryError:
+        raise out_of_memory(size_bytes) from None
+    yield from fill(_safe_getbuffer(buffer))
+    return buffer.getvalue()  # CPython does not copy the bytes once no view of them is left.
+
+
+def allocate_writable(size_bytes: int) -> bytearray | mmap.mmap:
+    """Allocate zeroed memory. Above 1 MiB it is mapped, so that pages are only used on demand.
+
+    Raises:
+        SerializationError: There is not enough memory.
+    """
+    try:
+        if size_bytes <= bytes_of(piece_count=1):
+            return bytearray(size_bytes)
+        memory = mmap.mmap(-1, size_bytes, access=mmap.ACCESS_COPY)
     except (MemoryError, OSError):
         raise out_of_memory(size_bytes) from None
 
-    if isinstance(buffer, BytesIO):
-        yield from fill(_safe_getbuffer(buffer))
-        return buffer.getvalue()  # CPython does not copy the bytes once no view of them is left.
-
-    view = memoryview(buffer)
-    yield from fill(view)
-    return view
-
-
-def _allocate_writable(size_bytes: int) -> bytearray | mmap.mmap:
-    """Allocate zeroed memory. Above 1 MiB it is mapped, so that pages are only used on demand."""
-    if size_bytes <= bytes_of(piece_count=1):
-        return bytearray(size_bytes)
-
-    memory = mmap.mmap(-1, size_bytes, access=mmap.ACCESS_COPY)
     prefer_huge_pages(memory)
     return memory
 

@@ -153,7 +153,10 @@ class Upload(Protocol):
 
 
 class Download(Protocol):
-    """A reader of one large value. It raises `PartGone` if one of the value's files is missing."""
+    """A reader of one large value. It raises `PartGone` if one of the value's files is missing.
+
+    It decompresses a compressed value, so its offsets go up to `Manifest.value_bytes`.
+    """
 
     manifest: Manifest
 
@@ -190,11 +193,13 @@ class Store(Protocol):
         directory: The store's directory, if it is on this machine. No secret may be kept there.
         file_bytes: Values up to this size are never stored as files.
         inline_bytes: The `GetOp.inline_bytes` for reads that will download any large value.
+        wants_compression: Values should be compressed before they are handed to the store.
     """
 
     directory: LocalDirectory | None
     file_bytes: int
     inline_bytes: int = 0
+    wants_compression: bool = False
 
     @property
     def location(self) -> str:

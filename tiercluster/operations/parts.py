@@ -1,6 +1,7 @@
 """The format of a large value: immutable files (parts), and a manifest that describes them.
 
-    the user's key    an entry: envelope | flags of the value | size | bytes in a part | id
+    the user's key    an entry: envelope | flags of the value | size | bytes in a part | id,
+                      and then the size before compression if the value is compressed
     part 0, 1, ...    files (`part_files.py`); each belongs to a slot, by its id and number
     PREFIX, scope, id an empty entry: the writer's lease, until the manifest is stored
 
@@ -24,7 +25,9 @@ from tiercluster.values.keys import (
     scope_prefix,
 )
 from tiercluster.values.limits import MAX_KEY_BYTES
-from tiercluster.values.serialization import ENVELOPE, inner_size, is_manifest, unseal
+from tiercluster.values.serialization import COMPRESSED, ENVELOPE, inner_size, is_manifest, unseal
+
+from .compression import HEADER_BYTES, Header, read_header
 
 PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
 PART_PIECES = 32  # the most 1 MiB pieces in one part, except in a local cache
@@ -37,6 +40,7 @@ PREFIX = namespaced_key(UPLOADS, b"")
 SUFFIX = ".part"
 
 _MANIFEST = Struct(f">BQQ{ID_BYTES}s")
+_ORIGINAL_SIZE = Struct(">Q")
 _PART = Struct(f">{ID_BYTES}sIQQ")
 
 
@@ -78,13 +82,26 @@ class Manifest(NamedTuple):
 
     Attributes:
         flags: The encoding of the value.
+        size_bytes: The size of all parts together.
         part_bytes: The size of each part but the last.
+        original_bytes: The size of the value before compression; None if it is not compressed.
     """
 
     flags: int
     size_bytes: int
     part_bytes: int
     id: bytes
+    original_bytes: int | None = None
+
+    @property
+    def value_bytes(self) -> int:
+        """The size of the encoded value, as its reader gets it."""
+        return self.size_bytes if self.original_bytes is None else self.original_bytes
+
+    @property
+    def header(self) -> Header | None:
+        """The header that belongs before the parts of a compressed value; otherwise None."""
+        return None if self.original_bytes is None else Header(self.flags, self.original_bytes)
 
     @property
     def numbers(self) -> range:
@@ -94,7 +111,8 @@ class Manifest(NamedTuple):
 
     def is_inlined(self, inline_bytes: int) -> bool:
         """Return whether a read with this `GetOp.inline_bytes` asks for the value itself."""
-        return self.size_bytes <= min(self.part_bytes, inline_bytes)
+        has_one_part = self.size_bytes <= self.part_bytes
+        return has_one_part and max(self.size_bytes, self.value_bytes) <= inline_bytes
 
     def part(self, encoded_key: bytes, number: int) -> Part:
         """Describe the part with this number, of the value that is stored under this key."""
@@ -103,17 +121,25 @@ class Manifest(NamedTuple):
         return Part(self.id, number, offset, size_bytes, encoded_key)
 
     def pack(self) -> bytes:
-        return _MANIFEST.pack(*self)
+        packed = _MANIFEST.pack(self.flags, self.size_bytes, self.part_bytes, self.id)
+        if self.original_bytes is None:
+            return packed
+        return packed + _ORIGINAL_SIZE.pack(self.original_bytes)
 
 
 def read_manifest(data: bytes | memoryview) -> Manifest:
     """Parse the result of `Manifest.pack`. Raise SerializationError if the bytes are invalid."""
-    if len(data) == _MANIFEST.size:
-        manifest = Manifest._make(_MANIFEST.unpack(data))
+    if len(data) in (_MANIFEST.size, _MANIFEST.size + _ORIGINAL_SIZE.size):
+        manifest = Manifest(*_MANIFEST.unpack_from(data))
+        if len(data) > _MANIFEST.size:
+            (original_bytes,) = _ORIGINAL_SIZE.unpack_from(data, _MANIFEST.size)
+            manifest = manifest._replace(original_bytes=original_bytes)
+
         max_bytes = min(MAX_BYTES, MAX_PARTS * manifest.part_bytes)
-        has_valid_size = 0 < manifest.size_bytes <= max_bytes
+        has_valid_size = 0 < manifest.size_bytes <= max_bytes and manifest.value_bytes <= MAX_BYTES
         has_whole_pieces = manifest.part_bytes % PIECE_BYTES == 0
-        if has_valid_size and has_whole_pieces:
+        header = manifest.header
+        if has_valid_size and has_whole_pieces and (not header or header.fits(manifest.size_bytes)):
             return manifest
 
     raise SerializationError(
@@ -134,22 +160,38 @@ def manifest_in(data: bytes, flags: int) -> Manifest | None:
         return None
 
 
-def value_size(head: bytes, entry_bytes: int) -> int:
-    """Return the size of a stored value without its metadata, or 0 if that is unknown.
+class Sizes(NamedTuple):
+    """The size of a value without its metadata: as it was encoded, and as it is sent and stored."""
 
-    For a large value, this is the size of the data in its files.
+    value_bytes: int
+    stored_bytes: int
+
+
+def value_sizes(head: bytes, entry_bytes: int) -> Sizes:
+    """Return the sizes of a stored value, or zeros if they are unknown.
+
+    For a large value, these are the sizes of the data in its files.
 
     Args:
         head: The metadata at the start of the value's entry. Empty if the entry has none.
         entry_bytes: The size of the whole entry.
     """
     if not head:
-        return entry_bytes
+        return Sizes(entry_bytes, entry_bytes)
 
     manifest = manifest_in(head, ENVELOPE)
     if manifest is not None:
-        return manifest.size_bytes
-    return inner_size(head, entry_bytes)
+        return Sizes(manifest.value_bytes, manifest.size_bytes)
+
+    stored_bytes = inner_size(head, entry_bytes)
+    if head[0] == COMPRESSED and len(head) > HEADER_BYTES:
+        return Sizes(read_header(head[-HEADER_BYTES:]).size_bytes, stored_bytes)
+    return Sizes(stored_bytes, stored_bytes)
+
+
+def value_size(head: bytes, entry_bytes: int) -> int:
+    """Return the size of a stored value before compression; see `value_sizes`."""
+    return value_sizes(head, entry_bytes).value_bytes
 
 
 def read_part(data: bytes) -> Part:

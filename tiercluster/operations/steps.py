@@ -54,6 +54,10 @@ class ChannelWork(FileWork):
     """
 
 
+class CpuWork(FileWork):
+    """A step that compresses or decompresses. Unlike file I/O, it does not lift a deadline."""
+
+
 class Just(NamedTuple):
     """Wraps a cached value, so that a cached None can be told from a miss."""
 
@@ -122,8 +126,8 @@ def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
                     until = inf
                 elif until is not None:
                     step.until = min(step.until, until)
-            elif isinstance(step, FileWork):  # Only large values are kept in files.
-                until = inf
+            elif isinstance(step, FileWork) and not isinstance(step, CpuWork):
+                until = inf  # Only large values are kept in files.
 
             try:
                 answer = yield step

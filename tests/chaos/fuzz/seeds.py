@@ -48,7 +48,10 @@ from tiercluster.node.common.blocks import Packer, Record
 from tiercluster.node.common.messages import ConsensusReport, ShardStats, TierStats
 from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.operations.compression import FRAME_BYTES
+from tiercluster.operations.compressor import compress
 from tiercluster.operations.parts import PIECE_BYTES, Manifest
+from tiercluster.operations.steps import run
 from tiercluster.tiermap import (
     TIERS,
     AbandonStep,
@@ -369,7 +372,16 @@ def values() -> tuple[bytes, ...]:
 
 @functools.cache
 def parts() -> tuple[bytes, ...]:
-    return _MANIFEST.pack(), _PART
+    compressed = _MANIFEST._replace(size_bytes=100, original_bytes=PIECE_BYTES)
+    return _MANIFEST.pack(), compressed.pack(), _PART
+
+
+def compressed_values() -> tuple[bytes, ...]:
+    """One frame, one that is stored as it is, and several."""
+    text = b"".join(b"%d;" % number for number in range(200))
+    values = (text, random.Random(1).randbytes(30), bytes(2 * FRAME_BYTES) + text)
+    procedures = [compress([value], Encoding.RAW) for value in values]
+    return tuple(b"".join(run(steps, lambda step: step.function())) for steps in procedures)
 
 
 def cold_markers() -> tuple[bytes, ...]:

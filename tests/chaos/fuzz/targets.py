@@ -36,8 +36,11 @@ from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, record_at
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.workers.http import HEADERS, MemberReports, StatusPage, make_handler
+from tiercluster.operations import compression
+from tiercluster.operations.decompressor import DecompressedSlices, decompress
 from tiercluster.operations.options import arguments_of_url
 from tiercluster.operations.parts import read_manifest, read_part
+from tiercluster.operations.steps import run
 from tiercluster.tiermap import (
     TierMap,
     apply,
@@ -320,6 +323,20 @@ def part(data: bytes) -> None:
     assert last.offset + last.size_bytes == manifest.size_bytes
 
 
+def compressed(data: bytes) -> None:
+    """A compressed value gives exactly the size that it declares, whole or in slices."""
+    whole = None
+    with contextlib.suppress(compression.Damaged):
+        whole = run(decompress(data), lambda step: step.function()).data
+        assert len(whole) == compression.read_header(data).size_bytes
+
+    with contextlib.suppress(compression.Damaged):
+        slices = DecompressedSlices(data)
+        first, last = slices[:10], slices[-10:]
+        assert len(first) == len(last) == min(len(slices), 10)
+        assert whole is None or first == whole[:10]
+
+
 def key(data: bytes) -> None:
     assert encode_text(decode_text(data)) == data
     with contextlib.suppress(InvalidKey):
@@ -357,6 +374,7 @@ def _all() -> dict[str, Fuzzed]:
         "key": Fuzzed(key, (b"key", b"\xff\xfe", "\U0001f600".encode())),
         "cold_marker": Fuzzed(cold_marker, seeds.cold_markers(), slow=True),
         "part": Fuzzed(part, seeds.parts()),
+        "compressed": Fuzzed(compressed, seeds.compressed_values()),
         "block": Fuzzed(block, seeds.blocks()),
         "http": Fuzzed(http, seeds.http_requests()),
     }

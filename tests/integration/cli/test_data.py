@@ -13,6 +13,7 @@ import pytest
 from tests.chaos.fuzz.value_classes import ByIdentity
 from tests.chaos.fuzz.value_grammar import named, stored
 from tests.harness.persistence import persistence
+from tests.harness.samples import noise
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import Kind
@@ -100,7 +101,7 @@ def test_more_stdin_than_the_cluster_holds_is_refused(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tiercluster.cluster.large.upload.DISK_SHARE", 0.001)
-    ran = run("set", "blob", "-", stdin=bytes(MAX_VALUE_BYTES + 1))
+    ran = run("set", "blob", "-", stdin=noise(1, MAX_VALUE_BYTES + 1))
     assert ran.code == 2
     assert "give its nodes a larger --cold" in ran.err
 

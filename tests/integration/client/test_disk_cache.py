@@ -24,6 +24,7 @@ from tests.harness.stores import cluster_only
 from tests.integration.both_clients import Make
 from tiercluster import AsyncClient, Client
 from tiercluster.cluster.large import disk_cache
+from tiercluster.cluster.large.compressed import DecompressingDownload
 from tiercluster.cluster.large.download import Download
 from tiercluster.cluster.session.event_loop import MAX_FILE_THREADS
 from tiercluster.contrib.signing import SignedCodec
@@ -38,13 +39,18 @@ FAILED_ONCE = {"DiskCacheError": 1}
 @pytest.fixture(autouse=True)
 def downloads() -> Iterator[list[bytes]]:
     """The keys of the large values that were fetched from the cluster."""
-    keys, read = list[bytes](), Download.read
+    keys = list[bytes]()
 
-    def noted(download: Download, offset: int, into: memoryview) -> Any:
-        keys.extend([download.encoded_key] * (offset == 0))
-        return read(download, offset, into)
+    def noting(kind: type[Download]) -> tuple[Any, str, Any]:
+        read = kind.read
 
-    with small_parts(10_000, (Download, "read", noted)):
+        def noted(download: Download, offset: int, into: memoryview) -> Any:
+            keys.extend([download.encoded_key] * (offset == 0))
+            return read(download, offset, into)
+
+        return kind, "read", noted
+
+    with small_parts(10_000, noting(Download), noting(DecompressingDownload)):
         yield keys
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import Answer
+from tests.harness.samples import too_large
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, errors
 from tiercluster.cluster.protocol.messages import (
@@ -154,7 +155,7 @@ def test_wrong_arguments_are_raised_even_where_errors_are_swallowed(single: Serv
         with pytest.raises(errors.InvalidKey):
             client.get("")
         with pytest.raises(errors.ValueTooLarge):
-            client.set("k", bytes(2**30))
+            client.set("k", too_large())
 
 
 def test_an_invalid_version_is_wrong_usage(single: ServedCluster) -> None:

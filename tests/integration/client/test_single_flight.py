@@ -11,6 +11,7 @@ import pytest
 
 from tests.harness.locks import take_lock
 from tests.harness.process import python_output
+from tests.harness.samples import too_large
 from tests.harness.stores import StoreUnderTest
 from tests.integration.both_clients import Blocking, Make
 from tiercluster import errors, local
@@ -107,11 +108,12 @@ def test_results_of_functions_are_cached(make: Make, request: pytest.FixtureRequ
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
-@pytest.mark.parametrize("value", [bytes(2**30), object(), [(1, object())]], ids=type)
+@pytest.mark.parametrize("build", [too_large, object, lambda: [(1, object())]])
 @pytest.mark.parametrize("lock", [None, True])
 def test_a_computed_value_is_returned_even_if_it_cannot_be_cached(
-    make: Make, on_error: str, value: Any, lock: Any, caplog: pytest.LogCaptureFixture
+    make: Make, on_error: str, build: Any, lock: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
+    value = build()
     client = make(on_error=on_error)
     for _ in range(2):
         assert client.get_or_set("k", lambda: value, 60, lock=lock) is value

@@ -88,7 +88,8 @@ def test_a_value_that_needs_no_disk_stays_in_memory_up_to_a_limit(node: Nodes) -
 
 
 def test_text_that_compresses_well_stays_an_entry(node: Nodes) -> None:
-    assert not is_set_as_file(node, "word " * PIECE)
+    assert not is_set_as_file(node, b"word" * PIECE)
+    assert is_set_as_file(node, b"words" * PIECE)  # large enough for the reader's disk cache
 
 
 @pytest.mark.parametrize(

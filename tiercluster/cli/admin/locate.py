@@ -73,7 +73,9 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     click.echo(_summarize_location(key, item, placement))
     if item is not None:
         parts = ", split into parts across the cluster's disks" if item.is_large else ""
-        click.echo(f"size: {short_size(item.size_bytes)}{parts}")
+        is_compressed = item.stored_bytes != item.size_bytes
+        stored = f", compressed to {short_size(item.stored_bytes)}" if is_compressed else ""
+        click.echo(f"size: {short_size(item.size_bytes)}{stored}{parts}")
     click.echo(
         f"nodes that can own the key, in order of preference: {', '.join(placement.preference)} "
         f"(map version {placement.version})"

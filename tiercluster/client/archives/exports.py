@@ -12,6 +12,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from math import inf
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ from tiercluster.memoize.catalog import catalog, entry_keys
 from tiercluster.memoize.catalog.listings import ListedFunction, Listing, matches_name
 from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES, version_record_key
 from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
+from tiercluster.operations.compression import read_header
 from tiercluster.operations.interface import Download, PartGone
 from tiercluster.operations.operations import Use
 from tiercluster.operations.parts import PART_PIECES, Manifest, bytes_of, read_manifest
@@ -32,6 +34,7 @@ from tiercluster.values.keys import Key, decode_text, encode_key, encode_namespa
 from tiercluster.values.limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from tiercluster.values.result_keys import ResultKey
 from tiercluster.values.serialization import (
+    COMPRESSED,
     COST_SHIFT,
     COSTS_S,
     MANIFEST,
@@ -49,7 +52,7 @@ class Exported:
 
     Attributes:
         values: The number of values, including the results of cached functions.
-        size_bytes: Their total size.
+        size_bytes: Their total size before compression.
         signed_pickles: How many of them are signed pickles. By default, an import accepts these
             only if it has the secret that signed them.
         gaps: Messages that say what may be missing from the archive, and why. Usually empty.
@@ -305,11 +308,15 @@ class _FetchedEntry(NamedTuple):
 
 
 class _Payload(NamedTuple):
-    """A value for the archive: its bytes, or the number of the ZIP member that holds them."""
+    """A value for the archive: its bytes, or the number of the ZIP member that holds them.
+
+    A compressed value stays compressed. ``encoding`` and ``size_bytes`` describe its original.
+    """
 
     value: bytes | int
     encoding: int
     size_bytes: int
+    is_compressed: bool
 
 
 def _read_next_batch(remaining_keys: deque[bytes]) -> Procedure[_ExportRead]:
@@ -475,7 +482,7 @@ class _Exporter:
         namespace = plan.api.space
         entry = Entry(
             key=fetched.encoded_key[len(namespace.prefix) :],
-            encoding=payload.encoding,
+            encoding=COMPRESSED if payload.is_compressed else payload.encoding,
             value=payload.value,
             retention=fetched.read.retention(fetched.position, metadata.cost_s),
             keeps_cost=bool(metadata.cost_s),
@@ -494,20 +501,24 @@ class _Exporter:
     def _load_payload(self, fetched: _FetchedEntry) -> _Payload | None:
         """Return an entry's value, downloading it if it is large. Return None if it is corrupt."""
         envelope = fetched.envelope
-        if envelope.flags != MANIFEST:
-            data = bytes(envelope.data)
-            return _Payload(data, encoding=envelope.flags, size_bytes=len(data))
-
-        # The entry holds only a manifest, which lists the separately stored parts of the value.
         try:
-            manifest = read_manifest(envelope.data)
-            value = self._download(fetched, manifest)
+            if envelope.flags == MANIFEST:
+                # The entry holds only a manifest, which lists the value's separately stored parts.
+                manifest = read_manifest(envelope.data)
+                value = self._download(fetched, manifest)
+                is_compressed = manifest.header is not None
+                return _Payload(value, manifest.flags, manifest.value_bytes, is_compressed)
+
+            data = bytes(envelope.data)
+            if envelope.flags == COMPRESSED:
+                header = read_header(data)
+                return _Payload(data, header.flags, header.size_bytes, is_compressed=True)
         except SerializationError:
             return None
-        return _Payload(value, encoding=manifest.flags, size_bytes=manifest.size_bytes)
+        return _Payload(data, envelope.flags, len(data), is_compressed=False)
 
     def _download(self, fetched: _FetchedEntry, manifest: Manifest) -> bytes | int:
-        """Download a value that the cache stores in separate parts.
+        """Download a value that the cache stores in separate parts, without decompressing it.
 
         Returns:
             The value's bytes, if it is small enough to go into a batch. A larger value is streamed
@@ -517,8 +528,9 @@ class _Exporter:
             PartGone: A part of the value no longer exists.
         """
         store = self._api.store
-        download = store.download(fetched.read, fetched.encoded_key, manifest)
-        if manifest.size_bytes <= MAX_VALUE_BYTES:
+        as_stored = manifest._replace(original_bytes=None)
+        download = store.download(fetched.read, fetched.encoded_key, as_stored)
+        if manifest.header is None and manifest.size_bytes <= MAX_VALUE_BYTES:
             return bytes(self._run(download.whole(is_writable=False)))
 
         # Check for missing parts first, because a half-written member cannot be removed again.
@@ -528,7 +540,11 @@ class _Exporter:
             raise PartGone
 
         self._run(download.keep())  # keeps the value readable even if it is overwritten now
-        return self._writer.add_large_value(self._download_chunks(download))
+        header = b"" if manifest.header is None else manifest.header.pack()
+        chunks = chain[bytes | memoryview]([header], self._download_chunks(download))
+        if len(header) + manifest.size_bytes <= MAX_VALUE_BYTES:
+            return b"".join([bytes(chunk) for chunk in chunks])
+        return self._writer.add_large_value(chunks)
 
     def _download_chunks(self, download: Download) -> Iterator[memoryview]:
         """Yield a large value in chunks. They share a buffer, so each overwrites the last one."""

@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import os
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
-from functools import cached_property
+from functools import cached_property, partial
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tiercluster.calls.api import NO_ROOM, Api
 from tiercluster.calls.local_secret import existing_keys
@@ -31,6 +31,7 @@ from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import (
     AccessDenied,
+    CannotWrite,
     ErrorCause,
     SerializationError,
     Unavailable,
@@ -44,16 +45,20 @@ from tiercluster.memoize.catalog.records import Record, parse_entry
 from tiercluster.memoize.inputs import traces
 from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES
 from tiercluster.memoize.keys.trust import signed_trace
+from tiercluster.operations.compression import Damaged, read_header
+from tiercluster.operations.decompressor import DecompressedSlices, decompress
 from tiercluster.operations.interface import NotKept, PartGone
 from tiercluster.operations.operations import UNSTORED, Attachment, Mode, OnceStoreOp
 from tiercluster.operations.parts import PIECE_BYTES, read_manifest
 from tiercluster.operations.steps import Procedure
 from tiercluster.values import signed
 from tiercluster.values.keys import Space, decode_text, encode_namespace
-from tiercluster.values.limits import MAX_VARIANTS
+from tiercluster.values.limits import MAX_VALUE_BYTES, MAX_VARIANTS
+from tiercluster.values.pieces import Deferred
 from tiercluster.values.result_keys import parse_default_key, variant_keys
-from tiercluster.values.sections import Buffer
+from tiercluster.values.sections import Buffer, Sliceable
 from tiercluster.values.serialization import (
+    COMPRESSED,
     ENVELOPE,
     MANIFEST,
     RAW,
@@ -95,6 +100,10 @@ NO_VARIANT: Final = (
     "import never replaces a result: invalidate those calls or clear their function, and import "
     "again"
 )
+DAMAGED: Final = (
+    "values cannot be decompressed, because they were already damaged in the cache that they came "
+    "from: compute them again"
+)
 EVICTED: Final = (
     "values were evicted right after the import: the cache or the namespace's quota is too small"
 )
@@ -108,7 +117,8 @@ class Imported:
         imported: The number of values that were added, and were still in the cache at the end.
         present: The number that were skipped because their keys already had a value.
         expired: The number whose TTL has run out since the export.
-        untrusted: The number of pickles that were left out because they are not trusted.
+        untrusted: The number of pickles that were left out because they are not trusted, and of
+            compressed values that are damaged.
         no_room: The number that a full cache or a quota has refused, or has evicted again. This
             includes results whose calls already have the maximum number of results for other
             inputs.
@@ -215,6 +225,13 @@ class _ImportItem:
     metadata: Metadata = Metadata()  # noqa: RUF009 - it is immutable
     flags: int = 0
     record: Attachment | None = None
+
+
+class _OriginalValue(NamedTuple):
+    """An archived value as it was before any compression. Its bytes may be read on demand."""
+
+    data: Sliceable
+    encoding: int
 
 
 class _SmallValue(NamedTuple):
@@ -352,6 +369,15 @@ class Importer:
         finished_bytes = self._finished_bytes + bytes_of_current_value
         self._progress("importing", finished_bytes / self._archive.size_bytes)
 
+    def _open_value(self, entry: Entry) -> _OriginalValue:
+        """Return an entry's value. This, and reading from the value, may raise `Damaged`."""
+        stored = self._archive.value_of(entry)
+        if entry.encoding != COMPRESSED:
+            return _OriginalValue(stored, entry.encoding)
+
+        data = DecompressedSlices(stored)
+        return _OriginalValue(data, data.header.flags)
+
     # --- results of cached functions --------------------------------------------------------------
 
     def _assign_result_keys(
@@ -394,7 +420,12 @@ class Importer:
         An unsigned pickle is refused unless the user trusts all pickles. A signed one needs a new
         signature from this client. Values that are not pickles are left alone.
         """
-        encoding = item.entry.encoding
+        try:
+            encoding = self._open_value(item.entry).encoding
+        except Damaged:
+            self._refuse(item, Outcome.UNTRUSTED, DAMAGED)
+            return
+
         if encoding in _UNSIGNED_PICKLES and not self._trust_pickles:
             self._refuse(item, Outcome.UNTRUSTED, UNSIGNED)
             return
@@ -438,11 +469,13 @@ class Importer:
         new_binding = signed.Binding(item.encoded_key, new_trace)
 
         try:
-            value = self._archive.value_of(entry)
+            value = self._open_value(entry).data
             item.new_signature = signed.replace_signature(
                 value, expected_origin, signing_key, new_binding
             )
             item.entry = replace(entry, trace=new_trace)
+        except Damaged:
+            self._refuse(item, Outcome.UNTRUSTED, DAMAGED)
         except SerializationError:
             self._refuse(item, Outcome.UNTRUSTED, OTHER_SECRET)
 
@@ -536,16 +569,31 @@ class Importer:
     def _store_values(self, api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
         """Store the items' values: large ones one at a time, and small ones in bulk."""
         small_values: list[_SmallValue] = []
+        small_bytes = 0
         for item in items:
-            data, flags = self._load_value(api, item)
+            try:
+                data, flags = yield from api.compress(*self._load_value(api, item))
+            except Damaged:
+                self._refuse(item, Outcome.UNTRUSTED, DAMAGED)
+                continue
             data, item.flags = api.build_entry(data, flags, item.metadata, is_bulk=True)
             item.record = _make_catalog_record(api, item)
 
             if isinstance(data, Large) or item.replaces_large_value:
                 yield from self._store_single(api, item, data)
-            else:
-                small_values.append(_SmallValue(item, data))
+                continue
 
+            # A batch is small in the archive, but its values may be many times as large now.
+            small_values.append(_SmallValue(item, data))
+            small_bytes += len(data)
+            if small_bytes >= container.MAX_READ_BYTES:
+                yield from self._store_small_values(api, small_values)
+                small_values = []
+                small_bytes = 0
+
+        yield from self._store_small_values(api, small_values)
+
+    def _store_small_values(self, api: Api, small_values: list[_SmallValue]) -> Procedure[None]:
         for write in _group_into_writes(small_values):
             yield from self._store_in_bulk(write)
 
@@ -557,15 +605,20 @@ class Importer:
 
     def _load_value(self, api: Api, item: _ImportItem) -> tuple[bytes | Large, int]:
         """Return an item's value from the archive, with its new signature if any, and its flags."""
-        value = self._archive.value_of(item.entry)
-        encoding = item.entry.encoding
+        value, encoding = self._open_value(item.entry)
+        if len(value) <= MAX_VALUE_BYTES:
+            data = _apply_signature(bytes(value[:]), item.new_signature)
+            return as_entry((data,), encoding, api.values.max_entry_bytes)
 
-        if isinstance(value, LargeValue):  # it is read from the file during the upload
-            chunks = _LazyChunks(value, item.new_signature, self._report_progress)
-            return Large(chunks, encoding), ENVELOPE
+        # A large value is read from the file during the upload.
+        stored = self._archive.value_of(item.entry)
+        member_bytes = len(stored) if isinstance(stored, LargeValue) else 0
 
-        data = _apply_signature(value, item.new_signature)
-        return as_entry((data,), encoding, api.values.max_entry_bytes)
+        def report_progress(fraction: float) -> None:
+            self._report_progress(int(fraction * member_bytes))
+
+        chunks = _LazyChunks(value, item.new_signature, report_progress)
+        return Large(chunks.pieces(), encoding), ENVELOPE
 
     def _store_single(self, api: Api, item: _ImportItem, data: bytes | Large) -> Procedure[None]:
         """Store one value unless its key already has a valid one, and set the item's outcome."""
@@ -576,6 +629,8 @@ class Importer:
         try:
             new_version = yield from _add_if_absent(api, item, data)
             item.outcome = Outcome.IMPORTED if new_version else Outcome.PRESENT
+        except CannotWrite:  # a piece of the value has raised `Damaged` during the upload
+            self._refuse(item, Outcome.UNTRUSTED, DAMAGED)
         except (Unavailable, ValueTooLarge) as error:
             if not _is_lack_of_room(error):
                 raise
@@ -686,6 +741,8 @@ def _fetch_signed_pickle(
     entry = stored.entry
     if entry.flags == SIGNED:
         return entry.data
+    if entry.flags == COMPRESSED and read_header(entry.data).flags == SIGNED:
+        return (yield from decompress(entry.data)).data
     if entry.flags != MANIFEST:
         return None
 
@@ -805,36 +862,29 @@ def _apply_signature(data: bytes, new_signature: bytes | None) -> bytes:
     return new_signature + data[len(new_signature) :]
 
 
-class _LazyChunks(Sequence[bytes]):
-    """A large archived value as a sequence of buffers, each read from the file on demand.
-
-    An upload iterates over the buffers to add up their sizes, and then indexes those that it sends.
-    That is why only indexing reports progress.
-    """
+class _LazyChunks:
+    """Reads a large archived value in chunks, and reports the fraction that has been read."""
 
     def __init__(
-        self, value: LargeValue, new_signature: bytes | None, progress: Callable[[int], None]
+        self, value: Sliceable, new_signature: bytes | None, progress: Callable[[float], None]
     ) -> None:
         self._value = value
         self._new_signature = new_signature
         self._progress = progress
         self._offsets = range(0, len(value), PIECE_BYTES)
-        self._sent_indexes: set[int] = set()
+        self._read_offsets: set[int] = set()
 
-    def __len__(self) -> int:
-        return len(self._offsets)
-
-    def __iter__(self) -> Iterator[bytes]:
-        return (self._read_chunk(offset) for offset in self._offsets)
-
-    def __getitem__(self, index: Any) -> Any:
-        chunk = self._read_chunk(self._offsets[index])
-        self._progress(len(self._sent_indexes) * PIECE_BYTES)
-        self._sent_indexes.add(index)
-        return chunk
+    def pieces(self) -> list[Deferred]:
+        """Return the value as pieces, each of which is read when it is needed."""
+        return [
+            Deferred(min(PIECE_BYTES, len(self._value) - offset), partial(self._read_chunk, offset))
+            for offset in self._offsets
+        ]
 
     def _read_chunk(self, offset: int) -> bytes:
-        chunk = self._value[offset : offset + PIECE_BYTES]
+        chunk = bytes(self._value[offset : offset + PIECE_BYTES])
+        self._progress(len(self._read_offsets) / len(self._offsets))
+        self._read_offsets.add(offset)
         if offset == 0:
             return _apply_signature(chunk, self._new_signature)
         return chunk

@@ -122,12 +122,16 @@ class Channel:
 
     def receive_piece(self, into: memoryview) -> None:
         """Fill the buffer with the next piece, waiting for as long as notices come."""
+        self.await_piece()
+        self.receive(into)
+
+    def await_piece(self) -> None:
+        """Wait for as long as notices come, until the bytes of the next piece begin."""
         marker = memoryview(bytearray(1))
         while self._receive_some(marker) and marker == NOTICE:
             self.has_had_notice = True
         if marker != PIECE:
             raise ConnectionAbortedError("the other side has sent something unexpected")
-        self.receive(into)
 
     def send_notice(self) -> None:
         """Send a NOTICE if that takes no wait. No other thread may use the channel meanwhile."""

@@ -164,7 +164,7 @@ def _fill(copy: _LocalCopy, download: Download, timeout: float) -> Procedure[mem
     Each step downloads a number of pieces of 1 MiB. That number doubles only while steps are quick,
     because waiting processes must see the file grow.
     """
-    size_bytes = download.manifest.size_bytes
+    size_bytes = download.manifest.value_bytes
     buffer = memoryview(bytearray(min(size_bytes, bytes_of(MAX_STEP_PIECES))))
     step_pieces = PIECES_PER_WRITE
     offset = 0
@@ -217,13 +217,13 @@ class _LocalCopy:
         self._report = report
         self._directory = _directory_of(options.directory, system.geteuid())
 
-        # The copy has the format of a single part that spans the whole value.
+        # The copy has the format of a single part that spans the whole value, uncompressed.
         manifest = download.manifest
         self._part = Part(
             manifest.id,
             number=0,
             offset=0,
-            size_bytes=manifest.size_bytes,
+            size_bytes=manifest.value_bytes,
             key=download.encoded_key,
         )
         self._key_hash = xxh3_128_hexdigest(download.encoded_key)

@@ -21,7 +21,7 @@ search of the cluster has shown that the part still exists (`_PendingRange.nodes
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -43,9 +43,35 @@ from .channels import Channel
 from .transfer import MAX_CHANNELS, PartTransfer, Transfer, TransferContext
 
 KEEP_S = 1.0  # how often the nodes are reminded to keep the parts of a value being read
+REPORTED_BYTES = 2**17  # how often a reader that follows a download is told about its progress
 
 GONE = "the value was overwritten, deleted or lost while it was being read"
 _ENDS_ATTEMPT = PartState.READY, PartState.FAILED  # after any other answer the next member is asked
+
+
+class _Arrivals:
+    """Reports how many bytes at the start of a buffer have arrived, while several threads fill it.
+
+    Args:
+        offset: The offset in the value at which the buffer begins.
+        part_bytes: The size of the value's parts, each of which arrives in order.
+        report: Takes the number of bytes. A late call may bring a lower number than an earlier one.
+    """
+
+    def __init__(self, offset: int, part_bytes: int, report: Callable[[int], None]) -> None:
+        self._offset = offset
+        self._part_bytes = part_bytes
+        self._report = report
+        self._end_by_part: dict[int, int] = {}  # by number; offsets in the value
+
+    def note(self, part: Part, end_in_part: int) -> None:
+        """Record that the wanted bytes of a part have arrived up to this offset."""
+        self._end_by_part[part.number] = part.offset + end_in_part
+
+        end = self._offset
+        while self._end_by_part.get(end // self._part_bytes, 0) > end:
+            end = self._end_by_part[end // self._part_bytes]
+        self._report(end - self._offset)
 
 
 @dataclass(slots=True)
@@ -55,12 +81,14 @@ class _PendingRange:
     Attributes:
         start: The offset in the part of the next byte to read.
         into: The unfilled rest of the destination buffer.
+        arrivals: Is told about the bytes that have arrived, if somebody follows the download.
         nodes_without_part: The members that have said that they cannot serve the part.
     """
 
     part: Part
     start: int
     into: memoryview
+    arrivals: _Arrivals | None = None
     nodes_without_part: set[str] = field(default_factory=set)
 
     @property
@@ -71,6 +99,9 @@ class _PendingRange:
     def advance(self, size_bytes: int) -> None:
         """Record that the next ``size_bytes`` have arrived."""
         self.start += size_bytes
+        if self.arrivals is not None:
+            self.arrivals.note(self.part, self.start)
+
         # Even an empty view of the buffer would make `BytesIO.getvalue` copy it.
         if size_bytes < len(self.into):
             self.into = self.into[size_bytes:]
@@ -80,8 +111,24 @@ class _PendingRange:
     def receive(self, channel: Channel) -> None:
         """Fill the rest of the range from a channel, piece by piece."""
         while self.into:
-            channel.receive_piece(self.piece)
+            if self.arrivals is None:
+                channel.receive_piece(self.piece)
+            else:
+                self._receive_in_steps(channel, self.arrivals)
             self.advance(len(self.piece))
+
+    def _receive_in_steps(self, channel: Channel, arrivals: _Arrivals) -> None:
+        """Receive the next piece, and report its bytes before it is complete.
+
+        That is safe because the member has verified the whole piece before it began to send. If
+        the member fails, the next one writes the same bytes again.
+        """
+        piece = self.piece
+        channel.await_piece()
+        for start in range(0, len(piece), REPORTED_BYTES):
+            step = piece[start : start + REPORTED_BYTES]
+            channel.receive(step)
+            arrivals.note(self.part, self.start + start + len(step))
 
 
 class _Receiving(NamedTuple):
@@ -166,7 +213,7 @@ class Download:
         """Download the whole value, as bytes or as a writable buffer that can back arrays."""
         yield from self.check()
 
-        size_bytes = self.manifest.size_bytes
+        size_bytes = self.manifest.value_bytes
         read_from_start = partial(self.read, 0)
         try:
             return (
@@ -186,6 +233,20 @@ class Download:
 
         The range must begin at a multiple of 1 MiB, and end at one or at the end of the value.
         """
+        return self.read_stored(offset, into)
+
+    def read_stored(
+        self, offset: int, into: memoryview, on_arrival: Callable[[int], None] | None = None
+    ) -> Procedure[None]:
+        """Fill the buffer with the bytes of the value's files, with the same limits as `read`.
+
+        ``on_arrival`` is called from any thread with the number of bytes at the start of the buffer
+        that have arrived. Its last call may be out of date, but one of its calls has them all.
+        """
+        arrivals = None
+        if on_arrival is not None:
+            arrivals = _Arrivals(offset, self.manifest.part_bytes, on_arrival)
+
         reaches_end_of_value = offset + len(into) == self.manifest.size_bytes
         ranges = list[_PendingRange]()
         self._transfer.restart_timeouts()
@@ -196,7 +257,7 @@ class Download:
                 part_number, start_in_part = divmod(offset, self.manifest.part_bytes)
                 part = self.manifest.part(self.encoded_key, part_number)
                 range_bytes = min(part.size_bytes - start_in_part, len(into))
-                ranges.append(_PendingRange(part, start_in_part, into[:range_bytes]))
+                ranges.append(_PendingRange(part, start_in_part, into[:range_bytes], arrivals))
                 offset += range_bytes
                 into = into[range_bytes:]
 

@@ -55,20 +55,12 @@ from tiercluster.operations.parts import (
 from tiercluster.operations.steps import Pause, Procedure, with_deadline
 from tiercluster.tiermap import NodeState
 from tiercluster.values.pieces import Piece, view_of
-from tiercluster.values.serialization import (
-    MANIFEST,
-    RAW_FLAGS,
-    Large,
-    Metadata,
-    in_envelope,
-    in_one_entry,
-)
+from tiercluster.values.serialization import MANIFEST, RAW_FLAGS, Metadata, in_envelope
 
 from .channels import Channel
 from .transfer import (
     MAX_CHANNELS,
     DiskSizes,
-    DiskTooSlow,
     PartOp,
     PartTransfer,
     Transfer,
@@ -86,6 +78,9 @@ COPIED_POLL_S = 0.1
 DISK_SHARE = 0.8  # the largest fraction of the cluster's disk space that one value may take
 MIN_DISK_PIECES = 16  # a smaller disk does not count
 MIN_DISK_PARTS = 8  # parts shrink until the smallest disk holds this many, so that they can fill it
+# The size of a compressed value's parts. Its writer has two of them in memory at a time.
+MIN_PLANNED_PIECES = 2
+MAX_PLANNED_PIECES = 16
 
 NO_DISK = "no disk could store a part of the value: they are failing, drained, full or too busy"
 OVER_QUOTA = "the value does not fit the quota of its namespace: see `tiercluster namespaces`"
@@ -97,41 +92,6 @@ GIVEN_UP = (
 )
 
 
-def store(
-    context: TransferContext, encoded_key: bytes, value: Large, commit: Commit
-) -> Procedure[int]:
-    """Upload a large value as files, and return the version that ``commit`` returns.
-
-    ``commit`` stores the description of those files under the key. See `Upload` for the errors.
-    """
-    storing = _store(context, encoded_key, value, commit)
-    return context.uploads.run_in_turn(storing, context.timeout)
-
-
-def _store(
-    context: TransferContext, encoded_key: bytes, value: Large, commit: Commit
-) -> Procedure[int]:
-    """Upload a value as files and commit it, and return the new version.
-
-    Some values go to files only for speed. If the disks do not take such a value, it is stored as
-    an ordinary entry instead.
-    """
-    upload = Upload(context, encoded_key, value.metadata, may_be_entry=value.may_be_entry)
-    try:
-        if value.may_be_entry and context.uploads.has_stalled:
-            raise NotKept(NO_DISK)
-        yield from upload.send(value.buffers, is_whole_value=True)
-        return (yield from upload.finish(value.flags, commit))
-    except (NotKept, ValueTooLarge) as error:
-        if isinstance(error, DiskTooSlow):
-            context.uploads.note_stall()
-        entry = in_one_entry(value)
-        if entry is None:
-            raise
-
-    return (yield from commit(entry))
-
-
 class _Content:
     """Buffers as one sequence of bytes, which begins at ``offset`` in its value."""
 
@@ -139,6 +99,9 @@ class _Content:
         self._buffers = buffers
         self._starts = list(accumulate((len(buffer) for buffer in buffers), initial=offset))
         self.end = self._starts[-1]
+
+    def release(self) -> None:
+        self._buffers = ()
 
     def views(self, start: int, end: int) -> Iterator[memoryview]:
         """Yield the bytes between these offsets in the value, without copying them."""
@@ -223,38 +186,71 @@ class Upload:
         self._disks: _DiskCapacity | None = None  # None until the upload has begun
         self.size_bytes = 0  # of all bytes passed to `send` so far
         self._part_bytes: int | None = None  # chosen when the first bytes are sent
+        self._estimated_bytes: int | None = None  # of the whole value, if the caller has all of it
         self._is_far = False  # the link is slow, so the nodes should make the copies
 
     def expect(self, size_bytes: int) -> Procedure[None]:
         """Begin the upload if necessary, and check that the disks could hold this many bytes."""
-        return self._abandon_on_error(self._begin_and_check_size(size_bytes))
+        return self.abandon_on_error(self._begin_and_check_size(size_bytes))
+
+    def plan(self, estimated_bytes: int, is_whole_value: bool) -> Procedure[int]:
+        """Prepare for a value whose size will be known only at its end.
+
+        Args:
+            estimated_bytes: The likely size of the bytes that the caller has at hand.
+            is_whole_value: No other bytes will follow those.
+
+        Returns:
+            The size of a part, which each `send` but the last must bring.
+        """
+        yield from self.expect(estimated_bytes)
+        assert self._disks is not None
+
+        piece_count = MAX_PLANNED_PIECES
+        if is_whole_value:
+            self._estimated_bytes = estimated_bytes
+        if is_whole_value and not self._is_far:
+            # With several parts, sending can begin before all bytes are there.
+            pieces_per_part = math.ceil(estimated_bytes / MAX_SHORT_PARTS / bytes_of(1))
+            piece_count = min(max(pieces_per_part, MIN_PLANNED_PIECES), MAX_PLANNED_PIECES)
+
+        self._part_bytes = bytes_of(min(piece_count, self._disks.part_pieces))
+        return self._part_bytes
 
     def send(self, buffers: Sequence[Piece], *, is_whole_value: bool = False) -> Procedure[None]:
         """Upload the next bytes of the value, without copying them.
 
         Args:
             buffers: The bytes. All calls but the last must bring the same number of MiB, which must
-                be a power of two. A call without bytes is only a keep-alive.
+                be a power of two unless `plan` has chosen it. A call without bytes is only a
+                keep-alive.
             is_whole_value: The buffers are the whole value, so this is the only call.
         """
         if all(len(buffer) == 0 for buffer in buffers):
             return self._renew_if_due()
-        return self._abandon_on_error(
-            self._send(_Content(buffers, self.size_bytes), is_whole_value)
-        )
+        return self.abandon_on_error(self._send(_Content(buffers, self.size_bytes), is_whole_value))
 
     def _renew_if_due(self) -> Procedure[None]:
         """Renew the lease if the upload has begun, and the last renewal was RENEW_S ago."""
         if self._disks is not None and monotonic() >= self._renewed_at + RENEW_S:
             yield from self._renew_lease(self._lease_s + self._pause_s)
 
-    def finish(self, flags: int, commit: Commit) -> Procedure[int]:
-        """Make the uploaded value visible by committing its manifest, and return its version."""
+    def finish(
+        self, flags: int, commit: Commit, original_bytes: int | None = None
+    ) -> Procedure[int]:
+        """Make the uploaded value visible by committing its manifest, and return its version.
+
+        ``original_bytes`` is the size before compression, if the uploaded bytes were compressed.
+        """
         part_bytes = 0 if self._part_bytes is None else self._part_bytes
         manifest = Manifest(
-            flags=flags, size_bytes=self.size_bytes, part_bytes=part_bytes, id=self._id
+            flags=flags,
+            size_bytes=self.size_bytes,
+            part_bytes=part_bytes,
+            id=self._id,
+            original_bytes=original_bytes,
         )
-        yield from self._abandon_on_error(self._verify_parts(manifest))
+        yield from self.abandon_on_error(self._verify_parts(manifest))
 
         # If this fails the lease is left to expire, because the manifest may still arrive.
         store_manifest = commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
@@ -295,7 +291,7 @@ class Upload:
                 if node not in already_released and not self._transfer.has_failed(node):
                     yield PartOp(node, FindParts((part.pack(),), ends_lease=True))
 
-    def _abandon_on_error(self, procedure: Procedure[None]) -> Procedure[None]:
+    def abandon_on_error(self, procedure: Procedure[None]) -> Procedure[None]:
         """Run a step of the upload, and release the lease if it is refused or interrupted.
 
         After any other error the lease is left to expire. The cluster is failing then, and
@@ -398,11 +394,14 @@ class Upload:
         new_numbers = layout.numbers[parts_already_sent:]
         parts = [_OutgoingPart(layout.part(self._key, number), content) for number in new_numbers]
         self.size_bytes = content.end
+        if is_whole_value:
+            self._estimated_bytes = content.end
 
         # Until the manifest exists, only a lease stops the nodes from removing the parts. A short
         # upload sends a lease with each part, and a long one stores a single lease as an entry.
-        if is_whole_value and len(parts) <= MAX_SHORT_PARTS:
-            self._parts_with_own_lease = parts
+        is_short = self._likely_total_bytes <= MAX_SHORT_PARTS * self._part_bytes
+        if self._estimated_bytes is not None and is_short and not self._has_lease_entry:
+            self._parts_with_own_lease += parts
         elif not self._has_lease_entry:
             yield from self._create_lease_entry(self._lease_s + self._pause_s)
 
@@ -412,6 +411,14 @@ class Upload:
             yield from self._upload_parts(parts, max_copies=1)
             yield from self._await_copies(parts, max_wait_s=monotonic() - started_at)
         yield from self._upload_parts(parts, max_copies=MAX_CHANNELS)
+
+        # The records of these parts may outlive this call, but their bytes must not.
+        content.release()
+
+    @property
+    def _likely_total_bytes(self) -> int:
+        """The size that the whole value will have, as far as that is known."""
+        return max(self.size_bytes, self._estimated_bytes or 0)
 
     def _upload_parts(self, parts: list[_OutgoingPart], max_copies: int) -> Procedure[None]:
         """Upload each part to the nodes that still need it; with ``max_copies`` 1, to just one."""
@@ -633,8 +640,8 @@ class Upload:
             via,
             is_write=True,
             evicts=evicts,
-            cost=metadata.cost_s / self.size_bytes,
-            value_bytes=self.size_bytes,
+            cost=metadata.cost_s / self._likely_total_bytes,
+            value_bytes=self._likely_total_bytes,
             lease_s=own_lease_s,
             is_cheap=is_dispensable and is_quick_to_compute,
         )

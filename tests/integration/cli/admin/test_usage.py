@@ -10,6 +10,7 @@ from click.testing import CliRunner
 
 from tests.harness.locks import take_lock
 from tests.harness.process import WAIT_TIMEOUT_S
+from tests.harness.samples import noise
 from tests.harness.served_cluster import ServedCluster
 from tests.integration.cli.conftest import Ran
 from tiercluster import Client
@@ -48,7 +49,7 @@ def used() -> Iterator[ServedCluster]:
         web.set("session:secret", b"page", tags=["t"])
         assert [web.get("session:secret") for _ in range(9)] == [b"page"] * 9
         assert web.get("absent") is None
-        models.set("weights", bytes(LARGE))
+        models.set("weights", noise(1, LARGE))
         assert len(models.get("weights")) == LARGE
         square = plain.namespaced("functions").cached(key="square:{x}")(lambda x: x * x)
         assert [square(3), square(3), square(3)] == [9, 9, 9]

@@ -24,7 +24,7 @@ from tiercluster.node.common.jobs import Job
 from tiercluster.node.store.entries.lookup import until_of
 from tiercluster.operations.parts import Manifest
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import envelope_head, unseal
+from tiercluster.values.serialization import COMPRESSED, envelope_head, unseal
 
 from .files import PartFiles
 from .part_table import HeldPart, PartTable, disk_bytes_of
@@ -157,7 +157,11 @@ class Inliner(Job):
 
         # The disk process wraps the file's bytes in an entry with the manifest's own metadata.
         metadata = unseal(answer.entries[index]).metadata
-        head = envelope_head(manifest.flags, metadata, part.size_bytes)
+        if manifest.header is None:
+            head = envelope_head(manifest.flags, metadata, part.size_bytes)
+        else:
+            header = manifest.header.pack()
+            head = envelope_head(COMPRESSED, metadata, len(header) + part.size_bytes) + header
         command = ColdMovePart(
             request_id=0,
             part=part.pack(),

@@ -1,0 +1,151 @@
+"""Compressed values on real nodes: over channels, in the disk cache, and through archives."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import zipfile
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness.cluster import ClusterUnderTest
+from tests.harness.samples import mixed, prose
+from tiercluster import AsyncClient, Client, export_archive, import_archive, local
+from tiercluster.client.archives import container
+from tiercluster.operations import compression
+
+MIB = 2**20
+SECRET = "a secret of at least sixteen bytes"
+VALUES = {"entry": prose(1, 100_000), "file": mixed(2, 3 * MIB), "parts": mixed(3, 30 * MIB)}
+
+
+class Model:
+    """Has a custom `__reduce__`, so only a pickle can store it."""
+
+    def __init__(self, weights: bytes) -> None:
+        self.weights = weights
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Model, (self.weights,)
+
+
+def fit(name: str) -> Model:
+    return Model(VALUES[name])
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    directory = tmp_path_factory.mktemp("server")
+    with ClusterUnderTest(directory, nodes=1, sizes={"cold": "1GiB"}) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cache(server: ClusterUnderTest, namespace: str) -> Iterator[Client]:
+    with server.client(namespace=namespace, hmac_key=SECRET, persist=True) as client:
+        yield client
+
+
+def test_values_are_compressed_on_disk_and_come_back(
+    server: ClusterUnderTest, cache: Client, namespace: str, tmp_path: Path
+) -> None:
+    before = set(server.data("n1").rglob("*.part"))
+    assert cache.set_many(VALUES) == []
+    new_files = set(server.data("n1").rglob("*.part")) - before
+    assert 10 * MIB < sum(file.stat().st_size for file in new_files) < 16 * MIB
+    assert cache.get_many(VALUES) == VALUES
+    assert "compressed to" in server.cli("locate", "entry", f"--namespace={namespace}").out
+
+    with cache.open("parts") as file:
+        file.seek(17 * MIB - 5)
+        assert file.read(MIB) == VALUES["parts"][17 * MIB - 5 :][:MIB]
+
+    with server.client(namespace=namespace, disk_cache=tmp_path) as reader:
+        assert reader.get("parts") == reader.get("parts") == VALUES["parts"]
+    [copy] = tmp_path.rglob("*-*-3*")
+    assert copy.read_bytes().startswith(VALUES["parts"])  # so that it can be mapped
+
+
+def test_the_event_loop_neither_compresses_nor_decompresses(
+    server: ClusterUnderTest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads: dict[str, set[int]] = {"pack_frame": set(), "unpack_frame": set()}
+
+    def watch(name: str, original: Any) -> None:
+        def watched(*args: Any, **options: Any) -> Any:
+            threads[name].add(threading.get_ident())
+            return original(*args, **options)
+
+        monkeypatch.setattr(compression, name, watched)
+
+    async def store_and_fetch() -> None:
+        async with AsyncClient(server.address()) as client:
+            for name in "file", "parts":
+                assert await client.set(name, VALUES[name])
+                assert await client.get(name) == VALUES[name]
+
+    for name in threads:
+        watch(name, getattr(compression, name))
+    asyncio.run(store_and_fetch())
+    assert all(used and threading.get_ident() not in used for used in threads.values())
+
+
+def test_an_archive_keeps_values_compressed_for_either_store(
+    server: ClusterUnderTest, cache: Client, tmp_path: Path
+) -> None:
+    values = VALUES | {"zeros": bytes(20 * MIB)}
+    cache.set_many(values)
+    for name in "entry", "parts":
+        cache.cached(fit, untracked=["VALUES"])(name)
+
+    exported = export_archive(cache, archive := tmp_path / "results.zip")
+    assert (exported.values, exported.signed_pickles) == (6, 2)
+    assert archive.stat().st_size < exported.size_bytes / 2
+
+    for target in (
+        server.client(namespace="copy", hmac_key=SECRET),
+        local(tmp_path / "cache", namespace="copy", hmac_key=SECRET),
+    ):
+        with target:
+            assert import_archive(target, archive, into="copy").imported == 6
+            assert target.get_many(values) == values
+            cached_fit = target.cached(fit, untracked=["VALUES"])
+            for name in "entry", "parts":
+                assert cached_fit.explain(name)
+                assert cached_fit(name).weights == VALUES[name]
+
+
+def test_compression_does_not_hide_a_pickle_from_an_import(
+    server: ClusterUnderTest, namespace: str, tmp_path: Path
+) -> None:
+    with server.client(namespace=namespace, serializer="pickle") as writer:
+        writer.set_many({"small": fit("entry"), "large": fit("parts")})
+        export_archive(writer, archive := tmp_path / "results.zip")
+    with local(tmp_path / "cache") as target:
+        assert import_archive(target, archive).untrusted == 2
+
+
+def test_an_import_leaves_out_only_the_values_that_are_damaged(
+    cache: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_entry = container.Writer.add_entry
+
+    def add_damaged(writer: container.Writer, namespace: bytes, entry: container.Entry) -> None:
+        if entry.key.startswith(b"bad"):
+            entry = replace(entry, value=entry.value[:13] + b"none" + entry.value[17:])
+        add_entry(writer, namespace, entry)
+
+    monkeypatch.setattr(container.Writer, "add_entry", add_damaged)
+    cache.set_many({"good": VALUES["entry"], "bad": VALUES["entry"], "bad too": bytes(20 * MIB)})
+    export_archive(cache, archive := tmp_path / "results.zip")
+    assert zipfile.ZipFile(archive).testzip() is None
+
+    for target in cache, local(tmp_path / "cache"):
+        with target:
+            imported = import_archive(target, archive, into="copy of damaged")
+        assert (imported.imported, imported.untrusted) == (1, 2)
+        assert "cannot be decompressed" in imported.reasons[0]

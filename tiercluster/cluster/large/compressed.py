@@ -1,0 +1,205 @@
+"""Uploads a large value while it is being compressed, and decompresses one while it arrives.
+
+A node must know a part's size before the part's first byte. So a writer compresses one part ahead:
+
+    compress    | part 0 | part 1 | part 2 |
+    send                 | part 0 | part 1 | part 2 |
+
+A reader needs no such delay, and decompresses each frame as soon as all earlier bytes are there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+from tiercluster.errors import SerializationError
+from tiercluster.operations import compression
+from tiercluster.operations.buffers import allocate_writable
+from tiercluster.operations.compression import Index
+from tiercluster.operations.compressor import Compressor
+from tiercluster.operations.decompressor import Decompressor
+from tiercluster.operations.interface import Commit
+from tiercluster.operations.operations import Operation
+from tiercluster.operations.parts import Manifest, bytes_of, pieces
+from tiercluster.operations.steps import CpuWork, Procedure
+from tiercluster.platforms.memory import discard_pages
+from tiercluster.values.headroom import ShortOfMemory, require_memory
+from tiercluster.values.pieces import Piece
+from tiercluster.values.sections import Buffer
+
+from .download import Download
+from .transfer import MAX_CHANNELS, TransferContext
+from .upload import Upload
+
+STEP_DIVISOR = 3  # one step of a download fetches at most this fraction (1 / n) of what is left
+
+
+class CompressingUpload:
+    """An `Upload` that compresses the value, if the bytes of its first `send` are worth it."""
+
+    def __init__(self, upload: Upload) -> None:
+        self._upload = upload
+        self.expect = upload.expect
+        self.abandon = upload.abandon
+
+        self._has_decided = False
+        self._compressor: Compressor | None = None  # None for a value that is sent as it is
+        self._part_bytes = 0
+
+    def send(self, buffers: Sequence[Piece], *, is_whole_value: bool = False) -> Procedure[None]:
+        """Compress and upload the next bytes. `Upload.send` describes the arguments."""
+        if not self._has_decided and any(map(len, buffers)):
+            self._has_decided = True
+            estimated_bytes = yield CpuWork(partial(compression.estimate_stored_bytes, buffers))
+            if estimated_bytes is not None:
+                self._compressor = Compressor()
+                self._part_bytes = yield from self._upload.plan(estimated_bytes, is_whole_value)
+
+        if self._compressor is None or not any(map(len, buffers)):
+            yield from self._upload.send(buffers, is_whole_value=is_whole_value)
+        else:
+            yield from self._upload.abandon_on_error(self._send_parts(self._compressor, buffers))
+
+    def _send_parts(self, compressor: Compressor, buffers: Sequence[Piece]) -> Procedure[None]:
+        """Compress all of the buffers, and upload each part that they complete."""
+        thread_count = compression.thread_count(sum(map(len, buffers)))
+        compressor.feed(buffers)
+        try:
+            compressor.start_round(thread_count - 1, self._part_bytes)
+            while True:
+                yield CpuWork(compressor.finish_round)
+                is_part_ready = compressor.ready_bytes >= self._part_bytes
+                if not is_part_ready and not compressor.has_input:
+                    return
+
+                part = compressor.take(self._part_bytes) if is_part_ready else []
+                compressor.start_round(thread_count, self._part_bytes)
+                yield from self._upload.send(part)  # without bytes, this is a keep-alive
+                del part  # Free it before waiting for the next one.
+        finally:
+            compressor.stop()
+
+    def finish(self, flags: int, commit: Commit) -> Procedure[int]:
+        """Upload the rest of the value, commit its manifest, and return its version."""
+        compressor = self._compressor
+        if compressor is None:
+            return (yield from self._upload.finish(flags, commit))
+
+        is_only_part = self._upload.size_bytes == 0
+        yield from self._upload.send(compressor.take_rest(), is_whole_value=is_only_part)
+        return (yield from self._upload.finish(flags, commit, compressor.input_bytes))
+
+
+class _StoredPiece(NamedTuple):
+    """One piece of a value's files, and its offset in them."""
+
+    offset: int
+    data: bytes
+
+
+class DecompressingDownload(Download):
+    """The download of a compressed value. Its offsets and bytes are those of the original value."""
+
+    def __init__(
+        self, context: TransferContext, read: Operation, encoded_key: bytes, manifest: Manifest
+    ) -> None:
+        super().__init__(context, read, encoded_key, manifest)
+        assert manifest.header is not None
+        self._frames_bytes = manifest.size_bytes - manifest.header.index_bytes
+        self._index: Index | None = None  # fetched by the first read of only a range
+        # Frames do not end with pieces, so the next read usually begins within the latest piece.
+        self._latest_piece: _StoredPiece | None = None
+
+    def whole(self, is_writable: bool) -> Procedure[Buffer]:
+        """Return the whole value, or raise SerializationError if it would not fit into memory."""
+        try:
+            require_memory(self.manifest.value_bytes)
+        except ShortOfMemory as error:
+            raise SerializationError(f"the stored value cannot be loaded: {error}") from None
+        return (yield from super().whole(is_writable))
+
+    def read(self, offset: int, into: memoryview) -> Procedure[None]:
+        """Fill the buffer like `Download.read`, raising SerializationError for a damaged value."""
+        is_whole_value = len(into) == self.manifest.value_bytes
+        if is_whole_value:
+            frames = range(self._frames_bytes)
+        else:
+            index = yield from self._fetch_index()
+            frames = index.locate(offset, offset + len(into))
+
+        fetched = self._round_to_pieces(frames)
+        buffer = memoryview(allocate_writable(len(fetched)))
+        frames_start = frames.start - fetched.start
+        decompressor = Decompressor(buffer[frames_start:][: len(frames)], into)
+        try:
+            decompressor.start(compression.thread_count(len(into)))
+            yield from self._fetch_frames(fetched, buffer, frames_start, decompressor)
+            yield CpuWork(decompressor.finish)
+        finally:
+            decompressor.stop()
+
+        if not is_whole_value:
+            last_start = pieces(0, len(buffer))[-1]
+            last_piece = bytes(buffer[last_start:])
+            self._latest_piece = _StoredPiece(fetched.start + last_start, last_piece)
+
+    def _fetch_index(self) -> Procedure[Index]:
+        if self._index is None:
+            fetched = self._round_to_pieces(range(self._frames_bytes, self.manifest.size_bytes))
+            buffer = memoryview(allocate_writable(len(fetched)))
+            yield from self.read_stored(fetched.start, buffer)
+            self._index = Index(buffer[self._frames_bytes - fetched.start :], self._frames_bytes)
+            self._latest_piece = _StoredPiece(fetched.start, bytes(buffer[: bytes_of(1)]))
+        return self._index
+
+    def _round_to_pieces(self, stored: range) -> range:
+        """Widen a range of the stored bytes to whole pieces, which are what members send."""
+        start = stored.start - stored.start % bytes_of(1)
+        end = stored.stop + -stored.stop % bytes_of(1)
+        return range(start, min(end, self.manifest.size_bytes))
+
+    def _fetch_frames(
+        self, fetched: range, buffer: memoryview, frames_start: int, decompressor: Decompressor
+    ) -> Procedure[None]:
+        """Download stored bytes in steps, and free their memory once they are decompressed.
+
+        Args:
+            fetched: The range of the stored bytes.
+            buffer: Receives that range.
+            frames_start: The offset in the buffer at which the decompressor's frames begin.
+            decompressor: Is told whenever more of its frames have arrived.
+        """
+        filled_bytes = 0
+        if self._latest_piece is not None and self._latest_piece.offset == fetched.start:
+            filled_bytes = len(self._latest_piece.data)
+            buffer[:filled_bytes] = self._latest_piece.data
+            decompressor.note_arrived(filled_bytes - frames_start)
+
+        while filled_bytes < len(buffer):
+            offset = fetched.start + filled_bytes
+            step = buffer[filled_bytes : self._end_of_step(offset, fetched.stop) - fetched.start]
+            arrived_before = filled_bytes - frames_start
+            on_arrival = partial(_note_arrived, decompressor, arrived_before)
+            yield from self.read_stored(offset, step, on_arrival)
+            filled_bytes += len(step)
+
+            # Stay at most one step ahead of the decompressor, or the value is in memory twice.
+            if arrived_before > 0 and filled_bytes < len(buffer):
+                used_bytes = yield CpuWork(partial(decompressor.catch_up, arrived_before))
+                discard_pages(buffer[: frames_start + used_bytes])
+
+    def _end_of_step(self, start: int, end: int) -> int:
+        """Return the offset up to which to download at once, on the way from ``start`` to ``end``.
+
+        Parts that arrive side by side can be decompressed only after the first of them is
+        complete. So the steps shrink to one part, which leaves little work after the last byte.
+        """
+        part_bytes = self.manifest.part_bytes
+        part_count = min(max((end - start) // part_bytes // STEP_DIVISOR, 1), MAX_CHANNELS)
+        return min((start // part_bytes + part_count) * part_bytes, end)
+
+
+def _note_arrived(decompressor: Decompressor, earlier_bytes: int, size_bytes: int) -> None:
+    decompressor.note_arrived(earlier_bytes + size_bytes)

@@ -1,0 +1,62 @@
+"""Stores a large value that is in memory: as files, or as an entry if no disk takes the files."""
+
+from __future__ import annotations
+
+from tiercluster.errors import ValueTooLarge
+from tiercluster.operations.compression import HEADER_BYTES, read_header
+from tiercluster.operations.interface import Commit, NotKept
+from tiercluster.operations.steps import Procedure
+from tiercluster.values.pieces import view_of
+from tiercluster.values.serialization import COMPRESSED, Large, in_one_entry
+
+from .compressed import CompressingUpload
+from .transfer import DiskTooSlow, TransferContext
+from .upload import NO_DISK, Upload
+
+
+def store(
+    context: TransferContext, encoded_key: bytes, value: Large, commit: Commit
+) -> Procedure[int]:
+    """Upload a large value as files, and return the version that ``commit`` returns.
+
+    ``commit`` stores the description of those files under the key. See `Upload` for the errors.
+    """
+    storing = _store(context, encoded_key, value, commit)
+    return context.uploads.run_in_turn(storing, context.timeout)
+
+
+def _store(
+    context: TransferContext, encoded_key: bytes, value: Large, commit: Commit
+) -> Procedure[int]:
+    """Upload a value as files and commit it, and return the new version.
+
+    Some values go to files only for speed. If the disks do not take such a value, it is stored as
+    an ordinary entry instead.
+    """
+    upload = Upload(context, encoded_key, value.metadata, may_be_entry=value.may_be_entry)
+    try:
+        if value.may_be_entry and context.uploads.has_stalled:
+            raise NotKept(NO_DISK)
+        return (yield from _upload(upload, value, commit))
+    except (NotKept, ValueTooLarge) as error:
+        if isinstance(error, DiskTooSlow):
+            context.uploads.note_stall()
+        entry = in_one_entry(value)
+        if entry is None:
+            raise
+
+    return (yield from commit(entry))
+
+
+def _upload(upload: Upload, value: Large, commit: Commit) -> Procedure[int]:
+    """Send a whole value, commit it, and return the new version."""
+    if value.flags == COMPRESSED:  # Its header belongs into the manifest.
+        start = view_of(value.buffers[0])
+        header = read_header(start)
+        yield from upload.send([start[HEADER_BYTES:], *value.buffers[1:]], is_whole_value=True)
+        return (yield from upload.finish(header.flags, commit, header.size_bytes))
+
+    # A value that fits an entry would be compressed by now, if that were worth it.
+    sender = upload if value.may_be_entry else CompressingUpload(upload)
+    yield from sender.send(value.buffers, is_whole_value=True)
+    return (yield from sender.finish(value.flags, commit))

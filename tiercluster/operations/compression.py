@@ -1,0 +1,226 @@
+"""The format of a compressed value, and the rule for which values are worth compressing.
+
+A value is cut into *frames* of 256 KiB, which are compressed independently with Zstandard:
+
+    header    the flags and the size of the original value
+    frames    for each frame: its stored length in 4 bytes, and then its stored bytes
+    index     the stored length of each frame again, for readers that seek
+
+A frame that does not shrink is stored as it is, and is recognized by its length. An entry holds
+all three sections. For a value in files, the manifest holds the header, and the files the rest.
+
+The reasons are in docs/design/large-values.md#compression.
+"""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_right
+from collections.abc import Sequence
+from functools import cache
+from itertools import accumulate
+from struct import Struct
+from typing import Final, NamedTuple
+
+from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
+
+from tiercluster.errors import SerializationError
+from tiercluster.platforms.proc import usable_cores
+from tiercluster.values.pieces import Buffer, Deferred, Piece, view_of
+from tiercluster.values.serialization import COMPRESSED, COMPRESSION_HEADER, ENVELOPE, MANIFEST
+
+FRAME_BYTES: Final = 2**18  # before compression; the last frame of a value may be shorter
+LENGTH: Final = Struct(">I")
+HEADER_BYTES: Final = COMPRESSION_HEADER.size
+
+LEVEL: Final = 1
+MIN_VALUE_BYTES: Final = 32 * 2**10  # a smaller value crosses a network in a few packets anyway
+MAX_STORED_SHARE: Final = 7 / 8  # data that stays larger than this is not worth decompressing
+MAX_THREADS: Final = 4  # for one value
+MIN_THREAD_BYTES: Final = 2**17  # less is done sooner than it is handed to another thread
+
+MIN_SAMPLE_BYTES: Final = 4096
+SAMPLE_DIVISOR: Final = 2048  # above the minimum, a sample is this fraction (1 / n) of the value
+BYTES_PER_SAMPLE: Final = 2**19
+MIN_SAMPLES: Final = 3
+MAX_SAMPLES: Final = 32
+DEFERRED_SAMPLE_STEP: Final = 8  # a deferred piece must be encoded, so only every n-th is sampled
+
+_MIN_BYTES_PER_FRAME = 2 * LENGTH.size + 1  # its length, one byte, and its item in the index
+_MAX_WINDOW_BYTES = FRAME_BYTES  # the most memory that a frame may ask Zstandard for
+_DAMAGED_MESSAGE = (
+    "the stored value is damaged (it cannot be decompressed): delete or overwrite its key"
+)
+
+
+class Damaged(SerializationError):
+    """A compressed value is malformed, or does not have the size that it declares."""
+
+    def __init__(self, message: str = _DAMAGED_MESSAGE) -> None:
+        super().__init__(message)
+
+
+class Header(NamedTuple):
+    """The encoding and the size that a compressed value has once it is decompressed."""
+
+    flags: int
+    size_bytes: int
+
+    @property
+    def frame_count(self) -> int:
+        return -(-self.size_bytes // FRAME_BYTES)
+
+    @property
+    def index_bytes(self) -> int:
+        return self.frame_count * LENGTH.size
+
+    def fits(self, stored_bytes: int) -> bool:
+        """Return whether frames and an index of this total size could hold such a value."""
+        is_nested = self.flags in (COMPRESSED, ENVELOPE, MANIFEST)
+        return not is_nested and 0 < self.frame_count * _MIN_BYTES_PER_FRAME <= stored_bytes
+
+    def pack(self) -> bytes:
+        return COMPRESSION_HEADER.pack(*self)
+
+
+def read_header(data: Buffer) -> Header:
+    """Parse the header at the start of ``data``. Raise `Damaged` only if it is cut off."""
+    if len(data) < HEADER_BYTES:
+        raise Damaged
+    return Header._make(COMPRESSION_HEADER.unpack_from(data))
+
+
+class Index:
+    """Tells where a compressed value's frames are. Offsets count from the first frame.
+
+    Args:
+        index: The value's index.
+        frames_bytes: The size of all its frames, which the index must add up to.
+
+    Raises:
+        Damaged: The index does not add up.
+    """
+
+    def __init__(self, index: Buffer, frames_bytes: int) -> None:
+        sizes = (LENGTH.size + length for (length,) in LENGTH.iter_unpack(index))
+        self._offsets = list(accumulate(sizes, initial=0))
+        if self._offsets[-1] != frames_bytes:
+            raise Damaged
+
+    def locate(self, start: int, end: int) -> range:
+        """Return the stored bytes of the frames that hold a range of the original value.
+
+        Raises:
+            Damaged: The frames would be larger than the bytes that they hold.
+        """
+        first_frame = start // FRAME_BYTES
+        end_frame = -(-end // FRAME_BYTES)
+        stored = range(self._offsets[first_frame], self._offsets[end_frame])
+        if len(stored) > (end_frame - first_frame) * (LENGTH.size + FRAME_BYTES):
+            raise Damaged
+        return stored
+
+
+# --- frames ---------------------------------------------------------------------------------------
+
+
+class _Contexts(threading.local):
+    """Zstandard's objects, which are slow to create, and which threads cannot share."""
+
+    def __init__(self) -> None:
+        self.compressor = ZstdCompressor(level=LEVEL)
+        self.decompressor = ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES)
+
+
+_contexts = _Contexts()
+
+
+def pack_frame(data: Buffer, *, samples_first: bool = False) -> bytes:
+    """Return a frame as it is stored: its length, and its bytes, compressed if that saves enough.
+
+    With ``samples_first``, the frame is compressed only if a sample of it shrinks.
+    """
+    stored = data
+    if not samples_first or _stored_share(memoryview(data)[:MIN_SAMPLE_BYTES]) < MAX_STORED_SHARE:
+        compressed = _contexts.compressor.compress(data)
+        if len(compressed) < MAX_STORED_SHARE * len(data):
+            stored = compressed
+    return b"".join((LENGTH.pack(len(stored)), stored))
+
+
+def unpack_frame(stored: memoryview, into: memoryview) -> None:
+    """Fill ``into`` from the stored bytes of a frame, or raise `Damaged` if they do not fit it."""
+    if len(stored) == len(into):
+        into[:] = stored
+        return
+
+    try:
+        if frame_content_size(stored) != len(into):
+            raise Damaged
+        # The buffer limits the output, whatever the frame claims.
+        filled_bytes = _contexts.decompressor.stream_reader(stored).readinto(into)
+    except ZstdError:
+        raise Damaged from None
+    if filled_bytes != len(into):
+        raise Damaged
+
+
+# --- what to compress -----------------------------------------------------------------------------
+
+
+def estimate_stored_bytes(buffers: Sequence[Piece]) -> int | None:
+    """Estimate a value's size after compression, from evenly spaced samples.
+
+    Returns:
+        None if the value is not worth compressing.
+    """
+    starts = list(accumulate(map(len, buffers), initial=0))
+    size_bytes = starts[-1]
+    if size_bytes < MIN_VALUE_BYTES:
+        return None
+
+    sample_count = min(max(size_bytes // BYTES_PER_SAMPLE, MIN_SAMPLES), MAX_SAMPLES)
+    sample_bytes = min(max(size_bytes // SAMPLE_DIVISOR, MIN_SAMPLE_BYTES), FRAME_BYTES)
+    step_bytes = size_bytes // sample_count
+
+    shares: list[float] = []
+    deferred_shares: list[float] = []
+    for position in range(step_bytes // 2, size_bytes, step_bytes):
+        index = bisect_right(starts, position) - 1
+        is_deferred = isinstance(buffers[index], Deferred)
+        if is_deferred and len(deferred_shares) % DEFERRED_SAMPLE_STEP:
+            share = deferred_shares[-1]
+        else:
+            share = _stored_share(_take(buffers, index, position - starts[index], sample_bytes))
+
+        shares.append(share)
+        if is_deferred:
+            deferred_shares.append(share)
+
+    mean_share = sum(shares) / len(shares)
+    return int(mean_share * size_bytes) if mean_share < MAX_STORED_SHARE else None
+
+
+def _take(buffers: Sequence[Piece], index: int, offset: int, size_bytes: int) -> Buffer:
+    """Return up to ``size_bytes`` of the buffers, from an offset in the buffer at ``index``."""
+    start = view_of(buffers[index])[offset : offset + size_bytes]
+    if len(start) == size_bytes:
+        return start
+
+    sample = bytearray(start)
+    while len(sample) < size_bytes and index + 1 < len(buffers):
+        index += 1
+        sample += view_of(buffers[index])[: size_bytes - len(sample)]
+    return sample
+
+
+def _stored_share(sample: Buffer) -> float:
+    return min(len(_contexts.compressor.compress(sample)) / len(sample), 1.0)
+
+
+def thread_count(size_bytes: int) -> int:
+    """Return how many threads should compress or decompress this many original bytes."""
+    return max(min(size_bytes // FRAME_BYTES, MAX_THREADS, _cores()), 1)
+
+
+_cores = cache(usable_cores)
