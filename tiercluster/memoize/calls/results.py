@@ -361,7 +361,7 @@ class CacheFill:
             claim = self._claims[index]
             try:
                 if result.call.key == claim.key:
-                    encoded_results.append(self._encode(index, result))
+                    encoded_results.append((yield from self._encode(index, result)))
                     continue
 
                 # The key is no longer the one that we reserved, because the function wrote a file
@@ -370,7 +370,8 @@ class CacheFill:
                 if moved_call is None:
                     outcomes[index] = Outcome(result.value, Status.NOT_STORED)
                 else:
-                    encoded_results.append(self._encode(index, result._replace(call=moved_call)))
+                    moved_result = result._replace(call=moved_call)
+                    encoded_results.append((yield from self._encode(index, moved_result)))
             except TierclusterError as error:
                 outcomes[index] = self._context.report_not_stored(result.value, error)
 
@@ -391,7 +392,7 @@ class CacheFill:
         has_moved = yield from claim.move_to(choice.call.key, is_exclusive=is_exclusive)
         return choice.call if has_moved else None
 
-    def _encode(self, index: int, result: Storable) -> _Encoded:
+    def _encode(self, index: int, result: Storable) -> Procedure[_Encoded]:
         """Serialize a result, with its trace: the list of inputs that a later hit must check."""
         codec = self._api.values
         value = result.value
@@ -407,7 +408,7 @@ class CacheFill:
         has_project_path = contains_path(self._checkout_paths, content, buffers)
         metadata = self._complete_trace(result, pickle_inputs, has_project_path=has_project_path)
 
-        payload, payload_flags = finish_payload(metadata.trace)
+        payload, payload_flags = yield from self._api.compress(*finish_payload(metadata.trace))
         is_batch = len(self._calls) > 1
         data, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_batch)
         return _Encoded(index, result, data, flags, size_bytes=sum(map(len, buffers)))
