@@ -56,7 +56,7 @@ from typing import (
 
 import cbor2
 
-PROTOCOL: Final = 10  # begins every message: docs/design/structure.md#messages
+PROTOCOL: Final = 11  # begins every message: docs/design/structure.md#messages
 MAX_DEPTH: Final = 8  # the deepest is a state: map, members, member, tiers, record, evidence, fact
 MAX_ITEMS: Final = 2**20
 
