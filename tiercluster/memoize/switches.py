@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Final
 
+from tiercluster.common.setting_text import read_variable
 from tiercluster.errors import NotCached
 
 VARIABLE: Final = "TIERCLUSTER_CACHED"
@@ -28,7 +29,7 @@ def mode() -> str:
     Raises:
         ValueError: The variable has an unknown value, which may be a misspelled `ONLY`.
     """
-    setting = os.environ.get(VARIABLE, "").lower() or ON
+    setting = read_variable(os.environ, VARIABLE).lower() or ON
     if setting == ONLY:
         return ONLY
     if setting not in (ON, OFF, REFRESH, STRICT):
@@ -63,7 +64,7 @@ def not_cached_error(subject: str, why: str) -> NotCached:
 
 
 def is_strict() -> bool:
-    return os.environ.get(VARIABLE, "").lower() == STRICT
+    return read_variable(os.environ, VARIABLE).lower() == STRICT
 
 
 def cached_off() -> AbstractContextManager[None]:
