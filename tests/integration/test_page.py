@@ -64,7 +64,7 @@ def test_the_page_shows_what_is_out_why_and_what_to_do(tmp_path: Path) -> None:
         for width, is_dark in ((1280, False), (390, True)):
             browser.open(address, width, is_dark=is_dark)
             browser.wait_for(HAS_RATES)
-            assert browser.run(HEADLINE) == "n2/cold is down, n3/warm is drained"
+            assert browser.run(HEADLINE) == "n2/cold is down. n3/warm is drained"
             assert "What to do: check its log" in browser.run(TEXT)
             browser.wait_for(f"{NAMESPACES}.includes('{HOSTILE}') && /KiB/.test({NAMESPACES})")
             assert "secret" not in browser.run(TEXT)

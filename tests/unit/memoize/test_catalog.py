@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import itertools
-import json
 import logging
 from collections import UserDict
 from dataclasses import dataclass, replace
@@ -263,7 +262,8 @@ def test_the_dashboard_reads_a_limited_part(
     list(map(cache.cached(lambda x: x), range(9)))
     monkeypatch.setattr(functions_page, "MAX_ENTRIES", 5)
     monkeypatch.setattr(functions_page, "TIMEOUT_S", 30)
-    told = json.loads(functions_page.functions_document(served.address.split(","), None) or "")
+    told = functions_page.functions_document(served.address.split(","), None)
+    assert told is not None
     assert (told["partial"], told["functions"][0]["results"] <= 5) == (True, True)
 
 

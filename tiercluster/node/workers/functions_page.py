@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import asdict
+from typing import Any
 
 import zmq
 
@@ -22,12 +22,11 @@ from tiercluster.operations.steps import Step, run, with_deadline
 from tiercluster.values.keys import Space
 
 MAX_ENTRIES = 5000  # of the catalog; decoding them takes time from the shard's thread
-MAX_FUNCTIONS = 20
 TIMEOUT_S = 2.5  # for all of it: the port of a machine waits 3 s for its node
 
 
-def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | None:
-    """Return the statistics of the largest cached functions as JSON; None if the cluster fails.
+def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> dict[str, Any] | None:
+    """Return the statistics of the largest cached functions; None if the cluster fails.
 
     The document contains no cache keys and no arguments.
     """
@@ -46,11 +45,8 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | 
         return None
 
     labels = short_names(stats.name for stats in all_stats)
-    functions = [
-        asdict(stats) | {"label": labels[stats.name]} for stats in all_stats[:MAX_FUNCTIONS]
-    ]
-    is_truncated = len(all_stats) > len(functions)
-    return json.dumps({"functions": functions, "partial": is_partial or is_truncated}).encode()
+    functions = [asdict(stats) | {"label": labels[stats.name]} for stats in all_stats]
+    return {"functions": functions, "partial": is_partial}
 
 
 def _make_api(store: ClusterStore) -> Api:

@@ -7,6 +7,7 @@ in `node/monitoring/page/`.
 from __future__ import annotations
 
 import io
+import json
 import math
 import os
 import re
@@ -426,8 +427,9 @@ class StatusPage:
         self._usage_at = -math.inf
 
         self._functions_lock = threading.Lock()
-        self._functions = b'{"functions": [], "partial": true}'
+        self._functions: dict[str, Any] = {"functions": [], "time": None}
         self._functions_at = -math.inf
+        self._functions_read_in: tuple[int, bool] | None = None  # see `functions`
 
     def document(self, since: int) -> bytes:
         """Return the cluster's state as JSON, with the changes after map version ``since``."""
@@ -447,17 +449,31 @@ class StatusPage:
             return self._usage
 
     def functions(self) -> bytes:
-        """Return the statistics of cached functions as JSON, or the last ones if reading fails."""
+        """Return the statistics of cached functions as JSON.
+
+        If they cannot be read, the last ones are returned, and marked as outdated.
+        """
         if self.hides_names:
-            return b'{"functions": [], "partial": false}'
+            return b'{"functions": [], "partial": false, "outdated": false, "time": null}'
 
         with self._functions_lock:
-            if monotonic() - self._functions_at >= FUNCTIONS_TTL_S:
-                document = self._members.functions(self._view().map)
-                if document:
-                    self._functions = document
-                self._functions_at = monotonic()
-            return self._functions
+            # The figures do not outlast the loss of a tier, a node or the quorum.
+            view = self._view()
+            situation = view.map.version, view.serving
+            has_expired = monotonic() - self._functions_at >= FUNCTIONS_TTL_S
+            has_changed = situation != self._functions_read_in
+            if has_expired or (has_changed and monotonic() - self._functions_at >= SNAPSHOT_TTL_S):
+                self._refresh_functions(view.map)
+                self._functions_read_in = situation
+            return json.dumps(self._functions).encode()
+
+    def _refresh_functions(self, tier_map: TierMap) -> None:
+        document = self._members.functions(tier_map)
+        if document is None:
+            self._functions |= {"partial": True, "outdated": True}
+        else:
+            self._functions = document | {"outdated": False, "time": time.time()}
+        self._functions_at = monotonic()
 
     def _refresh_usage(self) -> None:
         """Ask the next batch of members for their usage, and rebuild the cached document."""
@@ -545,8 +561,8 @@ class MemberReports:
         """Return the usage of each other member that is UP and answers in time, by its id."""
         return self._ask(tier_map, Kind.USAGE, UsageQuery(), decode_usage, 2 * USAGE_TTL_S)
 
-    def functions(self, tier_map: TierMap) -> bytes | None:
-        """Return the statistics of cached functions as JSON, or None if they cannot be read.
+    def functions(self, tier_map: TierMap) -> dict[str, Any] | None:
+        """Return the statistics of cached functions, or None if they cannot be read.
 
         This opens its own connections, so any thread may call it.
         """

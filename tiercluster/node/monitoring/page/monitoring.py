@@ -233,7 +233,7 @@ _STORAGE_METRICS = (
         GaugeMetricFamily,
         "bytes",
         "size_bytes",
-        "Uncompressed size of the keys and values that this node owns",
+        "Size of the keys and values that this node owns, as clients have sent them",
     ),
 )
 _READ_METRICS = (

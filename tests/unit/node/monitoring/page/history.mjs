@@ -51,6 +51,17 @@ assert.deepEqual(states(skewed, 60, { node: "DOWN", tier: "UP" }), [
   ["DOWN", 60, 60],
 ]);
 
+// What a silent node's tier has done since it was last heard is unknown.
+const silent = (current) =>
+  page
+    .unknownSince(page.spans([joined], "n2", "cold", current, 90), 70)
+    .map((span) => [span.state, span.from, span.to]);
+assert.deepEqual(silent(UP), [
+  ["UP", 10, 70],
+  ["UNKNOWN", 70, 90],
+]);
+assert.deepEqual(silent({ node: "UP", tier: "DRAINED" }), [["DRAINED", 10, 90]]);
+
 // Rates are of the last minute; a node that restarted counts from zero.
 const sample = (time, hits, misses) => ({ time, hits, misses });
 let samples = [];
@@ -70,7 +81,7 @@ const three = [
   found("tier_drained", "n1/warm", "note"),
   found("dropped", "n1", "note"),
 ];
-assert.equal(page.headline(three, 9), "n2 and n3/cold are down, n1/warm is drained");
+assert.equal(page.headline(three, 9), "n2 and n3/cold are down. n1/warm is drained");
 assert.deepEqual(page.troubles(three, "n1"), [three[2]]);
 assert.equal(
   page.headline(["lacks_copies", "out_of_sync", "at_risk"].map((kind) => found(kind, "n1")), 9),
@@ -79,24 +90,28 @@ assert.equal(
 const lost = found("no_quorum", "", "critical", "there is no quorum");
 assert.equal(
   page.headline([lost, found("silent", "n1"), found("cut_off", "n2")], 9),
-  "There is no quorum, n1 is not responding",
+  "There is no quorum. n1 is not responding",
 );
 const many = [..."1234567"].map((n) => found("no_vote", `n${n}`, "failure", n));
-assert.equal(page.headline(many, 21), "1, 2, 3, 4, 5, 2 more");
+assert.equal(page.headline(many, 21), "1. 2. 3. 4. 5. And 2 more");
 
-assert.deepEqual([0.2, 61, 3700, 90061].map(page.duration), [
+assert.deepEqual([0.2, 11.99, 59.7, 61, 3700, 90061].map(page.duration), [
   "under 1 s",
+  "12 s",
+  "1 min",
   "1 min 1 s",
   "1 h 1 min",
   "1 d 1 h",
 ]);
 assert.deepEqual([500, 2 ** 20, 12e6].map(page.size), ["500 B", "1.0 MiB", "11 MiB"]);
 assert.deepEqual(page.ticks(0, 600, 5), [0, 120, 240, 360, 480]);
-assert.equal(page.commands("n2/cold", "127.0.0.1:7701")[0][1], "tiercluster tier why n2/cold");
-assert.equal(
-  page.commands("n2/cold", "h:1")[1][1],
-  "tiercluster tier drain n2/cold --wait --cluster h:1",
-);
+
+// Each command that can address a cluster does, also at the default address.
+const prune = "tiercluster functions --prune";
+assert.equal(page.addressed(prune, "127.0.0.1:7701"), `${prune} --cluster 127.0.0.1:7701`);
+assert.equal(page.addressed(prune, "[fd00::1]:7701"), `${prune} --cluster '[fd00::1]:7701'`);
+for (const other of ["dmesg", "tiercluster keygen --rotate finish"])
+  assert.equal(page.addressed(other, "h:1"), other);
 
 const evidence = { out_s: 15.1, holds_bytes: 500, left_behind: 3 };
 assert.deepEqual(Object.entries(evidence).map(page.fact), [
@@ -105,11 +120,16 @@ assert.deepEqual(Object.entries(evidence).map(page.fact), [
   ["left behind", "3"],
 ]);
 
-// A failed tier gets a line with the advice; other findings do not.
+// Each problem gets its advice, and problems with the same advice share a line.
 assert.deepEqual(
   page.remedies([
-    { kind: "tier_down", text: "n2/cold is DOWN: its disk is full", advice: "free up space" },
-    { kind: "moving", text: "keys are moving to other owners", advice: "wait" },
+    { level: "critical", text: "there is no quorum", advice: "start the voters" },
+    { level: "failure", text: "n2 is silent", advice: "check it" },
+    { level: "failure", text: "n3 is silent", advice: "check it" },
+    { level: "note", text: "n1/warm is drained", advice: "restore it" },
   ]),
-  ["n2/cold is DOWN: its disk is full. What to do: free up space."],
+  [
+    { problem: "There is no quorum", advice: "start the voters" },
+    { problem: "n2 is silent; n3 is silent", advice: "check it" },
+  ],
 );

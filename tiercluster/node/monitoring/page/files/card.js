@@ -1,4 +1,4 @@
-// The card that shows a state of the timeline, with its evidence, below the pointer or a touch.
+// The card that shows a state of the timeline, with its evidence, beside the pointer or a touch.
 
 import { h } from "./dom.js";
 import { eventItem, moment, stateWord } from "./events.js";
@@ -22,7 +22,7 @@ export class Card {
     const open = (event) => {
       const box = track.getBoundingClientRect();
       const span = find((event.clientX - box.left) / box.width);
-      if (span?.state) this.open(span, event.clientX, box.bottom);
+      if (span?.state) this.open(span, event.clientX, box);
       else this.close();
     };
     track.addEventListener("pointermove", open);
@@ -33,7 +33,7 @@ export class Card {
     );
   }
 
-  open(span, x, bottom) {
+  open(span, x, track) {
     const title = h(
       "p",
       {},
@@ -48,7 +48,11 @@ export class Card {
     const width = this.element.offsetWidth;
     const left = Math.min(x - width / 2, document.body.clientWidth - width - MARGIN);
     this.element.style.left = `${Math.max(MARGIN, left)}px`;
-    this.element.style.top = `${bottom + scrollY + MARGIN}px`;
+
+    const height = this.element.offsetHeight;
+    const fitsBelow = track.bottom + height + 2 * MARGIN <= innerHeight;
+    const top = fitsBelow ? track.bottom + MARGIN : Math.max(MARGIN, track.top - height - MARGIN);
+    this.element.style.top = `${top + scrollY}px`;
   }
 
   close() {

@@ -15,24 +15,8 @@ export function put(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-/** A command with a button that copies it. */
-export function command(name, text) {
-  const code = h("code", {}, text);
-  const button = h("button", { type: "button", "aria-label": `Copy: ${text}` }, "Copy");
-  button.addEventListener("click", async () => {
-    put(button, (await copy(code, text)) ? "Copied" : "Press ctrl-c");
-    setTimeout(() => put(button, "Copy"), 2000);
-  });
-  return h("div", { class: "command" }, h("span", {}, name), code, button);
-}
-
-async function copy(code, text) {
-  try {
-    await navigator.clipboard.writeText(text);
-    return true;
-  } catch {
-    // Browsers have no clipboard for pages without TLS, except from this machine.
-    getSelection().selectAllChildren(code);
-    return document.execCommand("copy");
-  }
+/** Sets the children only if their text differs, so that a selection in them survives. */
+export function putAll(element, children) {
+  const fresh = h("div", {}, ...children);
+  if (element.textContent !== fresh.textContent) element.replaceChildren(...fresh.childNodes);
 }

@@ -1,10 +1,12 @@
 // The section "Cached functions", shown if there are any. Its document has no arguments.
 
-import { command, h } from "./dom.js";
-import { count, duration, size } from "./history.js";
+import { commandList } from "./commands.js";
+import { h, put } from "./dom.js";
+import { moment } from "./events.js";
+import { count, duration, plain, size } from "./history.js";
+import { fetchJson, poll } from "./poll.js";
 
-const EACH_MS = 5000;
-const TIMEOUT_MS = 4000;
+const EACH_MS = 2000;
 const FEW = 5; // rows at first, so that the tiers stay in view
 
 const $ = (id) => document.getElementById(id);
@@ -12,16 +14,10 @@ const $ = (id) => document.getElementById(id);
 let shown = null;
 let isAll = false;
 
-async function look() {
-  if (!document.hidden) {
-    try {
-      const answer = await fetch("functions.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-      show(await answer.json());
-    } catch {
-      // The header says that the node does not answer.
-    }
-  }
-  setTimeout(look, EACH_MS);
+async function refresh() {
+  const told = await fetchJson("functions.json");
+  if (JSON.stringify(told) !== JSON.stringify(shown)) show(told);
+  return !told.outdated;
 }
 
 function show(told) {
@@ -33,24 +29,36 @@ function show(told) {
     saved <= -1
       ? `Caching has cost ${duration(-saved)} more than it has saved`
       : `Cached functions have saved ${told.partial ? "at least " : ""}${duration(saved)}`;
-  $("functions-partial").hidden = !told.partial;
-  $("function-rows").replaceChildren(...(isAll ? all : all.slice(0, FEW)).map(row));
-  $("more-functions").hidden = isAll || all.length <= FEW;
+  $("functions-partial").hidden = !told.partial || told.outdated;
+  const age = `These figures are from ${moment(told.time)}. The cluster cannot be read now.`;
+  put($("functions-age"), told.outdated ? age : "");
+
+  // A function that runs uncached stores nothing, and so would be last.
+  const uncached = all.slice(FEW).filter((one) => one.uncached);
+  const listed = isAll ? all : [...all.slice(0, FEW), ...uncached.slice(0, FEW)];
+  $("function-rows").replaceChildren(...listed.flatMap(rows));
+  $("more-functions").hidden = listed.length === all.length;
   $("more-functions").textContent = `Show all ${all.length}`;
 }
 
-function row(one) {
-  return h(
+function rows(one) {
+  const namespace = one.namespace || "(default)";
+  const narrowNamespace = one.namespace ? h("div", { class: "narrow muted" }, namespace) : null;
+  const figures = h(
     "tr",
-    {},
-    h("th", { scope: "row" }, one.label),
-    h("td", { class: "wide" }, one.namespace || "(default)"),
+    { class: one.uncached ? "continued" : null },
+    h("th", { scope: "row" }, one.label, narrowNamespace),
+    h("td", { class: "wide words" }, namespace),
     h("td", { class: "wide" }, count(one.results)),
     h("td", {}, size(one.size_bytes)),
     h("td", { class: "wide" }, size(one.earlier_bytes || null)),
     h("td", {}, count(one.hits)),
     h("td", {}, one.saved_s <= -1 ? `-${duration(-one.saved_s)}` : duration(one.saved_s)),
   );
+  if (!one.uncached) return [figures];
+
+  const reason = `Runs uncached: ${plain(one.uncached)}`;
+  return [figures, h("tr", {}, h("td", { class: "uncached", colspan: "7" }, reason))];
 }
 
 $("more-functions").addEventListener("click", () => {
@@ -58,6 +66,11 @@ $("more-functions").addEventListener("click", () => {
   show(shown);
 });
 
-$("function-commands").append(command("Prune", "tiercluster functions --prune"));
+$("function-commands").append(
+  commandList([
+    ["List", "tiercluster functions"],
+    ["Prune", "tiercluster functions --prune"],
+  ]),
+);
 
-look();
+poll($("functions"), refresh, { eachMs: EACH_MS });

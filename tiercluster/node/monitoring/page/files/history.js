@@ -23,7 +23,7 @@ const WORDS = {
   tier_drained: "drained",
 };
 const MAX_WORDS = 5; // clauses of the headline
-const TIER_FAILURES = ["tier_down", "tier_failing", "disk_stuck"];
+const WITHOUT_CLUSTER = ["config", "dev", "keygen", "start"]; // commands that take no --cluster
 const ROLES = ["VOTER", "NON_VOTER"]; // their events say nothing about a node's health
 
 /** A tier's state for readers: DOWN with its node, unless an operator took it out. */
@@ -60,6 +60,15 @@ export function spans(events, node, tier, current, now) {
   found.at(-1).state = effective(current.node, current.tier); // its event may be on its way
   found.forEach((span, i) => (span.to = found[i + 1]?.from ?? now));
   return found.filter((span) => span.to > span.from || span === found.at(-1));
+}
+
+/** These spans, with all that follows `since` marked as unknown. A drained tier stays drained. */
+export function unknownSince(known, since) {
+  const last = known.at(-1);
+  if (last.state === "DRAINED" || last.state === "DOWN") return known;
+  const from = Math.min(Math.max(since, last.from), last.to);
+  const unknown = { from, to: last.to, state: "UNKNOWN", causes: [] };
+  return [...known.slice(0, -1), { ...last, to: from }, unknown];
 }
 
 const STEPS = [5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400, 172800, 604800];
@@ -108,7 +117,7 @@ export const nodeOf = (subject) => subject.split("/")[0];
 
 export const isTold = (one) => one.kind in WORDS || one.kind === "saturated" || one.level !== "note";
 
-/** The cluster in one sentence. `findings` come with the worst first. */
+/** The cluster in a few short sentences. `findings` come with the worst first. */
 export function headline(findings, tiers) {
   const groups = new Map(); // the subjects by word; a finding without one stands for itself
   const has_quorum = !findings.some((one) => one.kind === "no_quorum");
@@ -116,24 +125,33 @@ export function headline(findings, tiers) {
     if (one.kind === "cut_off" && !has_quorum) continue; // all of them are
     const word = WORDS[one.kind];
     if (word) groups.set(word, new Set(groups.get(word)).add(one.who ?? one.subject));
-    else groups.set(one.text.replace(/^th/, "Th"), null);
+    else groups.set(plain(one.text).replace(/^th/, "Th"), null);
   }
   const words = [...groups].map(([word, names]) => {
     if (!names) return word;
     const named = names.size > 3 ? `${names.size} nodes or tiers` : listed([...names]);
     return `${named} ${names.size > 1 ? "are" : "is"} ${word}`;
   });
-  const more = words.length > MAX_WORDS ? [`${words.length - MAX_WORDS} more`] : [];
-  if (words.length) return [...words.slice(0, MAX_WORDS), ...more].join(", ");
+  const more = words.length > MAX_WORDS ? [`And ${words.length - MAX_WORDS} more`] : [];
+  if (words.length) return [...words.slice(0, MAX_WORDS), ...more].join(". ");
   return tiers === 0 ? "No node has joined yet" : `All ${tiers} tiers are up`;
 }
 
-/** One line for each failed tier, with the problem and the advice that `doctor` gives. */
+/** The problems and the advice that `doctor` gives: [{problem, advice}], with each advice once. */
 export function remedies(findings) {
-  return findings
-    .filter((finding) => TIER_FAILURES.includes(finding.kind))
-    .map((finding) => `${finding.text}. What to do: ${finding.advice}.`);
+  const problems = new Map(); // by advice
+  for (const { level, text, advice } of findings) {
+    if (level !== "note" && advice) problems.set(advice, [...(problems.get(advice) ?? []), text]);
+  }
+  return [...problems].map(([advice, texts]) => {
+    const others = texts.length > MAX_WORDS ? [`and ${texts.length - MAX_WORDS} more`] : [];
+    const problem = [...texts.slice(0, MAX_WORDS), ...others].join("; ");
+    return { problem: plain(problem).replace(/^th/, "Th"), advice };
+  });
 }
+
+/** A text of the node without the backticks that mark code in it. */
+export const plain = (text) => text.replaceAll("`", "");
 
 function listed(words) {
   return words.length < 2 ? words.join("") : `${words.slice(0, -1).join(", ")} and ${words.at(-1)}`;
@@ -150,15 +168,16 @@ export function size(bytes) {
   return `${at && bytes < 10 ? bytes.toFixed(1) : Math.round(bytes)} ${units[at]}`;
 }
 
-export function duration(seconds) {
+export function duration(exactSeconds) {
   const amounts = [
     ["d", 86400],
     ["h", 3600],
     ["min", 60],
     ["s", 1],
   ];
+  if (exactSeconds < 1) return "under 1 s";
+  const seconds = Math.round(exactSeconds);
   const at = amounts.findIndex(([, unit]) => seconds >= unit);
-  if (at < 0) return "under 1 s";
   const [name, unit] = amounts[at];
   const whole = `${Math.floor(seconds / unit)} ${name}`;
   const [small, smaller] = amounts[at + 1] ?? ["", Infinity];
@@ -166,15 +185,15 @@ export function duration(seconds) {
   return rest && seconds < 10 * unit ? `${whole} ${rest} ${small}` : whole;
 }
 
-/** The commands for one tier, as they work from any machine that reaches this address. */
-export function commands(ref, address) {
-  const where = address === "127.0.0.1:7701" ? "" : ` --cluster ${address}`;
-  return [
-    ["Explain", `tiercluster tier why ${ref}${where}`],
-    ["Drain", `tiercluster tier drain ${ref} --wait${where}`],
-    ["Restore", `tiercluster tier restore ${ref} --wait${where}`],
-  ];
+/** A command line that acts on the cluster at this address, whatever the shell's variables say. */
+export function addressed(line, address) {
+  const [program, command] = line.split(" ");
+  if (!address || program !== "tiercluster" || WITHOUT_CLUSTER.includes(command)) return line;
+  const isPlain = /^[\w.:-]+$/.test(address); // A shell takes the brackets of IPv6 for a pattern.
+  return `${line} --cluster ${isPlain ? address : `'${address.replaceAll("'", "")}'`}`;
 }
+
+export const isLoopback = (address) => /^(127\.|localhost:|\[::1\]:)/.test(address);
 
 const LABELS = {
   out: "out of service for",

@@ -1,7 +1,18 @@
 // A row for each machine, with its sums. Its members get rows only if they are shown.
 
 import { h, put } from "./dom.js";
-import { aside, count, isTold, nodeOf, percent, recent, sampled, size, subjects } from "./history.js";
+import {
+  aside,
+  count,
+  isTold,
+  nodeOf,
+  percent,
+  plain,
+  recent,
+  sampled,
+  size,
+  subjects,
+} from "./history.js";
 import { NodeRow, WINDOW_S, cells } from "./rows.js";
 
 const MAX_UNASKED = 2; // members that are shown without a click, because they are not well
@@ -96,7 +107,7 @@ function about(machine, nodes, ills, told) {
     `${up} of ${nodes.length} up`,
     machine.nodes.includes(told.leader) && "leader",
     aside(nodes.flatMap((node) => node.tiers)),
-    ...ills.map((one) => one.text),
+    ...ills.map((one) => plain(one.text)),
   ]
     .filter(Boolean)
     .join(" · ");

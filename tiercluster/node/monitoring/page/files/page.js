@@ -1,14 +1,17 @@
 // Polls the node once a second and renders the result. Read-only.
 
 import { Card } from "./card.js";
-import { h, put } from "./dom.js";
+import { useCluster, withCode } from "./commands.js";
+import { h, put, putAll } from "./dom.js";
 import { clock, day, eventItem, moment } from "./events.js";
-import { count, headline, percent, remedies, ticks } from "./history.js";
+import { count, headline, isTold, percent, remedies, ticks } from "./history.js";
 import { MachineRow, indexed, isUp } from "./machines.js";
+import { fetchJson, poll } from "./poll.js";
 import { NodeRow, head } from "./rows.js";
 
 const EACH_MS = 1000;
-const TIMEOUT_MS = 4000;
+const HIDDEN_EACH_MS = 5000; // for the title
+const MAX_REMEDIES = 6;
 const FEW = 12; // decisions shown at first
 const RANGES = { "10 min": 600, "1 h": 3600, "1 day": 86400, all: Infinity };
 const MIN_S = 60;
@@ -17,17 +20,21 @@ const MANY = 8; // with more nodes, the healthy ones can be hidden, and machines
 const $ = (id) => document.getElementById(id);
 const card = new Card($("card"));
 
-const shown = { events: [], rows: new Map(), range: 3600, isAll: false, told: null };
+const shown = {
+  events: [],
+  rows: new Map(),
+  range: 3600,
+  isAll: false,
+  told: null,
+  isLost: false,
+  silentSince: new Map(), // by id, for nodes that are UP in the map but do not answer
+};
 
 // --- asking ---------------------------------------------------------------------------------
 
 async function ask() {
   const since = shown.events.at(-1)?.version ?? 0;
-  const answer = await fetch(`cluster.json?since=${since}`, {
-    signal: AbortSignal.timeout(TIMEOUT_MS),
-  });
-  if (!answer.ok) throw new Error(`HTTP ${answer.status}`);
-  const told = await answer.json();
+  const told = await fetchJson(`cluster.json?since=${since}`);
   const before = shown.told;
   if (before && before.program !== told.program) location.reload(); // the node was upgraded
   if (before && (before.founded !== told.founded || before.version > told.version)) {
@@ -36,30 +43,32 @@ async function ask() {
     return ask();
   }
   if (told.events.length) shown.events = [...shown.events, ...told.events].slice(-told.max_events);
+  noteSilence(told, before);
   shown.told = told;
   return told;
 }
 
-async function look() {
-  if (!document.hidden) {
-    try {
-      show(await ask());
-      $("lost").hidden = true;
-    } catch {
-      lose();
-    }
-    document.body.classList.toggle("old", !$("lost").hidden);
-  }
-  setTimeout(look, EACH_MS);
+/** Remembers when each silent node was last known to answer, or else when we began to look. */
+function noteSilence(told, before) {
+  const silent = told.nodes.filter((node) => node.state === "UP" && node.answers === false);
+  const lastLook = (before ?? told).time;
+  shown.silentSince = new Map(silent.map(({ id }) => [id, shown.silentSince.get(id) ?? lastLook]));
+}
+
+async function refresh() {
+  const told = await ask();
+  shown.isLost = false;
+  $("lost").hidden = true;
+  show(told);
 }
 
 function lose() {
   const { told } = shown;
-  const node = told ? told.node : "The node";
-  const old = told ? ` Showing the state as of ${clock(told.time)}.` : "";
-  put($("lost"), `${node} is not responding.${old} Retrying.`);
+  const old = told ? ` Showing the state as of ${moment(told.time)}.` : "";
+  put($("lost"), `${told?.node ?? "The node"} is not responding.${old} Retrying.`);
   $("lost").hidden = false;
-  document.title = `${node} is not responding`;
+  shown.isLost = true;
+  showHeadline();
 }
 
 // --- showing --------------------------------------------------------------------------------
@@ -68,19 +77,42 @@ function show(told) {
   const to = told.time;
   const began = shown.events[0]?.time ?? to;
   const from = Math.min(Math.max(began, to - shown.range), to - MIN_S);
-  const address = told.nodes.find((n) => n.id === told.node)?.address ?? "";
-  const view = { events: shown.events, from, to, address, index: indexed(told) };
+  const contact = told.nodes.find((node) => node.id === told.node) ?? told.nodes.find(isUp);
+  useCluster(contact?.address ?? null, told.has_keys);
+
+  const { events, silentSince } = shown;
+  const view = { events, from, to, silentSince, index: indexed(told) };
   const items = told.machines.length ? told.machines : told.nodes;
+  fitNames(told);
   rows(items, told).forEach((row, i) => row.update(items[i], told, view));
   $("only").hidden = told.nodes.length <= MANY;
   drawAxis(from, to);
-  const sentence = headline(told.findings, 3 * told.nodes.length);
-  put($("headline"), sentence);
-  document.title = `${sentence} · ${told.cluster}`;
+  showHeadline();
   put($("where"), `tiercluster · ${told.cluster}`);
   showRemedies(told);
   showTotals(told);
   showEvents(told);
+}
+
+function showHeadline() {
+  const { told, isLost } = shown;
+  if (isLost) {
+    put($("headline"), "The state of the cluster is unknown");
+    document.title = `${told?.node ?? "The node"} is not responding`;
+  } else if (told) {
+    const sentence = headline(told.findings, 3 * told.nodes.length);
+    put($("headline"), sentence);
+    // The browser may suspend a hidden tab at any time, so its title never says that all is well.
+    const isSaid = !document.hidden || told.findings.some(isTold);
+    document.title = `${isSaid ? sentence : "tiercluster"} · ${told.cluster}`;
+  }
+}
+
+/** Makes the columns of names as wide as the longest name, within the limits of the styles. */
+function fitNames(told) {
+  const names = [...told.nodes.map((node) => node.id), ...told.machines.map((one) => one.name)];
+  const longest = Math.max(0, ...names.map((name) => name.length));
+  document.body.style.setProperty("--longest-name", `${longest}ch`);
 }
 
 /** The rows of these machines or nodes; the table is rebuilt when one comes or goes. */
@@ -106,12 +138,18 @@ function drawAxis(from, to) {
     return mark;
   });
   axis.replaceChildren(...marks);
+  const cutOff = marks.filter((mark) => mark.offsetLeft + mark.offsetWidth > axis.clientWidth);
+  cutOff.forEach((mark) => mark.remove());
 }
 
 function showRemedies(told) {
-  const lines = remedies(told.findings);
-  $("remedies").hidden = lines.length === 0;
-  put($("remedies"), lines.join("\n"));
+  const all = remedies(told.findings);
+  const lines = all
+    .slice(0, MAX_REMEDIES)
+    .map(({ problem, advice }) => [`${problem}. What to do: `, ...withCode(advice), "."]);
+  if (all.length > MAX_REMEDIES) lines.push(withCode("Run `tiercluster doctor` to see the rest."));
+  $("remedies").hidden = all.length === 0;
+  putAll($("remedies"), lines.map((parts) => h("p", {}, ...parts)));
 }
 
 function showTotals(told) {
@@ -175,4 +213,5 @@ for (const [name, seconds] of Object.entries(RANGES)) {
   $("range").append(h("label", {}, input, h("span", {}, name)));
 }
 
-look();
+document.addEventListener("visibilitychange", showHeadline);
+poll(document.body, refresh, { eachMs: EACH_MS, hiddenEachMs: HIDDEN_EACH_MS, onFailure: lose });

@@ -1,22 +1,25 @@
 // The rows of the table: one for each node, and below it one for each of its tiers.
 
-import { command, h, put } from "./dom.js";
+import { commandList } from "./commands.js";
+import { h, put } from "./dom.js";
 import { eventItem } from "./events.js";
 import {
   aside,
-  commands,
   count,
   duration,
   percent,
+  plain,
   recent,
   sampled,
   size,
   spans,
   subjects,
   troubles,
+  unknownSince,
 } from "./history.js";
 
 export const WINDOW_S = 60; // of the hit ratio and the lookups per second
+const FEW = 10; // events that a tier's panel shows at first
 const CELLS = ["entries", "size", "hits", "rate", "waiting"];
 
 export const cells = () =>
@@ -85,7 +88,7 @@ function about(node, ills, told, { events }) {
   }
   const prefix = `${node.id} `;
   const texts = ills.map(({ text }) => (text.startsWith(prefix) ? text.slice(prefix.length) : text));
-  if (texts.length) return texts.join(" · ");
+  if (texts.length) return plain(texts.join(" · "));
   if (aside(node.tiers)) return `${aside(node.tiers)} · ${node.address}`;
   const roles = [node.id === told.leader && "leader", node.id === told.node && "this node"];
   return [...roles, node.address].filter(Boolean).join(" · ");
@@ -136,6 +139,8 @@ class TierRow {
   update(node, tier, told, view) {
     const current = { node: node.state, tier: tier.state };
     this.spans = spans(view.events, node.id, this.tier, current, told.time);
+    const silentSince = view.silentSince.get(node.id);
+    if (silentSince != null) this.spans = unknownSince(this.spans, silentSince);
     this.now = this.spans.at(-1).state ?? tier.state;
     this.latest = { node, tier, told, view };
     const word = this.now.toLowerCase();
@@ -184,7 +189,8 @@ class TierRow {
   /** One line below a tier that is not just up: why, and for how long. */
   explain(node, tier, told) {
     const since = duration(told.time - this.spans.at(-1).from);
-    const is_told = node.state !== "UP" && this.now === "DOWN"; // in the node's own row
+    // The node's own row says that it is down, or silent.
+    const is_told = this.now === "UNKNOWN" || (node.state !== "UP" && this.now === "DOWN");
     this.why.hidden = is_told || (this.now === "UP" && !tier.suspect && !tier.note);
     const detail = this.spans.at(-1).causes.at(-1)?.evidence.detail;
     const news = aside([tier]) ? [this.asked()] : [tier.reason, detail];
@@ -201,16 +207,24 @@ class TierRow {
   /** The panel with commands and figures, while it is open. */
   fill() {
     if (this.panel.hidden) return;
-    const { node, tier, told, view } = this.latest;
+    const { node, tier, view } = this.latest;
     if (!this.facts) {
-      const keys = told.has_keys
-        ? h("p", { class: "muted" }, "To run these commands, add --credentials DIR with the operator's credentials.")
-        : null;
       this.facts = h("dl", {});
       this.history = h("ol", { class: "events" });
       this.shown = null;
-      const orders = commands(this.ref, view.address).map(([name, text]) => command(name, text));
-      this.panel.replaceChildren(h("div", {}, ...orders, keys), this.facts, this.history);
+      this.showsAll = false;
+      this.more = h("button", { type: "button", class: "more" });
+      this.more.addEventListener("click", () => {
+        this.showsAll = true;
+        this.shown = null;
+        this.fill();
+      });
+      const commands = commandList([
+        ["Explain", `tiercluster tier why ${this.ref}`],
+        ["Drain", `tiercluster tier drain ${this.ref} --wait`],
+        ["Restore", `tiercluster tier restore ${this.ref} --wait`],
+      ]);
+      this.panel.replaceChildren(commands, this.facts, this.history, this.more);
     }
     const asked = (tier.hits ?? 0) + (tier.misses ?? 0);
     const facts = {
@@ -225,7 +239,10 @@ class TierRow {
     if (this.shown !== view.events) {
       this.shown = view.events;
       const mine = view.events.filter((e) => e.ref === this.ref || e.ref === node.id);
-      this.history.replaceChildren(...mine.slice(-10).reverse().map(eventItem));
+      const listed = this.showsAll ? mine : mine.slice(-FEW);
+      this.history.replaceChildren(...[...listed].reverse().map(eventItem));
+      this.more.hidden = listed.length === mine.length;
+      put(this.more, `Show ${mine.length - listed.length} older`);
     }
   }
 }

@@ -1,25 +1,14 @@
 // The section "Namespaces": who fills the cache. Its document has no keys.
 
-import { command, h, put } from "./dom.js";
+import { commandList } from "./commands.js";
+import { h, put } from "./dom.js";
 import { count, duration, percent, size } from "./history.js";
+import { fetchJson, poll } from "./poll.js";
 
 const EACH_MS = 5000;
-const TIMEOUT_MS = 4000;
 const OLD_S = 60; // from here on, the age of the figures is shown
 
 const $ = (id) => document.getElementById(id);
-
-async function look() {
-  if (!document.hidden) {
-    try {
-      const answer = await fetch("usage.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-      show(await answer.json());
-    } catch {
-      // The header says that the node does not answer.
-    }
-  }
-  setTimeout(look, EACH_MS);
-}
 
 function show(told) {
   const { other } = told;
@@ -68,8 +57,10 @@ function row(one, total, hasQuotas) {
 }
 
 $("usage-keys").append(
-  command("Hottest", "tiercluster keys --hot"),
-  command("Largest", "tiercluster keys --big"),
+  commandList([
+    ["Hottest", "tiercluster keys --hot"],
+    ["Largest", "tiercluster keys --big"],
+  ]),
 );
 
-look();
+poll($("usage"), async () => show(await fetchJson("usage.json")), { eachMs: EACH_MS });
