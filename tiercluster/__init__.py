@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from tiercluster.values.serialization import DEFAULT, Serializer
     from tiercluster.values.shapes import register_type
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 """The version of the package."""
 
 __all__ = [

@@ -11,6 +11,7 @@ docs/design/structure.md#formats-on-disk.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from collections.abc import Iterable, Mapping
@@ -25,15 +26,15 @@ FORMATS: Final[Mapping[str, int]] = {
     "hashes": 1,  # node/store/tables/key_hashes.py, and their secret in the map
     "index": 7,  # node/cold/{directory,marker}.py, node/maintenance/{saved_index,missed_changes}.py
     "ledger": 4,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
-    "map": 4,  # tiermap/*encoding.py, node/workers/saved_map.py
+    "map": 4,  # tiermap/{*encoding,format3}.py, node/workers/saved_map.py
     "parts": 1,  # operations/part_files.py
     "raft": 1,  # tiermap/raft/: the journal, snapshot, vote and member files
     "shards": 1,  # cli/run/machine.py
-    "values": 1,  # values/, operations/parts.py: keys, slots, encodings, envelopes, manifests
+    "values": 2,  # values/, operations/parts.py: keys, slots, encodings, envelopes, manifests
 }
 OF_NODES: Final = tuple(name for name in FORMATS if name != "embedded")
 # The oldest versions that can be read. No release wrote the ones before them.
-OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 7, "ledger": 4, "map": 4}
+OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 7, "ledger": 4, "map": 3}
 FORMATS_FILE: Final = "formats"
 MAX_FILE_BYTES: Final = 4096  # the most that is read of that file
 
@@ -76,10 +77,21 @@ def record_formats(directory: str | os.PathLike[str], names: Iterable[str] = OF_
     `check_formats`.
     """
     current_versions = {name: FORMATS[name] for name in names}
-    if check_formats(directory) != current_versions:
-        replace_file(
-            os.path.join(directory, FORMATS_FILE), f"{json.dumps(current_versions)}\n".encode()
-        )
+    if check_formats(directory) == current_versions:
+        return
+
+    path = os.path.join(directory, FORMATS_FILE)
+    content = f"{json.dumps(current_versions)}\n".encode()
+    try:
+        replace_file(path, content)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not os.path.exists(path):
+            raise
+        # A full disk must not prevent an upgrade. The old file's block has room for the new text.
+        with open(path, "r+b", buffering=0) as file:
+            file.write(content)
+            file.truncate()
+            os.fsync(file.fileno())
 
 
 def _read_versions(path: str) -> Mapping[str, int]:

@@ -1,7 +1,7 @@
-"""Archive what this version stores: ``python -m tests.compatibility.upgrade results|node|local``.
+"""Archive what this version stores: ``python -m tests.compatibility.upgrade KIND``.
 
-First run ``results`` with each supported Python, since the two directories include those results.
-Never replace the archive of a release.
+First run ``results`` with each supported Python, since ``node`` and ``local`` include those
+results. Then run ``maps``. The archives of a release cannot be replaced (`test_releases.py`).
 """
 
 from __future__ import annotations
@@ -69,10 +69,15 @@ def _of_local_cache(place: Path) -> Path:
 def main() -> None:
     makers = {"node": _of_node, "local": _of_local_cache}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("kind", choices=["results", *makers])
+    parser.add_argument("kind", choices=["results", "maps", *makers])
     kind = parser.parse_args().kind
     if kind == "results":
         _archive_results()
+        return
+    if kind == "maps":
+        from .map_logs import write_logs  # The other kinds do not need Hypothesis.
+
+        write_logs(HERE / f"maps-{tiercluster.__version__}.xz")
         return
     path = HERE / f"{kind}-{tiercluster.__version__}.tar.gz"
     with tempfile.TemporaryDirectory() as place:

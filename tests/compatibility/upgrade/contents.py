@@ -1,4 +1,4 @@
-"""What the archived directories hold. Released archives depend on it, so nothing may be changed."""
+"""What the archived directories hold. Released archives depend on it, so only add to it."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ VALUES = {
     "nested": {"at": datetime(2026, 1, 2, tzinfo=UTC), "sum": (Decimal("1.50"), {None})},
     "large": bytes(range(251)) * 6_000,  # a file of two pieces, which compresses well
 }
+# Archives from version 0.2.0 on also have these.
+COMPRESSED_VALUES = {"compressed entry": b"tea, " * 20_000, "compressed file": bytes(9 * 2**20)}
 ARRAY = numpy.arange(12.0).reshape(3, 4)
 CENTURY_S = 100 * 365 * 86_400
 
@@ -24,6 +26,7 @@ def store(cache: Client) -> None:
     cache.set_many(dict.fromkeys([*VALUES, "deleted", "cleared:1"], "old"))
     for key, value in VALUES.items():
         cache.set(key, value)
+    cache.set_many(COMPRESSED_VALUES)
     cache.set("array", ARRAY)
     cache.set("tagged", 1, tags=["kept"])
     cache.set("invalidated", 1, tags=["ended"])
@@ -34,7 +37,9 @@ def store(cache: Client) -> None:
     cache.invalidate_tag("ended")
 
 
-def verify(cache: Client) -> None:
+def verify(cache: Client, version: str = "0.1.0") -> None:
+    if version != "0.1.0":
+        assert cache.get_many(COMPRESSED_VALUES) == COMPRESSED_VALUES
     assert [key for key, value in VALUES.items() if cache.get(key) != value] == []
     assert numpy.array_equal(cache.get("array"), ARRAY)
     assert cache.cached(key="result:{0}")(lambda n: "computed again")(7) == "stored"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -14,6 +15,13 @@ from tiercluster.testing.nodes import Nodes
 HERE = Path(__file__).parent
 NAME = "local"  # of the node and of its cluster, in all archives
 MAIN = "from tiercluster.cli.main import main; main()"
+
+
+def version_of(archive: str) -> str:
+    """Return ``0.1.0`` for ``node-0.1.0+25bbd2de.tar.gz``. Two releases had that version."""
+    match = re.fullmatch(r"[a-z]+-(\d+\.\d+\.\d+)\D.*", archive)
+    assert match, archive
+    return match[1]
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import json
 import shutil
 import sys
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 
 from tests.harness.process import WAIT_TIMEOUT_S, environment, output_of
@@ -17,6 +18,10 @@ from .releases import HERE
 
 PYTHON = f"py{sys.version_info.major}.{sys.version_info.minor}"
 SECRET = "the secret of all archives in this directory"
+
+# By release, the calls of `shop/job.py` that this version computes once more. Each has the words
+# with which the changelog's section on upgrading tells users about it.
+RECOMPUTED: Mapping[str, Mapping[str, str]] = {}
 
 
 def run_job(store: str | Path) -> str:
@@ -33,6 +38,12 @@ def run_job(store: str | Path) -> str:
 
 
 def verify_results(store: str | Path, release: str) -> None:
-    """Check that each call has the key that it had in this release, and hits the same result."""
+    """Check that each call has the key that it had in this release, and hits the same result.
+
+    The calls in RECOMPUTED need only return the same result.
+    """
     expected = json.loads((HERE / f"results-{release}-{PYTHON}.json").read_text())
-    assert json.loads(run_job(store)) == expected
+    calls = json.loads(run_job(store))
+    for name in RECOMPUTED.get(release, {}):
+        expected[name] = calls[name] | {"result": expected[name]["result"]}
+    assert calls == expected, "keep the keys, or add an upgrade step and list it in RECOMPUTED"

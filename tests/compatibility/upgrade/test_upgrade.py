@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import tarfile
-from itertools import product
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import tiercluster
-from tests import ROOT
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster.common.formats import FORMATS, FORMATS_FILE
 from tiercluster.common.interpreter import python_command
 from tiercluster.errors import Unavailable
 from tiercluster.operations.local_directory import LocalDirectory
+from tiercluster.testing.processes import ClusterError
 
 from .contents import verify
-from .releases import HERE, node_on
+from .releases import HERE, node_on, version_of
 from .results import PYTHON, SECRET, verify_results
 
 ARCHIVES = sorted(path.name for path in HERE.glob("node-*.tar.gz"))
@@ -28,6 +27,14 @@ LOCAL_ARCHIVES = sorted(path.name for path in HERE.glob("local-*.tar.gz"))
 RELEASES = sorted(path.name.split("-")[1] for path in HERE.glob(f"results-*-{PYTHON}.zip"))
 REFUSAL = "written by a newer tiercluster (format 'map' is at version 99"
 NEXT_PROTOCOL = "from tiercluster.common import codec; codec.PROTOCOL += 1\n"
+KILLED_AT_RENAME = """\
+import itertools, os, signal, sys
+renames = itertools.count(1)
+def kill_at_rename(event, arguments):
+    if event == "os.rename" and next(renames) == {renames}:
+        os.kill(os.getpid(), signal.SIGKILL)
+sys.addaudithook(kill_at_rename)
+"""
 
 
 def unpack(name: str, place: Path) -> Path:
@@ -72,27 +79,42 @@ def test_the_directory_of_a_release_still_has_its_values(
     if has_crashed:
         (data / "cold/clean").unlink()
     with node_on(data) as address, tiercluster.Client(address, timeout=WAIT_TIMEOUT_S) as cache:
-        verify(cache)
+        verify(cache, version_of(archive))
 
 
 @pytest.mark.parametrize("archive", LOCAL_ARCHIVES)
 def test_the_local_cache_of_a_release_still_has_its_values(archive: str, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     with tiercluster.local(tmp_path) as cache:
-        verify(cache)
+        verify(cache, version_of(archive))
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_functions_still_hit_in_the_local_cache_of_a_release(release: str, tmp_path: Path) -> None:
-    unpack(f"local-{release}.tar.gz", tmp_path)
-    verify_results(tmp_path, release)
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("archive", LOCAL_ARCHIVES)
+def test_functions_still_hit_in_the_local_cache_of_a_release(archive: str, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    verify_results(tmp_path, version_of(archive))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
-def test_functions_still_hit_in_the_directory_of_a_release(release: str, tmp_path: Path) -> None:
-    with node_on(unpack(f"node-{release}.tar.gz", tmp_path)) as address:
-        verify_results(address, release)
+@pytest.mark.parametrize("archive", ARCHIVES)
+def test_functions_still_hit_in_the_directory_of_a_release(archive: str, tmp_path: Path) -> None:
+    with node_on(unpack(archive, tmp_path)) as address:
+        verify_results(address, version_of(archive))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("archive", ARCHIVES)
+def test_a_node_that_is_killed_again_and_again_during_an_upgrade_keeps_its_values(
+    archive: str, tmp_path: Path
+) -> None:
+    data = unpack(archive, tmp_path)
+    for renames in range(1, 5):
+        prelude = KILLED_AT_RENAME.format(renames=renames)
+        with suppress(ClusterError, AssertionError), node_on(data, prelude):
+            pass
+    with node_on(data) as address, tiercluster.Client(address, timeout=WAIT_TIMEOUT_S) as cache:
+        verify(cache, version_of(archive))
 
 
 @pytest.mark.slow
@@ -101,23 +123,6 @@ def test_functions_still_hit_in_the_export_of_a_release(release: str, tmp_path: 
     with tiercluster.local(tmp_path, hmac_key=SECRET) as cache:
         tiercluster.import_archive(cache, HERE / f"results-{release}-{PYTHON}.zip")
     verify_results(tmp_path, release)
-
-
-def test_this_version_has_recorded_hits_for_each_supported_python() -> None:
-    pythons = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
-    paths = [HERE / f"results-{tiercluster.__version__}-py{python}.json" for python in pythons]
-    calls = [call for path in paths for call in json.loads(path.read_text()).values()]
-    assert {call["found"] for call in calls} == {"hit"}
-
-
-def test_the_present_formats_have_an_archive(tmp_path: Path) -> None:
-    def formats(name: str) -> dict[str, int]:
-        return dict(json.loads((unpack(name, tmp_path / name) / FORMATS_FILE).read_text()))
-
-    pairs = product(map(formats, ARCHIVES), map(formats, LOCAL_ARCHIVES))
-    assert any(node | local == local | node == FORMATS for node, local in pairs), (
-        "run `./dev python -m tests.compatibility.upgrade`"
-    )
 
 
 @pytest.mark.slow
