@@ -18,7 +18,6 @@ KIB = 1024
 # By module below `tiercluster.node`. A name that the module does not have is an error.
 CAPS = {
     "cold.ledger.LOADED_ROWS": 3,
-    "cold.ledger.REMOVED_ROWS": 4,
     "store.entries.tiering.LENT_WHILE_OUT_BYTES": 16 * KIB,
     "memory_budget.MAX_DISK_QUEUE_BYTES": 128 * KIB,
     "memory_budget.MAX_DISK_READ_BYTES": 32 * KIB,
@@ -44,6 +43,8 @@ CAPS = {
     "store.ledger.ledger_table.MAX_LAG_BYTES": 6 * KIB,
     "store.ledger.ledger_table.MAX_PENDING_BYTES": 16 * KIB,
     "store.ledger.ledger_table.MAX_READ_ROWS": 4,
+    "store.ledger.pace.MIN_ROWS": 2,
+    "store.ledger.pace.MAX_ROWS": 4,
     "store.ledger.writer.MAX_HELD": 8,
     "store.ledger.writer.MAX_HELD_BYTES": 16 * KIB,
     "access.backpressure.MAX_OUTPUT_BYTES": 4 * KIB,

@@ -48,9 +48,9 @@ from .disk import Damaged
 
 # Process ids to remember: this many starts in a row may crash before writing a header.
 MAX_PROCESSES = 64
+# No write-ahead log holds this many commits, so a counter that is further ahead is itself damaged.
+MAX_LOST_COMMITS = 2**30
 LOADED_ROWS = 4096  # a load ends after the slot that reaches so many
-REMOVED_ROWS = 4096  # the most rows that a commit may remove, beyond the number that it adds
-REMOVED_BYTES = 32 * 2**20  # the same limit in bytes
 BULK_ROWS = 64  # in one statement; SQLite before 3.32 takes only 999 values
 ROW_BYTES = 80  # an entry's overhead in the database file
 LOG_BYTES = 4 * 2**20  # the write-ahead log is reused from this size on,
@@ -60,7 +60,9 @@ SHRINK_SHARE = 128  # or by 1 / SHRINK_SHARE of the ledger's limit if that is le
 MIN_SHRINK_PAGES = 16
 # Up to 1 / SLACK_SHARE of a step may stay free in the file, so most commits need no second sync.
 SLACK_SHARE = 8
+RESERVE_BYTES = 128 * 1024  # for SQLite's shared memory file, and the first commits in its log
 
+_RESERVE = "-reserve"
 _WORTH_MASK = 0xFFFF  # the bits of a row's worth that the node keeps in memory
 _INDEX_TYPECODES = "qqdB"  # of the index's arrays: key hash, check and row number, expiry, size
 _PRIMARY_CODE_MASK = 0xFF  # turns an extended result code of SQLite into its primary code
@@ -296,8 +298,9 @@ class LedgerTables:
         """
         blocks = [self._encode_columns(put) for put in commit.puts]
         new_bytes = sum(_stored_bytes(block) for block in blocks)
-        self._removable_rows = min(REMOVED_ROWS, commit.max_rows) + len(blocks)
-        self._removable_bytes = REMOVED_BYTES + new_bytes
+        max_removed_rows, max_removed_bytes = commit.removals
+        self._removable_rows = min(max_removed_rows, commit.max_rows) + len(blocks)
+        self._removable_bytes = max_removed_bytes + new_bytes
 
         with self._connection:
             self._run("BEGIN")
@@ -617,6 +620,9 @@ class LedgerFile:
             remove_ledger(directory)
             os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
 
+        with suppress(FileNotFoundError):
+            os.unlink(self._path + _RESERVE)
+
         # The stack closes what is open if a step fails. After a success it becomes `close`.
         with ExitStack() as stack:
             self._counter_fd = os.open(f"{self._path}-commit", os.O_RDWR | os.O_CREAT, 0o600)
@@ -624,6 +630,21 @@ class LedgerFile:
             with self._translate_errors():
                 self._connect(stack, is_new)
             self.close = stack.pop_all().close
+
+    @staticmethod
+    def reserve_room(directory: str) -> None:
+        """Keep room for reopening a closed ledger, in case other programs fill its disk meanwhile.
+
+        SQLite deletes its auxiliary files when it closes, and cannot even read without them.
+        """
+        with suppress(OSError):
+            fd = os.open(
+                os.path.join(directory, LEDGER + _RESERVE), os.O_WRONLY | os.O_CREAT, 0o600
+            )
+            try:
+                write_all(fd, os.urandom(RESERVE_BYTES), 0)  # A file system may compress zeros.
+            finally:
+                os.close(fd)
 
     def _connect(self, stack: ExitStack, is_new: bool) -> None:
         """Open one connection for writing and one for reading, and check that no commit is lost."""
@@ -642,7 +663,9 @@ class LedgerFile:
         # A separate file has the number of the last acknowledged commit.
         self.last_commit = self._read_tables.last_commit
         acknowledged_commit = int.from_bytes(os.pread(self._counter_fd, _COUNTER.size, 0), "little")
-        if self.last_commit < acknowledged_commit:
+        lost_commits = acknowledged_commit - self.last_commit
+        is_counter_damaged = self.last_commit > 0 and lost_commits > MAX_LOST_COMMITS
+        if lost_commits > 0 and not is_counter_damaged:
             raise Damaged("the database of persistent entries lacks its last commits")
 
         # After a failed sync, the page cache may show commits that are not on the disk.

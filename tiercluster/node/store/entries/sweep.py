@@ -208,7 +208,8 @@ class Purge(Job):
 
     One walk serves all tombstones that its namespace had when it began. Namespaces take turns, a
     page each. Tombstones of a single slot have walks of their own, or they would pile up behind a
-    long walk.
+    long walk. The deletes of persistent entries wait for the disk (`ledger/pace.py`).
+
     Attributes:
         waiting: Callbacks that are called with the time after the next page.
     """
@@ -222,7 +223,9 @@ class Purge(Job):
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._tasks) and not (self._is_reading or self._store.is_loading)
+        if not self._tasks or self._is_reading:
+            return False
+        return not (self._store.is_loading or self._store.ledger_index.has_enough_deletes)
 
     def is_ready(self, now: float) -> bool:
         return self.is_busy
@@ -327,9 +330,12 @@ class Purge(Job):
         released_count = 0
 
         while tombstone.ledger_cut and released_count < STEP_ENTRIES:
-            cut = tombstone.ledger_cut.pop()
+            cut = tombstone.ledger_cut[-1]
             released_count += len(cut.leaf.key_hashes)
-            live_count += self._store.ledger_index.release(cut, now)
+            live_count += self._store.ledger_index.release(cut, now, is_paced=True)
+            if not cut.is_released:
+                break
+            tombstone.ledger_cut.pop()
 
         while tombstone.cut and released_count < STEP_ENTRIES:
             leaf = tombstone.cut.pop()
@@ -381,7 +387,7 @@ class Purge(Job):
             tombstone.note_removed(record.key)
             store.parts.note_deleted(record.key)
             store.packed.forget(record.key, slot)
-            store.ledger_index.forget(record.key, slot)
+            store.ledger_index.forget_cleared(record.key, slot)
 
     def _finish_task(self, scope: _Scope, now: float) -> None:
         """End a walk, and remove its tombstones. Those with unread entries are retried later."""

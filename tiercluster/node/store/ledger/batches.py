@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 import cbor2
 
+from .pace import BYTES_PER_ROW, MAX_ROWS
+
 ROW_BITS = 40
 ROW_MASK = (1 << ROW_BITS) - 1
 MANIFEST_BIT = 8  # of a row's number, above the bits for its size (`ledger_table.py`)
@@ -100,6 +102,7 @@ class Commit(NamedTuple):
         max_swept_bytes: The most bytes of unchecked rows to remove; None for as many as a commit
             can.
         yielding: The ids of rows to evict whatever their ranks, before any others.
+        removals: The most rows and bytes to evict or sweep, beyond those added (`pace.py`).
     """
 
     number: int
@@ -123,6 +126,7 @@ class Commit(NamedTuple):
     shrinks: bool = False
     max_swept_bytes: int | None = None
     yielding: Sequence[int] = ()
+    removals: tuple[int, int] = MAX_ROWS, MAX_ROWS * BYTES_PER_ROW
 
     def encode(self) -> tuple[bytes, tuple[bytes, ...]]:
         """Return the CBOR, and beside it the values of the new rows, so that none is copied."""

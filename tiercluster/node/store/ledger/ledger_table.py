@@ -44,6 +44,7 @@ from tiercluster.values.keys import is_bookkeeping, is_token
 from tiercluster.values.serialization import is_manifest
 
 from .batches import CHECKED_BYTES, MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
+from .pace import RemovalPace
 from .suspended import Baseline, ChangedKeys, Suspension
 from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
 
@@ -76,6 +77,11 @@ def _row_number(id_or_location: int) -> int:
     return id_or_location & ROW_MASK
 
 
+def _max_bytes(row_id: int) -> int:
+    """Return the most bytes that a row can have, according to the size class in its id."""
+    return 1 << (_SMALLEST_BITS + 2 * (row_id & _SIZE_MASK))
+
+
 def address_of(id: int) -> int:
     """Convert a persistent entry's row id to the address by which reads locate entries.
 
@@ -95,11 +101,17 @@ class Cut:
 
     Attributes:
         copied: The ids of the rows that had a copy in hot.
+        released_count: How many of the leaf's first rows are already queued for deletion.
     """
 
     slot: int
     leaf: Leaf
     copied: set[int]
+    released_count: int = 0
+
+    @property
+    def is_released(self) -> bool:
+        return self.released_count == len(self.leaf.locations)
 
 
 @dataclass(slots=True)
@@ -158,6 +170,7 @@ class LedgerTable:
             holders are told.
         discarded_rows: The rows that a discarded ledger may still have on disk, until the cluster
             has recorded that it must not be trusted.
+        pace: How many rows the next commit may remove in the background.
         missing: The valuable rows and parts that may have been lost.
         lifetime: Counts how often the ledger was discarded.
         unloaded: The slots whose index has not been read back from the disk yet.
@@ -198,6 +211,7 @@ class LedgerTable:
 
         self.discarded_rows: Rows | None = None  # what a discarded ledger may still have on disk
         self.missing = Missing(budget, hashes)
+        self.pace = RemovalPace()
         self.counts = Counter[str]()
         self._reset()
 
@@ -417,9 +431,7 @@ class LedgerTable:
         """
         row_id = id_at(address)
         serial = 0 if row_id in self.pending else -row_id
-        size_class = row_id & _SIZE_MASK
-        max_bytes = 1 << (_SMALLEST_BITS + 2 * size_class)
-        return COLD, serial, max_bytes
+        return COLD, serial, _max_bytes(row_id)
 
     def pending_record(self, address: int) -> Record:
         """Return the entry at this address, which must be waiting in memory for its commit."""
@@ -758,15 +770,37 @@ class LedgerTable:
                 self._drop_copy(row_id)
         return removed_sections
 
-    def release(self, cut: Cut, now: float) -> int:
-        """Delete rows of a cleared namespace. Return how many were live and not in the hot tier."""
+    @property
+    def has_enough_deletes(self) -> bool:
+        """Whether a clear must wait until the next commit is sent, to keep that commit short.
+
+        It does not wait for a disk that takes no commits.
+        """
+        return self.pace.is_used_up and self.is_open and bool(self.expiries)
+
+    def release(self, cut: Cut, now: float, *, is_paced: bool = False) -> int:
+        """Delete rows of a cleared namespace. Return how many were live and not in the hot tier.
+
+        With ``is_paced``, the rows for which the next commit has no room stay in ``cut``.
+        """
         live_count = 0
-        for location, expires in zip(cut.leaf.locations, cut.leaf.expiries, strict=True):
-            row_id = cut.slot << ROW_BITS | location & ROW_MASK
-            self._release_row(row_id)
+        while not cut.is_released and not (is_paced and self.has_enough_deletes):
+            row_id = _row_id(cut.slot, cut.leaf.locations[cut.released_count])
+            expires = cut.leaf.expiries[cut.released_count]
+            cut.released_count += 1
+
+            if self._release_row(row_id):
+                self.pace.note_queued(_max_bytes(row_id))
             if row_id not in cut.copied and expires + self.index.shift_s > now:
                 live_count += 1
         return live_count
+
+    def forget_cleared(self, key: bytes, slot: int) -> None:
+        """Delete the row of a key that a prefix delete has hidden, as background work."""
+        row = self.find(key, slot)
+        if row is not None:
+            self.pace.note_queued(_max_bytes(row[0]))
+        self.forget(key, slot)
 
     def discard(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
         """Hide the row at an address, and have the next commit delete it.
@@ -1082,6 +1116,7 @@ class LedgerTable:
         self.commit += 1
         self.read = dict(islice(self.read.items(), read_count, None))
         self.is_evicting = may_evict
+        self.pace.note_sent()
 
     def note_commit_answered(self) -> None:
         """Record that no commit is under way any more, whether it has succeeded or not."""

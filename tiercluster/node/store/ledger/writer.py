@@ -644,6 +644,7 @@ class LedgerWriter(Job):
         is_batch_full = (
             len(table.pending) > table.max_rows
             or len(table.expiries) > PORTION_ENTRIES
+            or table.has_enough_deletes
             or table.pending_bytes > min(MAX_LAG_BYTES, self._max_put_bytes)
         )
         needs_new_header = self._map_version != self.view.version and self.store.holds_slots
@@ -778,6 +779,7 @@ class LedgerWriter(Job):
             shrinks=self.is_shrinking,
             max_swept_bytes=self._allot_sweep_bytes(now),
             yielding=list(table.rows_to_evict_first),
+            removals=(table.pace.rows, table.pace.size_bytes),
         )
 
     def _allot_sweep_bytes(self, now: float) -> int | None:
@@ -894,6 +896,11 @@ class LedgerWriter(Job):
         self._committed_lifetime = table.lifetime
         self.commits += 1
         self._failure_count = 0
+        table.pace.note_committed(
+            removed_rows=len(result.evicted) + len(result.swept),
+            freed_bytes=self._last_result.size_bytes - result.size_bytes,
+            took_s=now - self._sent_at,
+        )
         self._last_result = result._replace(evicted=(), swept=())
         self._budget.note_ledger(result.size_bytes)
         self.recovery.succeeded(COLD, is_write=True, now=now)

@@ -28,7 +28,7 @@ from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripp
 from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_OPERATION_S, MAX_SILENCE_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.events import Requested
-from tiercluster.node.store.ledger import ledger_table, writer
+from tiercluster.node.store.ledger import ledger_table, pace, writer
 from tiercluster.tiermap import NodeStopping, Tier
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import PERSISTENT, cost_flags
@@ -324,11 +324,13 @@ def test_the_slot_of_a_request_is_read_back_first(monkeypatch: pytest.MonkeyPatc
     assert (node.get(7), node.core.engine.store.is_loading) == (noise(7), True)
 
 
-@pytest.mark.parametrize("limit", ["REMOVED_ROWS", "REMOVED_BYTES"])
+@pytest.mark.parametrize(("rows", "bytes_per_row"), [(1, 10_000), (4, 1)])
 def test_many_expired_rows_leave_in_several_commits(
-    limit: str, monkeypatch: pytest.MonkeyPatch
+    rows: int, bytes_per_row: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ledger, limit, 1)
+    monkeypatch.setattr(pace, "MIN_ROWS", rows)
+    monkeypatch.setattr(pace, "MAX_ROWS", rows)
+    monkeypatch.setattr(pace, "BYTES_PER_ROW", bytes_per_row)
     node = Node()
     for name in "abc":
         node.set(name, b"1", ttl=5.0)
