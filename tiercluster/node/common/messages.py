@@ -226,6 +226,7 @@ class ColdReady:
         generation: The tier's generation at that stop.
         ledger_map: After a crash, the tier map under which the ledger was last up to date.
         processes: The processes that have had that ledger open since.
+        values_map: The tier map under which the disk's values were stored; None if it has none.
     """
 
     keepable: bool
@@ -234,6 +235,7 @@ class ColdReady:
     failure: Failure | None
     ledger_map: TierMap | None = None
     processes: tuple[str, ...] = ()
+    values_map: TierMap | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -451,6 +453,13 @@ class LendDisk:
 
 
 @dataclass(frozen=True, slots=True)
+class ControlHung:
+    """The control thread hangs, or runs again. Meanwhile the shard gives up its lease."""
+
+    is_hung: bool
+
+
+@dataclass(frozen=True, slots=True)
 class HandOver:
     """Tell the other members that this node waits to stop until they have its entries."""
 
@@ -501,6 +510,7 @@ ShardOrder = (
     | AdminAnswer
     | ConsensusReport
     | LendDisk
+    | ControlHung
     | HandOver
     | StopServing
     | Dismiss

@@ -65,6 +65,7 @@ from tiercluster.node.common.messages import (
     AdminAnswer,
     AdminRequested,
     ConsensusReport,
+    ControlHung,
     Dismiss,
     HandOver,
     LendDisk,
@@ -589,6 +590,9 @@ class ShardCore:
                 self._lease.use_quorum(order.quorum, now)
             case LendDisk(max_bytes):
                 self.engine.parts.room.lend(max_bytes)
+            case ControlHung(is_hung):
+                self._heartbeats.is_control_hung = is_hung
+                self._update_gate()
             case HandOver():
                 self._heartbeats.hand_over()
                 self._heartbeats.ping_all(now, self._is_fully_synced(now))
@@ -618,7 +622,7 @@ class ShardCore:
         """Start or stop admitting data requests, according to whether this node may serve."""
         has_joined = self._heartbeats.may_grant and bool(self._ownership.incarnation)
         is_stopping = self.engine.store.is_sealed or self.view.map.is_stopped
-        self._gate.open = has_joined and not is_stopping
+        self._gate.open = has_joined and not is_stopping and not self._heartbeats.is_control_hung
 
     def _is_fully_synced(self, now: float) -> bool:
         """Return whether to report that this node has all entries of its slots.
@@ -662,6 +666,8 @@ class ShardCore:
                 )
             return self.view.map.why_stopped
 
+        if self._heartbeats.is_control_hung:
+            return "its control thread hangs"
         if not self._gate.open:
             return "stopping" if self.engine.store.is_sealed else self._why_not_joined()
 

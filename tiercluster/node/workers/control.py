@@ -15,9 +15,10 @@ from typing import Any
 import structlog
 
 from tiercluster.common.clock import monotonic
-from tiercluster.node.common.messages import ShardOrder, ShardReport, may_wait
+from tiercluster.node.common.messages import ControlHung, ShardOrder, ShardReport, may_wait
 from tiercluster.node.control.actions import Finish, Log, StopRequested
 from tiercluster.node.control.coordinator import Coordinator
+from tiercluster.node.control.hang_watch import HangWatch
 from tiercluster.node.control.loop import ControlLoop, ControlMessage
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.control.room_check import RoomStage
@@ -43,7 +44,7 @@ class ControlWorker:
         tell_shard: Enqueues an order for the shard, and returns False if there was no room.
         make_consensus: Creates the consensus, given the function that enqueues its events.
         ask_statuses: Starts to ask members for their statuses, without blocking.
-        on_ready: Called once, from this thread, when the node is ready.
+        on_ready: Called once when the node is ready, in a thread of its own. It may block.
         on_end: Called once, from this thread, when it ends.
         saved: The map that the node starts with.
         save: Called with the newest map after each turn. It must not block.
@@ -65,7 +66,7 @@ class ControlWorker:
         self.tell_shard = tell_shard
         self.consensus = make_consensus(self.inbox.tell)
         self.ask_statuses = ask_statuses
-        self.become_ready = on_ready
+        self._on_ready = on_ready
         self._on_end = on_end
         self._save = save
 
@@ -85,6 +86,8 @@ class ControlWorker:
         self._log = log.bind(node=settings.id)
         self._is_stopping = threading.Event()
         self._turned_at = self._shard_reported_at = monotonic()
+        self._hang_watch = HangWatch(self._turned_at)
+        self._is_hung = False  # as the shard was last told
         self._thread = threading.Thread(target=self._run, name="control", daemon=True)
 
     # --- from any thread ------------------------------------------------------------------------
@@ -94,10 +97,29 @@ class ControlWorker:
 
     def report(self, report: ShardReport) -> bool:
         """Queue a report from the request-serving thread; return False if the queue is full."""
-        self._shard_reported_at = monotonic()
+        now = self._shard_reported_at = monotonic()
+        is_hung = self._hang_watch.is_hung(self._turned_at, now)
+        if is_hung != self._is_hung:
+            self._report_hang(is_hung)
+
         if may_wait(report):
             return self.inbox.tell_quietly(report)
         return self.inbox.tell(report)
+
+    def _report_hang(self, is_hung: bool) -> None:
+        """Tell the shard and the log that the control thread hangs, or runs again."""
+        if not self.tell_shard(ControlHung(is_hung)):
+            return  # The shard's next report tries again.
+
+        self._is_hung = is_hung
+        if is_hung:
+            self._log.critical(
+                "control_thread_hangs",
+                effect="this node has stopped serving, so that other nodes can take over its keys",
+                remedy="if it does not resume, restart the node, and report this as a bug",
+            )
+        else:
+            self._log.info("control_thread_resumed")
 
     def stop(self) -> None:
         """Begin a clean stop. The thread calls ``on_end`` when it has finished."""
@@ -162,6 +184,9 @@ class ControlWorker:
             self._view = self._coordinator.view()
             self._turned_at = monotonic()
             self._save(self._coordinator.state)
+
+    def become_ready(self) -> None:
+        threading.Thread(target=self._on_ready, name="ready", daemon=True).start()
 
     def log(self, line: Log) -> None:
         """Write a log line for the control loop, which does no I/O itself."""

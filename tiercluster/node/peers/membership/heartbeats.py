@@ -88,6 +88,7 @@ class Heartbeats:
 
     - ``suspected_members``: members that get no grant, because the failure detector suspects them.
     - ``may_grant``: False until this node has joined and caught up with the map.
+    - ``is_control_hung``: no pings are sent, so that the lease ends and the others take over.
     - ``has_news``: `send_news` is due at the end of this turn.
     - ``is_leaving``: this node has stopped serving, and is about to exit.
     - ``hands_over``: this node wants to stop, as soon as the others are fully synced.
@@ -135,6 +136,7 @@ class Heartbeats:
         self._timeout_multiplier_of: dict[str, float] = {}  # by grantor, from its last grant
         self.suspected_members: frozenset[str] = frozenset()
         self.may_grant = False
+        self.is_control_hung = False
 
         # What each ping reports about this node; see the fields of `Ping`.
         self.is_leaving = False
@@ -497,7 +499,7 @@ class Heartbeats:
     ) -> None:
         """Ping these members, unless this process has not joined the cluster yet."""
         has_joined = bool(self._ownership.incarnation)
-        if not has_joined:
+        if not has_joined or self.is_control_hung:
             return
 
         # Even with nobody to ping, this shows that our own heartbeat is not late.
