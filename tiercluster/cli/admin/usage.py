@@ -61,10 +61,10 @@ timeout_flag = click.option(
 def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) -> None:
     """Show entries, bytes, hits and misses per namespace, largest first.
 
-    Each entry is counted once, regardless of its tier and number of replicas. Sizes include keys
-    and values before compression. Hits and misses are counted since each node started. Keys without
-    a namespace are listed under (default). A namespace with a quota also shows its limit, how much
-    of it is used, and the evictions and refusals it caused.
+    Each entry is counted once, regardless of its tier and number of replicas. Sizes include keys,
+    and values as clients have compressed them. Hits and misses are counted since each node started.
+    Keys without a namespace are listed under (default). A namespace with a quota also shows its
+    limit, how much of it is used, and the evictions and refusals it caused.
 
     A note on stderr tells you if the figures are sampled, or incomplete because a node is down.
 

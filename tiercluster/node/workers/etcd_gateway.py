@@ -15,6 +15,7 @@ from typing import Any
 
 from tiercluster.common.addresses import join, split
 from tiercluster.common.clock import monotonic
+from tiercluster.common.setting_text import split_items
 from tiercluster.tiermap.etcd import EtcdError, b64, range_end
 
 CALL_TIMEOUT_S = 0.8  # timeout for each read, and for a complete response
@@ -53,7 +54,7 @@ class EtcdLocation:
             raise ValueError(f"{text!r} is not a map location: expected {SCHEME}HOST:{PORT}/NAME")
 
         endpoints = []
-        for address in hosts.split(","):
+        for address in split_items(hosts):
             host, port = split(address, PORT)
             endpoints.append(join(host, port))
         return cls(tuple(endpoints), name)
