@@ -42,7 +42,7 @@ MAX_UNREPORTED = 1000  # states that are kept while appends fail; the node skips
 
 OTHER_HISTORY = (
     "the map's history in etcd differs from this node's: the keys were deleted, or restored from a "
-    "backup. Stop all nodes, then start them again"
+    "backup. Stop all nodes, empty their cold directories, and start them again"
 )
 
 TIMEOUT_S = 1.5  # without a success; an election of etcd takes about a second

@@ -1112,6 +1112,10 @@ class TierMap:
         # Replacing the voters by force makes the version jump.
         return self.version == self.recovered_in and distance == FORCED_RECONFIGURATION_GAP
 
+    def descends_from(self, earlier: TierMap) -> bool:
+        """Return whether this is a map of the same cluster as ``earlier``, and not an older one."""
+        return self.founded == earlier.founded and self.version >= earlier.version
+
     def started_as(self) -> dict[str, str]:
         """Map each member's id to the id of the node whose shard it is, such as ``n1.3`` to ``n1``.
 

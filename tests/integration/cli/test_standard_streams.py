@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -41,8 +42,21 @@ def with_a_pipe_that_nobody_reads() -> None:
     os.dup2(writer, 1)
 
 
+def with_a_full_pipe() -> None:
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    with suppress(BlockingIOError):
+        while True:
+            os.write(writer, bytes(4096))
+    os.set_blocking(writer, True)
+    os.dup2(reader, 0)  # so that it stays open
+    os.dup2(writer, 1)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("careless", [without_stdout, with_a_pipe_that_nobody_reads])
+@pytest.mark.parametrize(
+    "careless", [without_stdout, with_a_pipe_that_nobody_reads, with_a_full_pipe]
+)
 def test_a_node_whose_ready_line_nobody_reads_serves_all_the_same(
     tmp_path: Path, careless: Callable[[], None]
 ) -> None:

@@ -12,6 +12,7 @@ import shutil
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
+from math import ceil
 from pathlib import Path
 
 import structlog
@@ -26,6 +27,7 @@ from tiercluster.tiermap.raft import lock_directory
 
 RECORD = "disk_size"
 MAX_RECORD_BYTES = 64
+STORED_FACTOR = 1.25  # a tier that is any fuller evicts values to keep room for new ones
 # The origins of a chosen size.
 LAST_START = "last start"
 FREE_SPACE = "free space"
@@ -43,7 +45,7 @@ def choose(settings: NodeSettings) -> tuple[NodeSettings, str]:
     bytes_per_disk = _read_recorded_size(settings.data, len(disks))
     origin = LAST_START
     if not bytes_per_disk:
-        bytes_per_disk = _size_from_free_space(disks)
+        bytes_per_disk = max(_size_from_free_space(disks), _size_for_stored_values(settings))
         origin = FREE_SPACE
 
     cold = replace(settings.cold, capacity_bytes=bytes_per_disk * len(disks))
@@ -100,6 +102,21 @@ def _read_recorded_size(data: Path, disks: int) -> int:
         check_tier_size(bytes_per_disk * disks)
         return bytes_per_disk
     return 0
+
+
+def _size_for_stored_values(settings: NodeSettings) -> int:
+    """Return the bytes per disk that keep what the node has stored, in case its record is lost."""
+    if settings.cold_dirs:
+        patterns = (f"{settings.id}/*", f"{settings.id}.[0-9]*/*")
+    else:
+        patterns = ("cold/*", "shards/*/cold/*")
+
+    most_bytes = 0
+    for disk in settings.cold_dirs or (settings.data,):
+        with suppress(OSError):
+            files = [file for pattern in patterns for file in disk.glob(pattern)]
+            most_bytes = max(most_bytes, sum(file.stat().st_size for file in files))
+    return ceil(most_bytes * STORED_FACTOR / UNITS["MiB"]) * UNITS["MiB"]
 
 
 def _size_from_free_space(disks: tuple[Path, ...]) -> int:

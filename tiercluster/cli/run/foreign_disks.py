@@ -1,7 +1,7 @@
-"""Detects that a node was given another member's disk, as after mixed-up mounts.
+"""Detects that a node's directories do not belong together, as after mixed-up mounts or flags.
 
-A node never opens another member's store. But if it joined the cluster without its own disk, the
-values on that disk would become outdated, so the node refuses to start. Nothing here writes.
+A node that ran without its own disk would outdate the values there, and one that founded a new
+cluster would erase them. So the node refuses to start. Nothing here writes.
 """
 
 from __future__ import annotations
@@ -9,18 +9,26 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
-from tiercluster.node.cold.directory import MEMBER, ForeignDisk, check_member
+from tiercluster.node.cold.directory import (
+    MEMBER,
+    MOUNTED,
+    NAME,
+    ForeignDisk,
+    check_member,
+    has_values,
+)
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.saved_map import examine
 
-from .layout import Layout
+from .layout import BELOW_DATA, Layout
 
 LOOK_S = 2.0  # a disk that hangs must not keep its node from starting
 
 
 def foreign_disks(settings: NodeSettings, layout: Layout | None) -> list[str]:
-    """Return an error message for each of this node's disks that belongs to another member.
+    """Return an error message for each of this node's disks that it must not start with.
 
     A disk may hang, so this waits at most LOOK_S seconds, and returns what was found by then.
     """
@@ -44,16 +52,16 @@ def _check_disks(settings: NodeSettings, layout: Layout | None) -> Iterator[str]
     nodes = layout.nodes if layout else {0: settings}
     for number, node in nodes.items():
         try:
-            has_store = check_member(node.cold_directory, node.id)
+            check_member(node.cold_directory, node.id)
+            _check_data_directory(node, settings)
             if layout is None:
                 continue
 
+            _check_not_left_behind(node, number, layout)
             previous_disks = layout.before.disks
-            if has_store and not previous_disks:
-                _check_data_disk(node, layout.settings)
-
             current_disks = [str(disk) for disk in node.cold_dirs]
             if previous_disks.get(number) in current_disks:
+                _check_not_missing(node)
                 _check_not_swapped(node, layout)
         except ForeignDisk as error:
             yield str(error)
@@ -61,21 +69,84 @@ def _check_disks(settings: NodeSettings, layout: Layout | None) -> Iterator[str]
             continue
 
 
-def _check_data_disk(node: NodeSettings, machine: NodeSettings) -> None:
-    """Look for an unmounted disk, when a shard has stored values but the data directory is new.
+def _check_data_directory(node: NodeSettings, machine: NodeSettings) -> None:
+    """Check that a machine whose disk has values is not about to found a new cluster by itself.
+
+    With --join, --peer or --map, only the cluster can tell. `node/control/identity.py` asks it.
 
     Raises:
-        ForeignDisk: The data directory is on another cold disk, which may not be mounted.
-            Starting would create a second cluster there, and discard the shard's values.
+        ForeignDisk: The data directory knows no cluster.
     """
+    if machine.join or machine.peers or machine.map or not has_values(node.cold_directory):
+        return
+    found = examine(machine.data)
+    if found.saved.map.members or found.peers is not None or found.damage:
+        return
+
+    data = machine.data.absolute()
+    advice = "pass the --data that the node had when it stored them"
     for disk in machine.cold_dirs:
-        holds_data_directory = machine.data.absolute().is_relative_to(disk.absolute())
-        if holds_data_directory and disk not in node.cold_dirs:
-            raise ForeignDisk(
-                f"{node.cold_directory} holds values, but the data directory {machine.data} is "
-                f"new: check that {disk} is mounted, or empty {node.cold_directory} to start with "
-                "an empty cache"
-            )
+        if data.is_relative_to(disk.absolute()) and disk not in node.cold_dirs:
+            advice = f"check that {disk} is mounted"
+    raise ForeignDisk(
+        f"{node.cold_directory} holds values, but the data directory {data} knows no cluster, so "
+        f"starting would erase them: {advice}. If that directory is lost, start with --join and "
+        f"the address of another member, or empty {node.cold_directory} to start a new cluster"
+    )
+
+
+def _check_not_left_behind(node: NodeSettings, number: int, layout: Layout) -> None:
+    """Check that a shard's values are not on another disk than the one that it is about to use.
+
+    Raises:
+        ForeignDisk: Another disk has its values. They would miss the next writes, and be useless.
+    """
+    previous_disk = layout.before.disks.get(number)
+    if previous_disk == layout.record.disks[number]:
+        return
+
+    disks = [str(disk) for disk in layout.settings.cold_dirs]
+    for disk in disks if previous_disk is None else [previous_disk]:
+        old_directory = node.data / "cold" if disk == BELOW_DATA else Path(disk, node.id)
+        if not has_values(old_directory) or _may_replace(node.cold_directory, old_directory):
+            continue
+
+        old_flags = "without --cold-dir" if disk == BELOW_DATA else f"with --cold-dir {disk}"
+        raise ForeignDisk(
+            f"the values of {node.id} are in {old_directory}, and would be lost if it ran on "
+            f"{node.cold_directory}: start it {old_flags}, or move that directory there. To start "
+            f"without the values, create {node.cold_directory} as an empty directory"
+        )
+
+
+def _may_replace(new_directory: Path, old_directory: Path) -> bool:
+    """Return whether the operator has prepared a directory: it is empty, or a copy of the store."""
+    if not new_directory.is_dir():
+        return False
+    if not has_values(new_directory):
+        return True
+    return (new_directory / NAME).read_bytes() == (old_directory / NAME).read_bytes()
+
+
+def _check_not_missing(node: NodeSettings) -> None:
+    """Check that a node's earlier --cold-dir still exists, if it may have the only copies.
+
+    A node waits for a disk that it has seen mounted (`node/cold/directory.py`). Any other directory
+    it would simply create again.
+
+    Raises:
+        ForeignDisk: The directory is gone, as if it was moved, or a link to it is dangling.
+    """
+    disk = node.cold_directory.parent
+    if disk.exists() or (node.data / MOUNTED).exists():
+        return
+
+    saved_map = examine(node.data).saved.map
+    if saved_map.has_ledgers and saved_map.copies == 1:
+        raise ForeignDisk(
+            f"{disk} is missing, and has the only copies of the values of {node.id}: put it back, "
+            "or create it as an empty directory to start without them"
+        )
 
 
 def _check_not_swapped(node: NodeSettings, layout: Layout) -> None:

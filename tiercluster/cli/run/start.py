@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import sys
 import threading
 from contextlib import suppress
@@ -13,20 +14,23 @@ from typing import Any
 
 import click
 
-from tiercluster.cli.exit_codes import Code, Stop, drop_output
+from tiercluster.cli.exit_codes import Code, Stop, drop_output, print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, credentials_flag, replicas_flag
 from tiercluster.common.addresses import port_problem
 from tiercluster.node.memory_budget import MemoryBudget, plan_budget
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers.lost_log import rebuild_lost_log
 from tiercluster.node.workers.process import END_OF_INPUT, StartError, run_node
 from tiercluster.platforms.cgroups import read_memory_limit
+from tiercluster.tiermap.raft import JournalError
 
 from . import disk_size, preflight
 from .config import Effective, load_or_stop, with_disk_size
 from .layout import shard_count_of
 from .machine import open_machine, supervise
 
+OUTPUT_TIMEOUT_S = 1.0  # for the ready line; a slower reader gets it later
 # Parameters whose name differs from that of their setting.
 _SETTING_OF = {"hot": "hot.size", "warm": "warm.size", "cold": "cold.size"}
 
@@ -68,8 +72,8 @@ def _collect_flags(params: dict[str, Any]) -> dict[str, Any]:
     "--direct",
     metavar="HOST:PORT",
     help=(
-        "Address for direct client connections. Set this if a firewall needs a fixed port. "
-        "[default: a free port]"
+        "Address for clients' faster, direct connections. [default: the --listen port - 100, or a "
+        "free port if that is taken]"
     ),
 )
 @click.option(
@@ -156,7 +160,10 @@ def _collect_flags(params: dict[str, Any]) -> dict[str, Any]:
 )
 @credentials_flag
 @click.option(
-    "--insecure", is_flag=True, default=None, help="Allow remote access without credentials."
+    "--insecure",
+    is_flag=True,
+    default=None,
+    help="Serve other users and other machines without credentials.",
 )
 @click.option("--allow-faults", is_flag=True, default=None, help="Allow `fault inject`.")
 @click.option("--until-eof", is_flag=True, help="Stop when standard input is closed.")
@@ -192,6 +199,13 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     _check_ports(settings)
     with suppress(OSError):  # the node reports what is wrong with its directory
         disk_size.record(settings)
+    with suppress(OSError, JournalError):  # likewise
+        problem_of_log = rebuild_lost_log(settings)
+        if problem_of_log is not None:
+            print_note(
+                f"warning: {problem_of_log}, and was rebuilt from the saved tier map: check "
+                "`dmesg` for disk errors"
+            )
 
     if until_eof:
         threading.Thread(target=_stop_at_eof, name="stdin", daemon=True).start()
@@ -221,10 +235,22 @@ def _print_ready(effective: Effective, suffix: str, is_voter: bool) -> None:
     settings = effective.settings
     disk_size.log_choice(settings, effective.origins["cold.size"])
 
+    line = ready_line(settings, is_voter) + suffix
+    writer = threading.Thread(target=_print_when_possible, args=(line,), name="stdout", daemon=True)
+    writer.start()
+    writer.join(OUTPUT_TIMEOUT_S)
+
+
+def _print_when_possible(line: str) -> None:
+    """Print a line once stdout has room. The node must keep serving even if nobody reads it."""
+    # A write to a full pipe would hold the lock of sys.stdout, which Python needs in order to exit.
+    with suppress(OSError, TypeError, ValueError):  # sys.stdout may be closed, or not a real file.
+        select.select([], [sys.stdout], [])
+
     try:
-        click.echo(ready_line(settings, is_voter) + suffix)
+        click.echo(line)
         sys.stdout.flush()
-    except OSError:  # The node must keep serving even if nobody reads its output.
+    except OSError:
         drop_output(sys.stdout)
 
 

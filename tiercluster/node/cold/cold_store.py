@@ -97,6 +97,7 @@ class ColdStore:
         self._log: BlockLog | None = None  # kept after a close, for reopening
         self._ledger: LedgerFile | None = None
         self._was_marker_unreadable = False
+        self._may_open = True
         self.flusher = Flusher(self._operations)
         self.probed_s = 0.0  # how long the last probe took to write and to read
 
@@ -138,8 +139,7 @@ class ColdStore:
 
     def _open(self, wipe: bool, process: str) -> Opened:
         """Lock the directory, and restore whatever can be trusted: the ledger, the log or both."""
-        directory = ColdDirectory(self._path, self._data_directory, self._node)
-        self._directory = directory
+        directory = self._open_directory()
         if wipe:
             self._start_empty(directory)
             return Opened()
@@ -159,6 +159,16 @@ class ColdStore:
         remove_marker(self._path)
         self._start_session(directory, last_close.store, last_close.segments)
         return Opened(last_close.marker, last_close.index, note, ledger)
+
+    def _open_directory(self) -> ColdDirectory:
+        if not self._may_open:
+            raise gone(f"the values in {self._path} do not belong to this tier map")
+        self._directory = ColdDirectory(self._path, self._data_directory, self._node)
+        return self._directory
+
+    def forbid_opening(self) -> None:
+        """Make each later open or probe of this closed store fail, as either could empty it."""
+        self._may_open = False
 
     def _open_existing_ledger(self, process: str, damage_notes: list[str]) -> FoundLedger | None:
         """Open the ledger and return its summary, or None if there is no usable ledger.
@@ -187,7 +197,7 @@ class ColdStore:
             last_close = self._read_marker(directory)
             if last_close is None:
                 return None
-            if directory.read_identity() != (last_close.store, last_close.session):
+            if not directory.has_identity(last_close.store, last_close.session):
                 raise Damaged("the marker file belongs to another cold tier")
             check_files(self._path, last_close.segments)
         except Damaged as damage:
@@ -241,6 +251,9 @@ class ColdStore:
         failure = None
         if self._directory is not None:
             failure = self._catch_failures(lambda: self._flush_and_mark(marker, index))
+        if failure is None and self._ledger is not None:
+            self.close_ledger()
+            self._catch_failures(partial(LedgerFile.reserve_room, self._path))
         self.release()
         self.flusher.wait()
         return failure
@@ -362,7 +375,7 @@ class ColdStore:
     def _check_identity(self) -> None:
         """Read the identity file from the disk, and raise `Damaged` if it is not this store's."""
         directory = self._require_open().directory
-        if directory.read_identity() != self._identity:
+        if not directory.has_identity(*self._identity):
             raise Damaged("the store was replaced")
 
     # --- the ledger -----------------------------------------------------------------------------
@@ -520,8 +533,12 @@ class ColdStore:
 
         Reopening deletes the ledger, unless the number of its last commit is in ``commits``.
         """
-        if self._directory is not None and self.check() is None:
-            return
+        # Without a look at the identity, the probe would pass a disk that fails once it is in use.
+        directory = self._directory
+        if directory is not None and self.check() is None:
+            with suppress(Damaged):
+                if directory.has_identity(*self._identity):
+                    return
 
         # On a disk given with --cold-dir, the store is in a subdirectory, which a new disk does not
         # have yet. Only the parent must exist then.
@@ -538,7 +555,7 @@ class ColdStore:
         The ledger is deleted unless the number of its last commit is in ``commits``.
         """
         self.release()
-        self._directory = directory = ColdDirectory(self._path, self._data_directory, self._node)
+        directory = self._open_directory()
         try:
             self._reopen_ledger(commits)
             if self._log is not None and self._is_same_store(directory):

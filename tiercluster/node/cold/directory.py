@@ -33,7 +33,8 @@ MAGIC = 0x31_45_52_4F_54_53  # "STORE1"
 IDENTITY = struct.Struct("=QQQ")  # magic, store, session
 LOCK_TIMEOUT_S = 2.0  # for a killed node's cold process to exit
 LOCK_RETRY_S = 0.01
-LOG_SUFFIXES = (".blocks", ".new", ".probe")
+BLOCKS_SUFFIX = ".blocks"
+LOG_SUFFIXES = (BLOCKS_SUFFIX, ".new", ".probe")
 LEDGER = "ledger.db"  # also the prefix of the database's auxiliary files
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
@@ -116,6 +117,25 @@ class ColdDirectory:
                 return store, session
         raise Damaged(f"{NAME} is corrupt")
 
+    def has_identity(self, store: int, session: int) -> bool:
+        """Return whether the identity file names this store and session, and repair it if damaged.
+
+        Only a well-formed file of another session shows that this is another store, or an older
+        copy. Anything else is damage to these few bytes, which says nothing about the values.
+
+        Raises:
+            Damaged: The file is still damaged after it was rewritten.
+        """
+        with suppress(Damaged):
+            found_store, found_session = self.read_identity()
+            if found_session not in (0, session):
+                return False
+            if (found_store, found_session) == (store, session):
+                return True
+
+        self.write_identity(store, session)
+        return self.read_identity() == (store, session)
+
     def write_identity(self, store: int, session: int) -> None:
         """Write the store and session ids durably."""
         write_all(self._fd, IDENTITY.pack(MAGIC, store, session), 0)
@@ -143,6 +163,15 @@ def check_member(directory: str | Path, node: str) -> str | None:
             f"disk, or empty that directory if {owner} no longer needs them"
         )
     return owner
+
+
+def has_values(directory: Path) -> bool:
+    """Return whether a store's directory has files that may hold values."""
+    try:
+        names = os.listdir(directory)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return any(name == LEDGER or name.endswith((SUFFIX, BLOCKS_SUFFIX)) for name in names)
 
 
 def _lock(fd: int, path: str) -> None:
@@ -255,7 +284,14 @@ def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
 
 def _record_disk(disk: _MountedDisk, directory: Path, data: Path) -> None:
     """Record a disk that is new or has moved, under a label that no copy of its store has."""
-    if disk.label and disk == _MountedDisk.recorded_in(data):
+    recorded = _MountedDisk.recorded_in(data)
+    if disk.label and disk == recorded:
+        return
+
+    # A label that this data directory has never known may belong to another one, as after a start
+    # with the wrong --data. A new label would make that directory refuse its own disk.
+    if disk.label and (recorded is None or recorded.label not in (b"", disk.label)):
+        disk.record_in(data)
         return
 
     # The record and the label are on different disks, so they cannot be written atomically.

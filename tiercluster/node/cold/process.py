@@ -449,6 +449,8 @@ class ColdWorker:
         store = self._store
         size_before_bytes = store.size_bytes
         failure = store.close(command.marker, command.index)
+        if command.is_final:
+            store.forbid_opening()
 
         has_evicted = store.size_bytes != size_before_bytes
         if failure is None and has_evicted:

@@ -131,10 +131,12 @@ class ColdClose(_Numbered):
             are written to that file, so that a restart can trust the stored entries.
         index: The encoded index of the entries. It is saved with the marker, and returned by the
             next open.
+        is_final: No later command or probe may open the store again.
     """
 
     marker: tuple[str, int] | None = None
     index: _Copied = b""
+    is_final: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -328,6 +328,7 @@ class Coordinator:
                 self._lifecycle.wait_for_disk_until = until
             case ColdReady():
                 self._lifecycle.cold = event
+                self._identity.values_map = event.values_map
             case MissedChangesFound():
                 self._lifecycle.missed_changes = event
             case ServingChanged():

@@ -16,6 +16,9 @@ these messages at the receiver (docs/design/voters.md#identity):
     has an older copy of a log still in use       it exits
     has the only log, which lacks versions        the map skips those versions; the cache is emptied
 
+A node also exits if the values on its disk belong to another cluster, or to a later version of the
+map. Joining would erase them, although nothing shows that they are obsolete.
+
 Times are monotonic seconds.
 """
 
@@ -36,6 +39,7 @@ from tiercluster.tiermap import (
     TierMap,
     Voters,
     are_different_clusters,
+    first_member_of,
     listed,
     process_of,
 )
@@ -79,6 +83,16 @@ FOREIGN_CLUSTER = (
 OLDER_COPY = (
     "{data} is an older copy: the cluster at {sender} has changed since it was made. Empty "
     "{data} and start this node with --join {sender}"
+)
+FOREIGN_VALUES = (
+    "{cold} holds values of another cluster, and was left as it is. To keep them, start this node "
+    "with the {where} that it had when it stored them, or with --join and the address of a member "
+    "of that cluster. To start without them, empty {cold}"
+)
+NEWER_VALUES = (
+    "{cold} holds values that are newer than the tier map, and was left as it is. The map may have "
+    "been restored from a backup. To keep the values, start this node with the {where} that it had "
+    "when it stored them. To start without them, empty {cold}"
 )
 WAITING = (
     "start a majority of the voters ({voters}). If most of them have lost their Raft files, run "
@@ -147,9 +161,25 @@ def plan_start(settings: NodeSettings, found: DataFound) -> Start:
     if other_members:
         return Start(_as_non_voter(settings, other_members), saved)
 
-    if found.damage and not settings.join and not settings.peers:
+    can_rebuild_log = is_only_machine(settings, found)  # see `workers/lost_log.py`
+    if found.damage and not settings.join and not settings.peers and not can_rebuild_log:
         raise ValueError(UNKNOWN_CLUSTER.format(damage=found.damage, data=settings.data))
     return Start(settings)
+
+
+def is_only_machine(settings: NodeSettings, found: DataFound) -> bool:
+    """Return whether the saved map shows this node as the only voter, with only its own shards."""
+    saved_map = found.saved.map
+    if settings.map or settings.join or settings.peers:
+        return False
+    if found.owner != settings.id or saved_map.cluster != settings.cluster:
+        return False
+
+    voter_ids = [node for node, _ in saved_map.raft_voters]
+    member_ids = [member.id for member in saved_map.present]
+    return voter_ids == [settings.id] and all(
+        settings.id in (member_id, first_member_of(member_id)) for member_id in member_ids
+    )
 
 
 def _as_non_voter(settings: NodeSettings, other_members: list[Member]) -> NodeSettings:
@@ -253,6 +283,8 @@ class Identity:
 
     Attributes:
         refusal: Why this node must exit, and what to do; None while it may run.
+        values_map: The map under which the values on the disk were stored, until they are known to
+            fit the cluster; None if there are none.
         rollback: Set once the cluster's log has proved to lack committed versions.
         strangers: The members at whose address another cluster has answered, since they last
             joined.
@@ -264,6 +296,7 @@ class Identity:
         self._started_at = now
         self._next_log_at = now + WARN_AFTER_S
         self.refusal: str | None = None
+        self.values_map: TierMap | None = None
         self.rollback: SplitBrainDetected | None = None
 
         # The message of another cluster that expects a member at this address; not judged yet.
@@ -294,6 +327,10 @@ class Identity:
         existing cluster to contact it. A non-voter waits for a map with members, because the first
         join founds the cluster.
         """
+        return self.values_map is None and self._is_map_reliable(tier_map, now)
+
+    def _is_map_reliable(self, tier_map: TierMap, now: float) -> bool:
+        """Return whether no doubt is left that a current ``tier_map`` is that of our cluster."""
         # A rollback means that the log has lost versions. Resolving it changes `recovered_in`.
         has_unresolved_rollback = (
             self.rollback is not None and self.rollback.since == tier_map.recovered_in
@@ -453,10 +490,22 @@ class Identity:
             self._judge_claim(self._pending_claim, tier_map)
             self._pending_claim = None
 
+        if self.values_map is not None and is_caught_up and self._is_map_reliable(tier_map, now):
+            self._judge_values(self.values_map, tier_map)
+
         actions = self._advance_log_check(now)
         if not is_caught_up:
             actions += self._log_wait(tier_map, now)
         return actions
+
+    def _judge_values(self, values_map: TierMap, tier_map: TierMap) -> None:
+        """Decide whether this node must exit, because joining would erase the disk's values."""
+        if tier_map.descends_from(values_map):
+            self.values_map = None
+        elif self.refusal is None:
+            template = NEWER_VALUES if values_map.founded == tier_map.founded else FOREIGN_VALUES
+            where = "--map" if self._settings.map else "--data"
+            self.refusal = template.format(cold=self._settings.cold_directory, where=where)
 
     def _judge_claim(self, sender: ClusterInfo, tier_map: TierMap) -> None:
         """Decide whether this node must exit, because another cluster expects a member here.

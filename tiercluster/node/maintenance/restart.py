@@ -80,6 +80,7 @@ from tiercluster.node.store.ledger.batches import FoundLedger
 from tiercluster.node.store.ledger.suspended import Baseline, ChangedKeys
 from tiercluster.node.store.ledger.writer import LedgerWriter, NewHeader
 from tiercluster.node.store.parts.part_table import SavedParts
+from tiercluster.operations.ranking import LAST, Rank
 from tiercluster.tiermap import Loss, Member, Tier, TierMap, process_of
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
@@ -110,6 +111,7 @@ OPEN_REQUEST_ID = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 # releases its lock when its last sync returns.
 _TRANSIENT_FAILURES = FailureKind.NO_SPACE, FailureKind.TIMEOUT
 _NOT_OPEN = Failure(FailureKind.TIMEOUT, "the store has not opened")
+_FOREIGN_VALUES = Failure(FailureKind.GONE, "the values on the disk do not belong to this tier map")
 _EMPTY_DISK = ColdOpened(OPEN_REQUEST_ID, marker=None, index=b"", oldest=0, size_bytes=0)
 _NOTHING_TO_KEEP = ColdReady(keepable=False, incarnation="", generation=0, failure=None)
 
@@ -641,7 +643,8 @@ class Standing(Enum):
     CURRENT = auto()  # they have missed no acknowledged write
     OUTDATED = auto()  # some may be stale, but a backfill or a log of changes can tell which
     UNCHECKABLE = auto()  # some may be stale, and nobody can tell which
-    UNWANTED = auto()  # the disk is drained, or that of another cluster
+    UNWANTED = auto()  # the disk is drained, or is another cluster's and has no values
+    FOREIGN = auto()  # they are another cluster's, or newer than the map, so it cannot judge them
 
 
 class Fate(Enum):
@@ -653,6 +656,7 @@ class Fate(Enum):
     CHECK = auto()
     KEEP_PARTS = auto()  # only the parts of large values stay, because they cannot be stale
     WIPE = auto()
+    LEAVE = auto()  # close the disk unchanged; the control worker ends the node (`identity.py`)
 
 
 FATES: Mapping[tuple[DiskState, Standing], Fate] = {
@@ -660,10 +664,12 @@ FATES: Mapping[tuple[DiskState, Standing], Fate] = {
     (DiskState.SAVED, Standing.OUTDATED): Fate.CHECK,
     (DiskState.SAVED, Standing.UNCHECKABLE): Fate.KEEP_PARTS,
     (DiskState.SAVED, Standing.UNWANTED): Fate.WIPE,
+    (DiskState.SAVED, Standing.FOREIGN): Fate.LEAVE,
     (DiskState.CRASHED, Standing.CURRENT): Fate.ADOPT,
     (DiskState.CRASHED, Standing.OUTDATED): Fate.CHECK,
     (DiskState.CRASHED, Standing.UNCHECKABLE): Fate.KEEP_PARTS,
     (DiskState.CRASHED, Standing.UNWANTED): Fate.WIPE,
+    (DiskState.CRASHED, Standing.FOREIGN): Fate.LEAVE,
     (DiskState.BARE, Standing.UNCHECKABLE): Fate.KEEP_PARTS,
     (DiskState.BARE, Standing.UNWANTED): Fate.WIPE,
 }
@@ -938,7 +944,16 @@ class Startup(Job):
 
         if self.found_on_disk.index:
             self._prepare_index(self.found_on_disk.index, ledger)
+            if self._has_values:
+                report = replace(report, values_map=read_snapshot(self.found_on_disk.index).map)
         self.outbox.control(report)
+
+    @property
+    def _has_values(self) -> bool:
+        """Whether any entry, or any file of a large value, was found on the disk."""
+        ledger = self._found_ledger
+        has_ledger_content = ledger is not None and (ledger.parts or Rank(*ledger.lowest) != LAST)
+        return self.saved_entry_count > 0 or bool(has_ledger_content)
 
     def _record_clean_stop(self, marker: tuple[str, int], index: bytes) -> ColdReady:
         """Note that the disk was closed cleanly, and return the report for the control worker."""
@@ -1065,6 +1080,8 @@ class Startup(Job):
                 self._keep_only_parts(now)
             case Fate.WIPE:
                 self.wipe(now)
+            case Fate.LEAVE:
+                self._leave_disk(disk.opened, now)
             case fate:
                 assert_never(fate)
 
@@ -1075,7 +1092,7 @@ class Startup(Job):
 
     def _count_uncopied_slots(self, snapshot: SlotSnapshot, standing: Standing) -> None:
         """Report a loss for each slot that moved away before this failed disk could be copied."""
-        if standing is Standing.UNWANTED:
+        if standing in (Standing.UNWANTED, Standing.FOREIGN):
             return
 
         uncopied_slots = snapshot.owned
@@ -1109,6 +1126,9 @@ class Startup(Job):
 
         tier_health = self.store.tier_health
         has_index = bool(disk.opened.index)
+        if has_index and self._has_values and not self.view.map.descends_from(disk.snapshot.map):
+            return Standing.FOREIGN  # Such a disk has opened too late to prevent the join.
+
         is_of_other_cluster = has_index and disk.snapshot.map.founded != self.view.map.founded
         if is_of_other_cluster or tier_health.is_drained(COLD):
             return Standing.UNWANTED
@@ -1590,6 +1610,14 @@ class Startup(Job):
         """Discard everything on the disk, and reopen the cold store empty."""
         self._forget_disk()
         self.cold_queue.submit(partial(ColdOpen, wipe=True), self._finish_reopening, now)
+
+    def _leave_disk(self, opened: ColdOpened, now: float) -> None:
+        """Close the store for good, with the marker that it had, and run without it."""
+        self._decoded_index = None
+        self._found_ledger = None
+        close = partial(ColdClose, marker=opened.marker, index=opened.index, is_final=True)
+        self.cold_queue.submit(close, lambda outcome, at: None, now)
+        self.store.tier_health.trip(COLD, _FOREIGN_VALUES, now)
 
     def _forget_disk(self) -> None:
         """Drop everything that this process has in memory about the contents of the disk."""

@@ -68,6 +68,13 @@ def test_a_damaged_record_counts_as_none(size: Start, content: str) -> None:
     assert size(8 * GiB) == 2 * GiB
 
 
+def test_without_a_record_the_size_has_room_for_what_is_stored(size: Start) -> None:
+    Path("disk/n1").mkdir(parents=True)
+    with open("disk/n1/stored", "wb") as file:
+        file.truncate(4 * GiB)
+    assert size(8 * GiB, "--cold-dir=disk") == 5 * GiB
+
+
 def test_a_second_start_does_not_change_the_size_of_a_node_that_runs(size: Start) -> None:
     size(8 * GiB)
     with open(lock_directory(Path("data")), "rb"):

@@ -226,6 +226,16 @@ def test_a_new_disk_is_taken_without_any_command(host: Host, old: str, new: str)
     assert host.has_its_values()
 
 
+def test_a_start_with_another_data_directory_does_not_take_the_disk_away(host: Host) -> None:
+    host.bind("disk")
+    host.run()
+    own_record = host.note.read_bytes()
+    host.note.unlink()
+    host.run()
+    host.note.write_bytes(own_record)
+    assert host.has_its_values()
+
+
 def test_each_pod_may_have_a_new_empty_dir(host: Host) -> None:
     for pod in "ab":
         host.bind(pod, f"/var/lib/kubelet/pods/{pod}/volumes/kubernetes.io~empty-dir/cold")

@@ -15,10 +15,13 @@ import pytest
 
 from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
 from tiercluster.node.cold.cold_store import ColdStore, Opened
+from tiercluster.node.cold.directory import IDENTITY, MAGIC
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
 from .store_calls import MARKER, ROOM, get, kind_of, put
+
+ANOTHER_IDENTITY = IDENTITY.pack(MAGIC, 1, 2)
 
 # --- open and close ---------------------------------------------------------------------------
 
@@ -108,7 +111,7 @@ def test_a_marker_that_does_not_verify_is_set_aside_and_one_is_kept(
             case "segment":
                 os.truncate(next(directory.glob("*.blocks")), 100)
             case "store":
-                (directory / "store").write_bytes(b"?" * 24)
+                (directory / "store").write_bytes(ANOTHER_IDENTITY)
             case "older":  # its index has no slots, versions or sizes
                 clean.write_bytes(b"CLEAN3" + whole[6:])
         opened = store.open(wipe=False)
@@ -117,6 +120,28 @@ def test_a_marker_that_does_not_verify_is_set_aside_and_one_is_kept(
         assert "clean.corrupt-" in opened.note
         assert get(store, 1) is None
     assert [p.name for p in directory.glob("*.corrupt-*")] == ["clean.corrupt-3"]
+
+
+@pytest.mark.parametrize("content", [b"?" * 24, b"?", b""])
+def test_a_damaged_identity_file_is_repaired_without_any_loss(
+    store: ColdStore, tmp_path: Path, content: bytes
+) -> None:
+    put(store, 1)
+    (tmp_path / "cold/store").write_bytes(content)
+    assert store.probe_in_use() is None
+
+    store.close(MARKER)
+    (tmp_path / "cold/store").write_bytes(content)
+    assert store.open(wipe=False) == Opened(MARKER)
+    assert get(store, 1) == b"1" * 100
+
+
+def test_a_store_with_another_identity_fails_only_once(store: ColdStore, tmp_path: Path) -> None:
+    put(store, 1)
+    (tmp_path / "cold/store").write_bytes(ANOTHER_IDENTITY)
+    assert kind_of(store.probe_in_use()) is FailureKind.CORRUPT
+    assert store.probe() is None
+    assert (store.probe_in_use(), get(store, 1)) == (None, None)
 
 
 def test_a_close_that_fails_leaves_no_marker(

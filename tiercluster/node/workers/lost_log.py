@@ -1,0 +1,116 @@
+"""Rebuilds the Raft log of a single machine from its saved tier map, if that log is lost.
+
+A voter with peers gets a lost log back from them. A machine on its own has only the copy of the map
+that each of its shards saves (`saved_map.py`). Without this, it could only found a new cluster, to
+which the intact values on its disk would not belong.
+
+The saved map lags behind the log by a moment. That matters only if the disk failed, and the node
+crashed, in that moment, and the log was then lost too.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+from tiercluster.node.control.identity import is_only_machine
+from tiercluster.node.settings import NodeSettings
+from tiercluster.tiermap import MapState, apply_frame, decode_state, encode_state
+from tiercluster.tiermap.raft import JournalError, RaftSettings, groups, lock_directory
+from tiercluster.tiermap.raft.admission import EMPTY_INDEX
+from tiercluster.tiermap.raft.data_directory import read_marker
+from tiercluster.tiermap.raft.files import DamagedError
+from tiercluster.tiermap.raft.journal import Journal
+from tiercluster.tiermap.raft.pysyncobj_setup import frame_of
+from tiercluster.tiermap.raft.snapshot import SnapshotStore
+
+from .saved_map import examine
+
+
+def rebuild_lost_log(settings: NodeSettings) -> str | None:
+    """Replace the log if it is missing, damaged or older than the saved map. It is kept aside.
+
+    Returns:
+        What was wrong with the log; None if nothing was done.
+
+    Raises:
+        OSError: The data directory is unusable, or another node is using it.
+        JournalError: The log cannot be read for another reason than damage, or cannot be written.
+    """
+    if not (settings.data / "cluster").exists():
+        return None
+
+    lock = lock_directory(settings.data)
+    try:
+        found = examine(settings.data)
+        saved_map = found.saved.map
+        if not is_only_machine(settings, found) or found.group > saved_map.voters_since:
+            return None
+
+        directory = groups.directory_of(settings.data, saved_map.voters_since)
+        problem = _find_problem(directory, saved_map.version)
+        if problem is not None:
+            _replace_log(settings, directory, _newest_saved_state(settings.data, found.saved))
+        return problem
+    finally:
+        os.close(lock)
+
+
+def _find_problem(directory: Path, saved_version: int) -> str | None:
+    """Return why the log does not lead to this version of the map, or None if it does."""
+    try:
+        version = _replay(directory).map.version
+    except FileNotFoundError:
+        return f"{directory} is missing or incomplete"
+    except (DamagedError, ValueError):
+        return f"{directory} is damaged"
+    return f"{directory} lacks its last entries" if version < saved_version else None
+
+
+def _replay(directory: Path) -> MapState:
+    """Return the state at the end of the log."""
+    if read_marker(directory) is None or not (directory / "journal").exists():
+        raise FileNotFoundError(directory)
+
+    snapshot = SnapshotStore(directory / "snapshot").read()
+    state = decode_state(snapshot.state) if snapshot else MapState()
+    applied_index = snapshot.index if snapshot else EMPTY_INDEX
+
+    with closing(Journal(directory)) as journal:
+        entries = journal[:]
+    for command, index, _ in entries:
+        if index > applied_index + 1:
+            raise FileNotFoundError(directory / "snapshot")
+        if index > applied_index:
+            applied_index = index
+            state = apply_frame(state, frame_of(command) or b"")
+    return state
+
+
+def _newest_saved_state(data: Path, own: MapState) -> MapState:
+    """Return the newest map that any shard has saved. A shard must not be ahead of the new log."""
+    states = [own, *(examine(path.parent).saved for path in data.glob("shards/*/cluster"))]
+    history = own.map.founded, own.map.voters_since
+    return max(
+        (state for state in states if (state.map.founded, state.map.voters_since) == history),
+        key=lambda state: state.map.version,
+    )
+
+
+def _replace_log(settings: NodeSettings, directory: Path, state: MapState) -> None:
+    """Move a log aside, and begin a new one with this state. A crash in between is harmless."""
+    if directory.is_symlink() or directory.is_mount():
+        raise JournalError(f"{directory} is on a disk of its own")
+    if directory.exists():
+        directory.rename(directory.with_name(f"{directory.name}.damaged-{os.urandom(4).hex()}"))
+
+    raft_settings = RaftSettings(
+        node_id=settings.id,
+        raft_address=settings.raft,
+        peers=(),
+        directory=directory,
+        cluster=settings.cluster,
+        group=state.map.voters_since,
+    )
+    groups.enter(raft_settings, encode_state(state), has_vote=True)
