@@ -50,6 +50,7 @@ from tiercluster.tiermap.raft import lock_directory
 from . import supervision
 from .children import Children, Ended, StopRequested
 from .layout import BELOW_DATA, MAX_SHARDS, Layout, Record, lay_out
+from .lost_record import find_record
 from .supervision import Action, AskingFailed, CheckDue, Deleted, MapSeen, Supervision
 
 RECORD = "shards/record.json"
@@ -80,7 +81,7 @@ def read_layout(settings: NodeSettings) -> Layout | None:
         if not is_configured and not os.path.exists(settings.data / RECORD):
             return None
         check_formats(settings.data)
-        return lay_out(settings, _read_record(settings.data))
+        return lay_out(settings, _read_record(settings))
     except OSError as error:
         raise _unusable_data_error(settings.data, error) from error
     except ValueError as error:
@@ -124,8 +125,13 @@ def _unusable_data_error(data: Path, error: OSError) -> Stop:
     return Stop(Code.FAILED, f"cannot use --data {data}: {error.strerror or error}")
 
 
-def _read_record(data: Path) -> Record:
-    """Load what the previous run recorded about its shards, or raise Stop if that is corrupt."""
+def _read_record(settings: NodeSettings) -> Record:
+    """Load what the previous run recorded about its shards.
+
+    Raises:
+        Stop: The record is corrupt, and the disks do not show what it said.
+    """
+    data = settings.data
     try:
         with (data / RECORD).open("rb") as file:
             document = json.loads(file.read(MAX_RECORD_BYTES))
@@ -140,12 +146,20 @@ def _read_record(data: Path) -> Record:
         has_run_without_shards = (data / "cold").exists()
         return Record(disks={0: BELOW_DATA} if has_run_without_shards else {})
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError) as error:
+        found_record = find_record(settings)
+        if found_record is not None:
+            return found_record
         remedy = "remove it, and start with the original --shards and --cold-dir"
         raise Stop(Code.FAILED, f"{data / RECORD} is corrupt: {remedy}") from error
 
 
 def _write_record(data: Path, record: Record) -> None:
-    replace_file(data / RECORD, json.dumps(asdict(record)).encode())
+    """Save the record, unless it is unchanged: a full disk must not prevent a restart."""
+    content = json.dumps(asdict(record)).encode()
+    with suppress(FileNotFoundError):
+        if (data / RECORD).read_bytes() == content:
+            return
+    replace_file(data / RECORD, content)
 
 
 def supervise(layout: Layout, announce: Callable[[bool], None]) -> int:
