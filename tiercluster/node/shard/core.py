@@ -591,7 +591,7 @@ class ShardCore:
             case LendDisk(max_bytes):
                 self.engine.parts.room.lend(max_bytes)
             case ControlHung(is_hung):
-                self._heartbeats.is_control_hung = is_hung
+                self._heartbeats.note_control(is_hung=is_hung)
                 self._update_gate()
             case HandOver():
                 self._heartbeats.hand_over()

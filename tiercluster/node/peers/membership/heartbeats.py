@@ -151,6 +151,10 @@ class Heartbeats:
         self.suspected_members = nodes
         self.may_grant = may_grant
 
+    def note_control(self, *, is_hung: bool) -> None:
+        """Send no pings while the control thread hangs."""
+        self.is_control_hung = is_hung
+
     def hand_over(self) -> None:
         """Say in each ping that this node wants to stop."""
         self.hands_over = True
