@@ -123,7 +123,8 @@ assert.deepEqual(Object.entries(evidence).map(page.fact), [
 // Each problem gets its advice, and problems with the same advice share a line.
 assert.deepEqual(
   page.remedies([
-    { level: "critical", text: "there is no quorum", advice: "start the voters" },
+    { kind: "no_quorum", level: "critical", text: "there is no quorum", advice: "start the voters" },
+    { kind: "cut_off", level: "failure", text: "n1 sees no quorum", advice: "fix the network" },
     { level: "failure", text: "n2 is silent", advice: "check it" },
     { level: "failure", text: "n3 is silent", advice: "check it" },
     { level: "note", text: "n1/warm is drained", advice: "restore it" },

@@ -28,7 +28,7 @@ function show(told) {
   $("functions-title").textContent =
     saved <= -1
       ? `Caching has cost ${duration(-saved)} more than it has saved`
-      : `Cached functions have saved ${told.partial ? "at least " : ""}${duration(saved)}`;
+      : `Cached functions have saved ${told.partial && saved >= 1 ? "at least " : ""}${duration(saved)}`;
   $("functions-partial").hidden = !told.partial || told.outdated;
   const age = `These figures are from ${moment(told.time)}. The cluster cannot be read now.`;
   put($("functions-age"), told.outdated ? age : "");

@@ -140,7 +140,9 @@ export function headline(findings, tiers) {
 /** The problems and the advice that `doctor` gives: [{problem, advice}], with each advice once. */
 export function remedies(findings) {
   const problems = new Map(); // by advice
-  for (const { level, text, advice } of findings) {
+  const hasQuorum = !findings.some((one) => one.kind === "no_quorum");
+  for (const { kind, level, text, advice } of findings) {
+    if (!hasQuorum && ["cut_off", "not_serving"].includes(kind)) continue; // they follow from that
     if (level !== "note" && advice) problems.set(advice, [...(problems.get(advice) ?? []), text]);
   }
   return [...problems].map(([advice, texts]) => {

@@ -48,10 +48,12 @@ async function ask() {
   return told;
 }
 
-/** Remembers when each silent node was last known to answer, or else when we began to look. */
+/** Remembers when each silent node was last known to be up. */
 function noteSilence(told, before) {
   const silent = told.nodes.filter((node) => node.state === "UP" && node.answers === false);
-  const lastLook = (before ?? told).time;
+  // Without a quorum, nothing has been recorded since the last event.
+  const lastRecord = told.quorum ? told : (shown.events.at(-1) ?? told);
+  const lastLook = (before ?? lastRecord).time;
   shown.silentSince = new Map(silent.map(({ id }) => [id, shown.silentSince.get(id) ?? lastLook]));
 }
 
