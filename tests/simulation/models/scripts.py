@@ -11,7 +11,7 @@ from tests.simulation.checkers.promises import Call
 from tiercluster.calls.api import Swallowed
 from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
-from tiercluster.operations.steps import FileWork, Pause, Procedure
+from tiercluster.operations.steps import CpuWork, FileWork, Pause, Procedure
 
 from .channel_model import Thread, run_job, run_thread
 from .client_model import SimClient
@@ -95,6 +95,14 @@ class Scripts:
             return
         if isinstance(step, Pause):
             self._loop.after(step.seconds, self._go_on, client, procedure)
+            return
+        if isinstance(step, CpuWork):  # It takes no virtual time.
+            try:
+                result = step.function()
+            except TierclusterError as failure:
+                self._loop.after(0.0, self._go_on, client, procedure, failure)
+            else:
+                self._loop.after(0.0, self._go_on, client, procedure, None, result)
             return
         if isinstance(step, FileWork):
             self._run_jobs(client, procedure, step.function)
