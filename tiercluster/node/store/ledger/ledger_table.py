@@ -1019,10 +1019,38 @@ class LedgerTable:
         """
         del self.suspended[slot]
         self.last_unsuspend_commit = self.commit
-        for key_hash, number in self.index.unchecked(slot):
+        hidden_rows = self.index.unchecked(slot)
+        if not hidden_rows:
+            return
+        self.last_hiding_commit = self.commit
+
+        # A node that has missed a large clear would delete all of its rows in one commit. It hides
+        # them on the disk instead, which sweeps them at its own pace, if that changes fewer rows.
+        row_count = sum(len(leaf.locations) for leaf in self.index.leaves[slot])
+        if self.has_enough_deletes and 2 * len(hidden_rows) > row_count:
+            self._hide_on_disk(slot)
+            # The commit that hides the slot would count a row that it changes as current.
+            hidden_rows = [
+                (key_hash, number)
+                for key_hash, number in hidden_rows
+                if self._has_queued_change(_row_id(slot, number))
+            ]
+
+        for key_hash, number in hidden_rows:
+            row_id = _row_id(slot, number)
             self.index.pop(slot, key_hash, number)
-            self._release_row(slot << ROW_BITS | number)
-            self.last_hiding_commit = self.commit
+            if self._release_row(row_id):
+                self.pace.note_queued(_max_bytes(row_id))
+
+    def _has_queued_change(self, row_id: int) -> bool:
+        return row_id in self.pending or row_id in self.expiries
+
+    def _hide_on_disk(self, slot: int) -> None:
+        """Have the next commit hide all rows of a slot, except those that are visible in memory."""
+        self.gaps[slot] = self.commit
+        for _, number, expires in self.index.entries(slot, ALL_KEY_HASHES):
+            if expires != UNCHECKED:
+                self._queue_expiry(_row_id(slot, number), expires)
 
     # --- the disk's answers -----------------------------------------------------------------------
 

@@ -6,11 +6,14 @@ import pytest
 
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import DeletePrefix
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdCommand, ColdCommit
+from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.store.entries import sweep
 from tiercluster.node.store.ledger import pace
 from tiercluster.node.store.ledger.batches import Commit
 from tiercluster.node.store.ledger.pace import BYTES_PER_ROW, TARGET_S, RemovalPace
+from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.tiermap import Tier
 
 from .world import Node
@@ -69,6 +72,42 @@ def test_a_clear_does_not_wait_for_a_failed_disk(node: WatchedNode) -> None:
     node.fail(Tier.COLD)
     node.wait(2)
     assert not any(tombstone.ledger_cut for tombstone in node.core.engine.store.clears)
+
+
+@pytest.mark.parametrize("wait_s", [0.3, 5])
+def test_rows_that_were_given_up_after_an_absence_leave_gradually_and_stay_hidden(
+    monkeypatch: pytest.MonkeyPatch, wait_s: float
+) -> None:
+    monkeypatch.setattr(pace, "MIN_ROWS", ALLOWED_ROWS)
+    monkeypatch.setattr(pace, "MAX_ROWS", ALLOWED_ROWS)
+    # A node on its own would give the rows up at once.
+    monkeypatch.setattr(ReplicationReceiver, "release_unchecked", lambda self, now: None)
+    node = WatchedNode()
+    names = [f"{{{group}}}{number}" for group in "abcde" for number in range(8)]  # in five slots
+    for name in names:
+        node.set(name, b"old")
+    node.wait(0.5)
+    node.start()
+
+    store = node.core.engine.store
+    slots = {slot_of(key(name)) for name in names}
+    store.suspend(dict.fromkeys(slots, Baseline(0)), {})
+    rewritten = names[::8]
+    for name in rewritten:
+        node.set(name, b"new")
+    node.wait(0.5)
+
+    node.deletes.clear()
+    store.end_checks(slots)
+    node.wait(wait_s)
+    assert 0 < max(node.deletes) < 16
+
+    monkeypatch.undo()
+    node.start()
+    expected = [b"new" if name in rewritten else None for name in names]
+    assert [node.get(name) for name in names] == expected
+    node.wait(5)
+    assert node.count("persistent_entries") == len(rewritten)
 
 
 def test_the_allowance_follows_the_speed_of_the_disk() -> None:
