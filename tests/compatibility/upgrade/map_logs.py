@@ -1,13 +1,10 @@
-"""Random logs of tier map commands, with the snapshots that a release has made from them.
-
-This module uses only names that every release has, so that it can also run in an old checkout.
-"""
+"""Random logs of tier map commands, with the snapshots that a release has made from them."""
 
 from __future__ import annotations
 
 import lzma
 from collections.abc import Iterator
-from dataclasses import fields, replace
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -15,7 +12,7 @@ from typing import NamedTuple
 import cbor2
 
 from tests.unit.property.map_plans import started
-from tests.unit.property.test_member_lifecycle import any_command
+from tests.unit.property.random_commands import any_command
 from tiercluster.tiermap import (
     Command,
     MapState,
@@ -74,7 +71,5 @@ def _make_command(random: Random, tier_map: TierMap, number: int) -> Command:
             command = any_command(random, tier_map, number)
 
     if isinstance(command, TierFailed) and random.random() < 0.4:
-        command = replace(command, reason="slow: reads take 90 ms")
-        if "is_slow" in {field.name for field in fields(command)}:
-            command = replace(command, is_slow=True)
+        command = replace(command, reason="slow: reads take 90 ms", is_slow=True)
     return command
