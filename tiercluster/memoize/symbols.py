@@ -33,6 +33,7 @@ class SymbolKind(Enum):
     URL = "URL "
     ENVIRONMENT_VARIABLE = "environment variable "
     PACKAGE_VERSION = "package "
+    SETTING = "setting "  # of a library, such as an option of pandas
     FUNCTION_RESULT = "result of "  # of a function in ``depends_on``
 
     OTHER = ""  # the name is the whole label, as in "the callable"

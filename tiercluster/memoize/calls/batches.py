@@ -378,7 +378,7 @@ class BatchedCalls(CachedCalls):
     def _derive_shared_call(self, batch: Batch) -> Call:
         """Derive the part of the key that all items share. Custom keys have no such part."""
         args, kwargs = batch.shared_arguments()
-        return self._keys.scheme.without_items(args, kwargs)
+        return self._keys.scheme.without_items(args, kwargs, batch.items)
 
     def _derive_item_calls(self, batch: Batch, shared_call: Call, mode: object) -> list[Call]:
         """Return a `Call` with a complete key for each item. This reads files.

@@ -212,6 +212,7 @@ class DefaultKeyRun:
 
         self._scheme.arguments.check_unchanged(self._call)
         self._scheme.code.check_unchanged(self._call)
+        self._scheme.libraries.check_unchanged(self._call)
 
         call_after = yield from self._reread_external_inputs()
         if call_after is not self._call:  # It has external inputs, which may have changed.

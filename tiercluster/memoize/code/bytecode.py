@@ -288,6 +288,8 @@ def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction
     names_read = attributes_read | {use.name for use in uses if use.is_global}
     if _has_bare_except(instructions):  # it means the same as ``except BaseException:``
         names_read.add("BaseException")
+    if any(instruction.name.startswith("FORMAT") for instruction in instructions):
+        names_read.add("format")  # which is what a field of an f-string calls
 
     assigned_nonlocals = _arguments_of(instructions, _NONLOCAL_STORES)  # also globals, attributes
     assigned_closure_variables = _arguments_of(instructions, ["STORE_DEREF"])

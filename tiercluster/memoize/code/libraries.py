@@ -93,6 +93,21 @@ def distribution_version(name: str) -> str:
     return ""
 
 
+@lru_cache(MAX_MODULES)
+def may_use(package: str, distribution: str) -> bool:
+    """Return whether a library lists a distribution among its requirements, even as an extra."""
+    locations = locations_of(package)
+    if not locations:
+        return False
+
+    metadata_paths = _metadata_paths_in(os_path.dirname(locations[0]))
+    requirement = re.compile(rb"(?mi)^Requires-Dist: *%b(?![\w.-])" % distribution.encode())
+    return any(
+        requirement.search(read_or_empty(metadata_paths.get(name, ""), "METADATA"))
+        for name in library_version(package).distributions.split()
+    )
+
+
 def locations_of(package: str) -> tuple[str, ...]:
     """Return the directories of a top-level package, or a module's file, without importing it."""
     module_globals = globals_in(sys.modules.get(package))

@@ -335,6 +335,11 @@ class Description:
         """The modules of the library functions and classes in the values so far."""
         return self._labels.modules
 
+    @property
+    def library_classes(self) -> set[type]:
+        """The libraries' classes in the values so far, apart from those of arrays and tables."""
+        return self._labels.library_classes
+
     def _record_module(self, name: str) -> None:
         """Record that the user's data depends on a module. A library's dependencies are ignored."""
         if self._context.holder is Holder.USER:
@@ -1278,6 +1283,8 @@ class Description:
             return [self._add_definition(kind, name)]
 
         self._record_module(package_of(kind))
+        if self._context.holder is Holder.USER:
+            self._labels.library_classes.add(kind)
         return [str(name), kind.__qualname__]
 
     # --- other objects --------------------------------------------------------------------------

@@ -16,6 +16,7 @@ class Labels:
     Attributes:
         modules: The modules of the objects that are hashed by name alone, such as library
             functions.
+        library_classes: The classes among those objects, and the classes of libraries' objects.
     """
 
     def __init__(self) -> None:
@@ -23,6 +24,7 @@ class Labels:
         self._entries: dict[tuple[int, Symbol], tuple[Symbol, object]] = {}
         self._counts_by_name: dict[Symbol, int] = {}
         self.modules: set[str] = set()
+        self.library_classes: set[type] = set()
 
     def label_for(self, thing: object, name: Symbol) -> Symbol:
         """Return the label of an object: "f" for the first one named "f", then "f #2", etc."""

@@ -4,6 +4,7 @@ function_keys     the key and the tags, for each kind of the ``key`` option
 default_keys      assembles the key that covers arguments, code, variables and files
 argument_hashes   that key's hashes of the arguments
 code_hashes       its hashes of code and variables
+library_inputs    its hashes of libraries' settings, and of the code that only libraries use
 external_inputs   its hashes of files, and of what ``depends_on`` lists
 key_settings      the options that these share
 call              one call, with everything that its key is made of

@@ -21,6 +21,7 @@ from tiercluster.memoize.hashing.changes import (
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Description
 from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.messages import unnoticed_store
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.reach.uses import log_parameters
@@ -113,6 +114,9 @@ class ArgumentHasher:
         call.hashed = [mutable_arguments]  # to detect later if the function mutates them
         call.paths = description.paths
         call.has_tensors = description.has_tensors
+        if mutable_arguments and description.modules:
+            classes = frozenset(description.library_classes)
+            call.libraries += (LibraryUse(frozenset(description.modules), classes),)
         return digests, description.definitions
 
     def key_prefix(self, parts: Sequence[object]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from copy import copy
 from types import MappingProxyType
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 from tiercluster.common.clock import monotonic
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.hashing.changes import Fill, Fingerprint
+from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.values.keys import Key
@@ -37,6 +38,8 @@ class Call:
             batch, each item has a list of its own.
         paths: The file paths found in the arguments.
         has_tensors: Whether the arguments hold PyTorch tensors.
+        item_classes: For the shared part of a batch, the classes of the items.
+        libraries: What the arguments and the code use of libraries.
         reaches: The code and variables in the key: first the function's, then the parts of
             variables that arguments select, then those of classes and functions in the arguments.
         files: The hash of each file in the key, by path.
@@ -61,6 +64,8 @@ class Call:
     hashed: Sequence[HashedArguments] = ()
     paths: Sequence[str] = ()
     has_tensors = False
+    item_classes: Collection[type] = ()
+    libraries: tuple[LibraryUse, ...] = ()
 
     reaches: Sequence[Reach] = ()
     files: Mapping[str, bytes] = MappingProxyType({})

@@ -11,13 +11,13 @@ the cluster, so that one request can delete it.
 
 A `Reach` holds the code and variables that a function can get to by name, with their hashes.
 
-This module assembles keys. The hashes come from `argument_hashes`, `code_hashes` and
-`external_inputs`.
+This module assembles keys. The hashes come from `argument_hashes`, `code_hashes`,
+`library_inputs` and `external_inputs`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -32,13 +32,15 @@ from tiercluster.memoize.code.pythons import NEWEST_TESTED, RUNNING
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Description
 from tiercluster.memoize.hashing.models import torch_mode
-from tiercluster.memoize.inputs import environment
+from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.traces import InputChecker
 from tiercluster.memoize.inputs.watching import is_watched
+from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.imports import load
+from tiercluster.memoize.reach.locations import LocationUse
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.symbols import Symbol, SymbolKind
-from tiercluster.values.classes import current_scope
+from tiercluster.values.classes import current_scope, package_of
 from tiercluster.values.result_keys import with_variant
 
 from .argument_hashes import ArgumentHasher, argument_symbol
@@ -48,12 +50,15 @@ from .code_hashes import CodeHasher
 from .errors import ImportedLate, NoKey, UntestedPython
 from .external_inputs import ExternalInputs
 from .key_settings import KeySettings
+from .library_inputs import LibraryInputs
 
 # The answers of `DefaultKeys.slowest_input` that do not name a value.
 CODE: Final = "its code"
 FILES: Final = "its files"
 
 _TORCH_MODE = Symbol(SymbolKind.OTHER, "no_grad or autocast of PyTorch")
+_CHECKOUT = Symbol(SymbolKind.OTHER, "location of the checkout or home directory")
+_WORKING_DIRECTORY = Symbol(SymbolKind.OTHER, "working directory")
 _WATCH_OPTION = Symbol(SymbolKind.OPTION, "watch")
 
 
@@ -71,6 +76,7 @@ class DefaultKeys:
         arguments: Hashes the arguments.
         code: Hashes the code and the variables that it reads.
         external: Hashes the files, and whatever ``depends_on`` lists.
+        libraries: Hashes the settings of libraries, and the user's code that only they use.
         input_checker: Checks whether the inputs recorded with a result are unchanged here.
         has_variants: Always True: a call may have several results (`calls/variants.py`).
         searches_all_variants: Whether misses also try the other results that are stored for the
@@ -85,6 +91,7 @@ class DefaultKeys:
         self.arguments = ArgumentHasher(settings)
         self.code = CodeHasher(settings)
         self.external = ExternalInputs(settings)
+        self.libraries = LibraryInputs(settings, self.code)
         # Without a call, no environment variables are known by name; see `input_checker_for`.
         self.input_checker = InputChecker(settings.checkout, settings.tracking.untracked, dict)
 
@@ -94,10 +101,17 @@ class DefaultKeys:
 
     # --- the key of a call ----------------------------------------------------------------------
 
-    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+    def call(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], item_classes: Collection[type] = ()
+    ) -> Call:
         """Hash a call's code and arguments, and derive its cache key if that needs no I/O.
 
         If the key also depends on files or URLs, it is left empty for `complete` to set.
+
+        Args:
+            args: The positional arguments.
+            kwargs: The keyword arguments.
+            item_classes: For a batch, the classes of the items, which are not among the arguments.
 
         Raises:
             TypeError: The arguments do not fit the signature.
@@ -117,6 +131,15 @@ class DefaultKeys:
         digests, passed_code = self.arguments.hash_arguments(call, function_code)
         if passed_code or function_code.indexed_variables or function_code.names.query_runners:
             digests |= self._hash_what_arguments_refer_to(call, passed_code)
+
+        if item_classes:
+            call.item_classes = item_classes
+            modules = frozenset(map(package_of, item_classes))
+            call.libraries += (LibraryUse(modules, frozenset(item_classes)),)
+        digests |= self.libraries.hash_inputs(call)
+        for code in call.reaches:
+            if call.paths or code.location_use.names_any_folder:
+                digests |= self._hash_locations(call, code.location_use)
 
         if call.uses_tensors:  # PyTorch's `no_grad` and `autocast` affect the result
             digests[_TORCH_MODE] = digest_of(torch_mode())
@@ -174,6 +197,17 @@ class DefaultKeys:
                     digests.update(function_code.hash_globals_in_query(argument.value))
 
         call.reaches = keyed_code
+        return digests
+
+    def _hash_locations(self, call: Call, use: LocationUse) -> dict[Symbol, bytes]:
+        """Return the hashes of the checkout's path and the working directory, if they matter."""
+        digests = {}
+        if use.names_working_directory:
+            digests[_WORKING_DIRECTORY] = digest_of(files.working_directory())
+
+        arguments = [(argument.name, argument.value) for argument in call.arguments]
+        if use.names_checkout or (call.paths and use.names_checkout_given(arguments)):
+            digests[_CHECKOUT] = digest_of(self.settings.checkout)
         return digests
 
     def complete(self, call: Call) -> Call:
@@ -263,9 +297,11 @@ class DefaultKeys:
 
     # --- the items of a batched function --------------------------------------------------------
 
-    def without_items(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+    def without_items(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], items: Iterable[Any]
+    ) -> Call:
         """Derive the part of the cache key that all items of a batched call share."""
-        return self.call(args, kwargs)
+        return self.call(args, kwargs, item_classes=set(map(type, items)) - PRIMITIVES)
 
     def item_group(self, shared_group: str, parameter: str, item: Any) -> str:
         """Return the key prefix that all results for one item of a batch share, in any version.
@@ -417,7 +453,7 @@ class DefaultKeys:
             remaining.remove(next_module)
             with suppress(Exception):  # the function will get the same error when it runs
                 load(next_module)
-            call = self.call(call.args, call.kwargs)
+            call = self.call(call.args, call.kwargs, call.item_classes)
 
     def rederive_after_imports(
         self, call: Call, error: ImportedLate, earlier_modules: Mapping[str, object]
@@ -435,7 +471,7 @@ class DefaultKeys:
         Raises:
             ImportedLate: ``error`` again, if anything else may have changed.
         """
-        new_call = self.call(call.args, call.kwargs)
+        new_call = self.call(call.args, call.kwargs, call.item_classes)
         new_call.modules = call.modules
 
         # Only the functions that contain the import statements may have new hashes.

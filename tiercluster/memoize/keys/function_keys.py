@@ -234,7 +234,9 @@ class CustomKeys:
     def in_variant(self, call: Call, variant: int) -> Call:
         return call
 
-    def without_items(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+    def without_items(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], items: Iterable[Any]
+    ) -> Call:
         return Call(args, kwargs)
 
     def complete_items(

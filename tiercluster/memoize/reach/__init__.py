@@ -17,6 +17,8 @@ guards             quick checks that a value has not changed since it was hashed
 declarations       `constant`, which exempts a value from those checks
 selections         the part of a variable that ``settings.model`` or ``rates[0]`` reads
 indexed_variables  the same for ``documents[number]``, where the key is an argument
+global_settings    the settings of libraries that can change a result
+locations          whether the name of the checkout or the working directory matters
 
 Code:
 
@@ -26,6 +28,8 @@ trackers           methods that only do bookkeeping, such as those of a rate lim
 lazy_loads         variables that are loaded on first use
 random_draws       draws from the global random generators
 string_references  the globals that SQL queries and formulas refer to
+attachments        the user's code that is attached to a library's classes
+docstrings         the definitions whose docstrings a library may read
 imports            imports inside functions
 packages           packages that are too large to analyze function by function
 summaries          cheap hashes of the variables in those packages

@@ -208,6 +208,18 @@ class Definitions:
     memoized_helpers: dict[Any, Tracking] = field(default_factory=dict)
 
 
+class LibraryUse(NamedTuple):
+    """What some code or some arguments use of libraries, including Python's own.
+
+    Attributes:
+        names: The attributes, globals and strings in the code.
+    """
+
+    modules: frozenset[str]
+    classes: frozenset[type]
+    names: frozenset[str] = frozenset()
+
+
 class QueryRunner(NamedTuple):
     """A function that passes strings to a library which looks up the names in them, like DuckDB."""
 

@@ -29,17 +29,20 @@ from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.values.classes import named_classes
 
 from .descriptions import VariableDescription
+from .docstrings import find_exposed_definitions
 from .findings import (
     ArgumentLookup,
     Extension,
     Findings,
     IndexedVariable,
+    LibraryUse,
     Origin,
     SelectedDefinition,
     VariableId,
 )
 from .imports import may_affect_later_imports
 from .lazy_loads import LazyLoad, may_load_attribute
+from .locations import LocationUse
 from .own_changes import accept_own_changes, variables_changed_by
 from .packages import PackageTooLarge
 from .random_draws import RandomUse, random_use_in
@@ -163,6 +166,23 @@ class Reach(Findings):
     def random_use(self) -> RandomUse:
         """What the code does with the global random generators."""
         return random_use_in(self.definitions.functions)
+
+    @cached_property
+    def library_use(self) -> LibraryUse:
+        """The libraries that the code and its variables refer to."""
+        labels = self.labels
+        names = frozenset(self.names.read | self.names.identifiers)
+        return LibraryUse(frozenset(labels.modules), frozenset(labels.library_classes), names)
+
+    @cached_property
+    def exposed_definitions(self) -> list[Any]:
+        """The functions and classes that the code may hand to a library."""
+        return find_exposed_definitions(self)
+
+    @cached_property
+    def location_use(self) -> LocationUse:
+        """Whether the code reads the name of the checkout or the working directory."""
+        return LocationUse(self)
 
     @cached_property
     def may_affect_imports(self) -> bool:

@@ -48,6 +48,7 @@ from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
 
+from . import global_settings
 from .guards import Guards
 from .members import annotations_of, is_generated_member, unwrap_descriptor
 from .packages import PackageSources, user_package_of
@@ -97,7 +98,7 @@ class Summary:
         exact_values: What has to be hashed in full: the user's other code, and libraries' objects.
         skipped: Caches, immutable objects and wrappers, each with the attribute that holds it.
         strings: The strings that may name files or environment variables.
-        names_read: The attributes and globals that may lead to files or environment variables.
+        names_read: The attributes and globals that may lead to files, variables or settings.
         bindings: The globals that were read, by the id of their namespace and their name.
         guards: Checks for changes inside the value.
         namespaces: The globals of the modules that are involved.
@@ -521,6 +522,8 @@ class _Summarizer:
         code_description = self._describe_code(function.__code__, function.__globals__, names)
         has_file_names = len(summary.strings) > earlier_string_count
 
+        summary.names_read |= names & global_settings.RELEVANT_NAMES
+
         # Only a function that may use files or the environment is worth a full analysis.
         uses_environment = not ENVIRONMENT_ACCESSORS.isdisjoint(names)
         if has_file_names or uses_environment or _may_build_paths(function, names):
@@ -825,10 +828,10 @@ def _is_library_connection(kind: type) -> bool:
 
 
 def _has_no_state(kind: type) -> bool:
-    """Return whether a library's objects are only markers, locks, loggers or parts of a class."""
-    is_class_machinery = kind.__name__ == "_abc_data" or hasattr(kind, "__get__")
+    """Return whether a library's objects are only markers, locks, sort keys or parts of classes."""
+    is_machinery = kind.__name__ in ("_abc_data", "KeyWrapper") or hasattr(kind, "__get__")
     is_from_python = is_standard(kind) and kind is not FunctionType
-    return kind is object or is_inert(kind) or (is_class_machinery and is_from_python)
+    return kind is object or is_inert(kind) or (is_machinery and is_from_python)
 
 
 def _is_immutable(kind: type) -> bool:

@@ -1,0 +1,164 @@
+"""A global setting of a library is part of the key if it is not the default, and may matter."""
+
+from __future__ import annotations
+
+import decimal
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import fsspec
+import numpy as np
+import pandas as pd
+import pytest
+import sklearn
+
+from tests.harness.projects import Project
+from tiercluster import Client
+from tiercluster.memoize.keys.function_keys import FunctionKeys
+
+from .programs import program
+
+LIBRARIES = (
+    "import datetime, decimal, time, numpy as np, pandas as pd\n"
+    "from sklearn.preprocessing import StandardScaler"
+)
+
+
+def key_of(project: Project, body: str, options: str = "") -> Any:
+    return project.load(program(LIBRARIES, body, options)).f.key_for
+
+
+@pytest.mark.parametrize(
+    ("setting", "body"),
+    [
+        (lambda: decimal.localcontext(prec=3), "return decimal.Decimal(1) / 3"),
+        (lambda: decimal.localcontext(rounding="ROUND_UP"), "return decimal.Decimal(1) / 3"),
+        (lambda: np.printoptions(precision=2), "return f'{np.ones(1) / 3}'"),
+        (lambda: pd.option_context("display.max_rows", 2), "return str(pd.Series(range(9)))"),
+        (
+            lambda: pd.option_context("display.float_format", lambda number: "?"),
+            "return pd.Series([0.5]).to_string()",
+        ),
+        (
+            lambda: pd.option_context("mode.string_storage", "python"),
+            "return pd.Series(['a'], dtype='string').dtype.storage",
+        ),
+        (
+            lambda: sklearn.config_context(transform_output="pandas"),
+            "return type(StandardScaler().fit_transform([[1], [2]])).__name__",
+        ),
+    ],
+)
+def test_each_value_of_a_setting_has_its_own_result(
+    project: Project, setting: Any, body: str
+) -> None:
+    app = project.load(program(LIBRARIES, body))
+    usual = app.f()
+    with setting():
+        assert app.f() == app.f() != usual
+    assert (app.f(), len(app.RUNS)) == (usual, 2)
+
+
+def test_an_error_that_numpy_is_told_to_raise_is_raised(project: Project) -> None:
+    app = project.load(program(LIBRARIES, "return float(np.float64(1) / x)"))
+    with np.errstate(all="ignore"):
+        app.f()
+    with np.errstate(all="raise"), pytest.raises(FloatingPointError):
+        app.f()
+
+
+@pytest.mark.parametrize(
+    ("setting", "body", "options"),
+    [
+        (lambda: pd.option_context("display.max_rows", 2), "return pd.Series([1]).sum()", ""),
+        (
+            lambda: pd.option_context("mode.performance_warnings", False),
+            "return pd.Series([1])",
+            "",
+        ),
+        (lambda: pd.option_context("mode.string_storage", "python"), "return str(x)", ""),
+        (lambda: np.errstate(all="ignore"), "return np.ones(1)", ""),
+        (lambda: decimal.localcontext(prec=3), "return x", "untracked=['decimal.*']"),
+    ],
+)
+def test_a_setting_that_cannot_matter_is_not_in_the_key(
+    project: Project, setting: Any, body: str, options: str
+) -> None:
+    key_for = key_of(project, body, options)
+    usual = key_for()
+    with setting():
+        assert key_for() == usual
+
+
+def test_the_library_of_an_argument_or_an_item_counts(cache: Client) -> None:
+    rows = pd.Series(range(9))
+    show = cache.cached(lambda table: len(str(table)))
+    show_all = cache.batched(lambda tables: [len(str(table)) for table in tables])
+    assert [show(rows)] == show_all([rows]) == [len(str(rows))]
+    with pd.option_context("display.max_rows", 2):
+        assert [show(rows)] == show_all([rows]) == [len(str(rows))]
+
+
+def test_the_default_dtype_of_pytorch_counts(project: Project) -> None:
+    torch = pytest.importorskip("torch")
+    app = project.load(program("import torch", "return torch.ones(1).element_size()"))
+    assert app.f() == 4
+    torch.set_default_dtype(torch.float64)
+    try:
+        assert app.f() == 8
+    finally:
+        torch.set_default_dtype(torch.float32)
+
+
+@pytest.fixture
+def zones() -> Iterator[pytest.MonkeyPatch]:
+    with pytest.MonkeyPatch.context() as patches:
+        yield patches
+    time.tzset()
+
+
+def test_the_time_zone_counts_for_code_that_uses_local_time(
+    project: Project, zones: pytest.MonkeyPatch
+) -> None:
+    other_key_for = key_of(project, "return time.sleep(x)")
+    app = project.load(program(LIBRARIES, "return datetime.datetime.fromtimestamp(x).hour"))
+    hours = []
+    other_keys = set()
+    for zone in ("UTC0", "JST-9", "UTC0"):
+        zones.setenv("TZ", zone)
+        time.tzset()
+        hours.append(app.f())
+        other_keys.add(other_key_for())
+    assert (hours, len(app.RUNS), len(other_keys)) == ([0, 9, 0], 2, 1)
+
+
+def test_the_files_in_the_memory_of_fsspec_count(project: Project) -> None:
+    app = project.load(program(LIBRARIES, "return int(pd.read_csv('memory://rows.csv').a[0])"))
+    memory = fsspec.filesystem("memory")
+    try:
+        for number in (1, 2, 2):
+            memory.pipe("rows.csv", b"a\n%d" % number)
+            assert app.f() == number
+    finally:
+        memory.rm("rows.csv")
+    assert len(app.RUNS) == 2
+
+
+@pytest.mark.parametrize(("options", "runs"), [("", 2), ("untracked=['decimal.prec']", 1)])
+def test_a_hit_does_not_skip_the_change_of_a_setting(
+    project: Project, caplog: pytest.LogCaptureFixture, options: str, runs: int
+) -> None:
+    app = project.load(program(LIBRARIES, "decimal.getcontext().prec = 5; return 1", options))
+    for _ in range(2):
+        with decimal.localcontext():
+            app.f()
+    assert len(app.RUNS) == runs
+    assert ("untracked=['decimal.prec']" in caplog.text) == (not options)
+
+
+def test_default_settings_add_nothing_to_a_key(project: Project) -> None:
+    body = "return str([pd.Series([np.ones(1)]), StandardScaler(), decimal.Decimal(x)])"
+    app = project.load(program(LIBRARIES, body))
+    keys = FunctionKeys(app.f.__wrapped__, key=None, tags=(), version=None)
+    assert list(keys.scheme.call((), {}).inputs) == ["argument x"]

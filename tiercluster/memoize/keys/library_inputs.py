@@ -1,0 +1,200 @@
+"""Hashes the inputs of a call that no name in its code leads to, because a library holds them.
+
+These are global settings, the user's code that is attached to a library's classes, and the
+docstrings that a library may read. Which of them matter depends on the libraries that the call's
+code and arguments use. Most calls have none, and then nothing is added to their keys.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Sequence
+from functools import partial
+from typing import Any, Final
+
+from tiercluster.common.recent import Recent
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.libraries import is_library
+from tiercluster.memoize.hashing.columns import PRIMITIVES
+from tiercluster.memoize.reach import global_settings
+from tiercluster.memoize.reach.attachments import Attachment, attachments_to, watch_likely_places
+from tiercluster.memoize.reach.docstrings import docstring_of, may_read_docstrings
+from tiercluster.memoize.reach.findings import LibraryUse
+from tiercluster.memoize.reach.guards import Guards
+from tiercluster.memoize.reach.reach import Reach, fingerprint
+from tiercluster.memoize.reach.tracking import Tracking
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+
+from .call import Call
+from .code_hashes import CodeHasher
+from .errors import NoKey, listed
+from .key_settings import KeySettings
+
+MAX_PLANS: Final = 64  # combinations of libraries that one function remembers
+
+# Many libraries return objects of these, whose accessors a function can use without importing them.
+_ACCESSOR_LIBRARIES = ("pandas", "polars", "xarray")
+_ATTACHED_CODE = Symbol(SymbolKind.OTHER, "the members that were added to libraries' classes")
+_DOCSTRINGS = Symbol(SymbolKind.OTHER, "docstrings that a library may read")
+
+
+class _Plan:
+    """What has to be hashed for the calls that use certain libraries.
+
+    Attributes:
+        attached_code: The name and content of each attachment.
+        guards: Quick checks that notice most new attachments, and any change of the known ones.
+    """
+
+    def __init__(self, uses: Sequence[LibraryUse], tracking: Tracking) -> None:
+        modules = {module for use in uses for module in use.modules}
+        self._names = {name for use in uses for name in use.names}
+        self._tracking = tracking
+
+        packages = {module.partition(".")[0] for module in modules} - {"tiercluster", "builtins"}
+        libraries = {package for package in packages if is_library(package)}
+        self._packages = libraries | (packages & sys.stdlib_module_names)
+        self.setting_groups = global_settings.groups_for(libraries, self._names)
+        self.has_docstring_reader = any(map(may_read_docstrings, packages))
+
+        may_get_any_object = bool(libraries) or "pickle" in packages
+        self._other_packages = _ACCESSOR_LIBRARIES if may_get_any_object else ()
+
+        self.guards = Guards()
+        for package in {*libraries, *self._other_packages}:
+            self.guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
+        classes = [kind for use in uses for kind in use.classes]
+        watch_likely_places(modules | self._packages, classes, self._names, self.guards)
+
+        self.attachments = self.find_attachments()
+        for owner, name, _, _ in self.attachments:
+            self.guards.expect(partial(vars(owner).get, name), vars(owner).get(name))
+        self.attached_code = [(each.label, each.content) for each in self.attachments]
+        self.has_guards = not self.guards.is_empty
+
+    def find_attachments(self) -> list[Attachment]:
+        """Search all classes of the libraries, which is too slow for each hit."""
+        found = [each for package in self._packages for each in attachments_to(package)]
+        for package in self._other_packages:
+            if package not in self._packages and package in sys.modules:
+                found += [each for each in attachments_to(package) if each.name in self._names]
+
+        distinct = {(id(each.owner), each.name): each for each in found}
+        is_untracked = self._tracking.is_variable_untracked
+        tracked = [each for each in distinct.values() if not is_untracked(each.label)]
+        return sorted(tracked, key=lambda each: (each.label, str(each.owner.__module__)))
+
+
+class LibraryInputs:
+    """Hashes what the libraries hold for the calls of one cached function."""
+
+    def __init__(self, settings: KeySettings, code: CodeHasher) -> None:
+        self._settings = settings
+        self._code = code
+        self._plans: Recent[tuple[LibraryUse, ...], _Plan] = Recent(MAX_PLANS)
+
+    def hash_inputs(self, call: Call) -> dict[Symbol, bytes]:
+        """Return the hashes to add to a call's key. Any attached code joins ``call.reaches``.
+
+        Raises:
+            NoKey: A setting, or a variable of the attached code, cannot be hashed.
+        """
+        digests: dict[Symbol, bytes] = {}
+        for code in call.reaches:  # hot path: a generator would slow each hit down
+            call.libraries += (code.library_use,)
+        plan = self._plan_for(call)
+
+        # Attached code may use further libraries, which may have attachments too.
+        hashed_count = 0
+        while len(plan.attached_code) > hashed_count:
+            hashed_count = len(plan.attached_code)
+            attached = {_ATTACHED_CODE: plan.attached_code}
+            call.reaches, digests = self._code.hash_definitions(attached, call.reaches, {})
+            call.libraries += (call.reaches[-1].library_use,)
+            plan = self._plan_for(call)
+
+        changed_settings = global_settings.read_changed(plan.setting_groups)
+        if changed_settings:
+            digests |= self._hash_settings(changed_settings)
+
+        if plan.has_docstring_reader and (docstrings := _docstrings_in(call.reaches)):
+            digests[_DOCSTRINGS] = digest_of(docstrings)
+        return digests
+
+    def _plan_for(self, call: Call) -> _Plan:
+        plan = self._plans.get(call.libraries)
+        if plan is None or (plan.has_guards and not plan.guards.all_pass()):
+            plan = _Plan(call.libraries, self._settings.tracking)
+            self._plans.put(call.libraries, plan)
+        return plan
+
+    def _hash_settings(self, values: global_settings.Settings) -> dict[Symbol, bytes]:
+        digests = {}
+        for name, value in values.items():
+            if self._settings.tracking.is_untracked(name, f"env:{name}"):
+                continue
+            symbol = Symbol(SymbolKind.SETTING, name)
+            try:  # a setting may be a function, such as a formatter
+                is_plain = type(value) in PRIMITIVES
+                digests[symbol] = digest_of(value if is_plain else fingerprint(value))
+            except TypeError as error:
+                advice = f"If the result does not depend on it, pass untracked=[{name!r}]"
+                brief = f"the {symbol} cannot be hashed"
+                raise NoKey(self._settings.name, brief, f" ({error}). {advice}") from error
+        return digests
+
+    def check_unchanged(self, call: Call) -> None:
+        """Verify after a run that its key has the settings and attachments that the run has used.
+
+        Raises:
+            SerializationError: The key does not.
+        """
+        plan = self._plan_for(call)
+        before = {key: val for key, val in call.inputs.items() if key.kind is SymbolKind.SETTING}
+        after = self._hash_settings(global_settings.read_changed(plan.setting_groups))
+        changed = sorted({symbol.name for symbol, _ in before.items() ^ after.items()})
+        if changed:
+            raise SerializationError(
+                f"the setting {listed(changed)} changed while the function was running, and a "
+                "cache hit would skip that change. Make it in the caller, or undo it before the "
+                f"function returns. If no other code depends on it, pass untracked={changed}"
+            )
+
+        # The checks at each call overlook some attachments. Search thoroughly before storing.
+        overlooked = [each.label for each in plan.find_attachments() if not _is_in(each, call)]
+        if overlooked:
+            self._plans = Recent(MAX_PLANS)
+            raise SerializationError(
+                f"{listed(overlooked)} was added or replaced since the function's previous call; "
+                "the next call will be cached"
+            )
+
+
+def _is_in(attachment: Attachment, call: Call) -> bool:
+    """Return whether a call's key covers an attachment, which its own code may have made."""
+    for code in call.reaches:
+        root = code.origin.root
+        if type(root) is list and any(label == attachment.label for label, _ in root):
+            return True
+
+    definitions = [code.definitions for code in call.reaches]
+    covered = [each for found in definitions for each in (*found.functions, *found.classes)]
+    return all(_is_within(definition, covered) for definition in attachment.definitions)
+
+
+def _is_within(definition: Any, covered: Collection[Any]) -> bool:
+    name = getattr(definition, "__qualname__", "")
+    return any(
+        definition is each or name.startswith(f"{each.__qualname__}.<locals>.") for each in covered
+    )
+
+
+def _docstrings_in(reaches: Sequence[Reach]) -> list[tuple[str, str]]:
+    docstrings = set()
+    for code in reaches:
+        for definition in code.exposed_definitions:
+            text = docstring_of(definition)
+            if text is not None:
+                docstrings.add((definition.__name__, text))
+    return sorted(docstrings)

@@ -1,0 +1,191 @@
+"""Finds the user's code that is attached to the classes of a library.
+
+A pandas accessor, or a method that was added to a class or replaced in it, runs although no name in
+a function leads to it. Python does not report such an assignment, so we search the library's
+classes. All attachments count, since we cannot know which of them the library will call.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from functools import lru_cache, partial
+from types import FunctionType
+from typing import Any, Final, NamedTuple
+
+from tiercluster.common.patching import unpatched
+from tiercluster.common.recent import Recent
+from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
+from tiercluster.memoize.hashing.fingerprints import StandsFor
+from tiercluster.memoize.hashing.states import peek_attribute
+from tiercluster.values.classes import SCRIPTS, module_of
+
+from .guards import Guards
+from .members import unwrap_descriptor
+from .variables import closure_of
+
+MAX_LEVELS: Final = 4  # of descriptors and wrappers around the user's function
+
+_IMMUTABLE_TYPE = 1 << 8  # a bit of ``type.__flags__``; most classes that are written in C have it
+
+
+class Attachment(NamedTuple):
+    """A member of a library's class that holds the user's code.
+
+    Attributes:
+        definitions: The user's functions and classes in the member.
+    """
+
+    owner: type
+    name: str
+    member: Any
+    definitions: tuple[Any, ...]
+
+    @property
+    def label(self) -> str:
+        """A name such as "DataFrame.shop"."""
+        return f"{self.owner.__qualname__}.{self.name}"
+
+    @property
+    def content(self) -> Any:
+        """The value to hash. A library's own descriptor may hold caches, and so is left out."""
+        unwrapped = unwrap_descriptor(self.member)
+        is_standard = unwrapped is not self.member or type(self.member) in (FunctionType, partial)
+        return unwrapped if is_standard else self.definitions
+
+
+class _Search(NamedTuple):
+    """The attachments to a package's classes, with the means to tell that they are still the same.
+
+    Attributes:
+        modules: The package's modules that were loaded.
+    """
+
+    attachments: list[Attachment]
+    guards: Guards
+    modules: Sequence[str]
+
+
+_searches: Recent[str, _Search] = Recent(MAX_MODULES)
+
+
+def attachments_to(package: str) -> list[Attachment]:
+    """Return the user's code that is attached to the classes in a library's loaded modules."""
+    modules = _group_modules(len(sys.modules)).get(package, ())
+    search = _searches.get(package)
+    if search is None or search.modules != modules or not search.guards.all_pass():
+        classes = _with_bases(_classes_in(modules))
+        guards = Guards()
+        guards.watch_contents(*(vars(kind).values() for kind in classes))
+        attachments = [attachment for kind in classes for attachment in _attachments_in(kind)]
+        search = _Search(attachments, guards, modules)
+        _searches.put(package, search)
+    return search.attachments
+
+
+@lru_cache(1)
+def _group_modules(module_count: int) -> dict[str, list[str]]:
+    """Return the loaded modules by package. The answer is reused until their number changes."""
+    modules: dict[str, list[str]] = {}
+    for name in list(sys.modules):
+        modules.setdefault(name.partition(".")[0], []).append(name)
+    return modules
+
+
+def watch_likely_places(
+    modules: Iterable[str], classes: Iterable[type], names: AbstractSet[str], guards: Guards
+) -> None:
+    """Add checks for new attachments that are quick enough for each hit.
+
+    They notice a new member, or a replaced one with one of the ``names``. They cover only the given
+    classes, and those that the modules export.
+    """
+    namespaces = [vars(kind) for kind in _with_bases([*classes, *_classes_in(modules)])]
+    if not namespaces:
+        return
+
+    sizes = list(map(len, namespaces))
+    guards.expect(lambda: list(map(len, namespaces)) == sizes, value=True)
+    for namespace in namespaces:
+        for name in namespace.keys() & names:
+            guards.expect(partial(namespace.get, name), namespace.get(name))
+
+
+def _classes_in(modules: Iterable[str]) -> Iterator[type]:
+    for module in modules:
+        values = list(globals_in(sys.modules.get(module)).values())
+        # Unlike `isinstance`, this runs no code of a lazy proxy.
+        yield from (value for value in values if issubclass(type(value), type))
+
+
+def _with_bases(classes: Iterable[type]) -> Collection[type]:
+    """Return those of the classes and their bases that are a library's, and can be changed."""
+    distinct = {id(kind): kind for kind in classes}
+    with_bases = {id(base): base for kind in distinct.values() for base in kind.__mro__}
+    return [
+        kind
+        for kind in with_bases.values()
+        if not kind.__flags__ & _IMMUTABLE_TYPE and not _is_user_definition(kind)
+    ]
+
+
+def _attachments_in(owner: type) -> Iterator[Attachment]:
+    library_globals = globals_in(sys.modules.get(str(module_of(owner))))
+    for name, value in list(vars(owner).items()):
+        kind = type(value)
+        # Hot path: PyTorch has tens of thousands of members, most of which are plain methods.
+        if kind is FunctionType and value.__closure__ is None:
+            if value.__globals__ is library_globals:
+                continue
+        elif not (callable(value) or hasattr(kind, "__get__")):
+            continue  # data, such as a registry, changes as the library runs
+
+        member = unpatched(value)
+        definitions = tuple(_user_definitions_in(member, MAX_LEVELS))
+        if definitions:
+            yield Attachment(owner, name, member, definitions)
+
+
+def _user_definitions_in(value: Any, levels: int) -> Iterator[Any]:
+    """Yield the user's functions and classes that a method, descriptor or wrapper consists of."""
+    kind: type = type(value)
+    if _is_user_definition(value):
+        yield value
+    elif issubclass(kind, StandsFor):
+        if callable(value):  # a cached function
+            yield value
+    elif hasattr(kind, "__get__") and _is_user_definition(kind):
+        yield value
+    elif levels > 0:
+        for part in _parts_of(value):
+            yield from _user_definitions_in(part, levels - 1)
+
+
+def _parts_of(value: Any) -> Iterable[Any]:
+    kind: type = type(value)
+    if kind is FunctionType:
+        return closure_of(value).values()
+    if kind is partial:
+        return [value.func]
+    if issubclass(kind, property):
+        return [value.fget, value.fset]
+    if issubclass(kind, staticmethod | classmethod):
+        return [value.__func__]
+    if hasattr(kind, "__get__") and kind.__dictoffset__ and not issubclass(kind, type):
+        return list(peek_attribute(value, "__dict__", {}).values())  # such as an accessor's class
+    return ()
+
+
+def _is_user_definition(value: Any) -> bool:
+    if type(value) is FunctionType:
+        return _is_real_module(value.__globals__) and is_user_code(value)
+    if issubclass(type(value), type):
+        module = sys.modules.get(str(module_of(value)))
+        return _is_real_module(globals_in(module)) and is_user_code(value)
+    return False
+
+
+def _is_real_module(namespace: Mapping[str, Any]) -> bool:
+    """Return False for the globals of code that a library has generated, as for a named tuple."""
+    return "__file__" in namespace or namespace.get("__name__") in SCRIPTS

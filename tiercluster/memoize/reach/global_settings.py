@@ -1,0 +1,252 @@
+"""The table of global settings, in libraries and in Python, that can change a function's result.
+
+A library keeps such a setting where the search through the user's code does not look, and no rule
+can tell it from the library's other state. Only a value that differs from its default is reported,
+so most programs get the same keys as if this table were empty.
+"""
+
+from __future__ import annotations
+
+import decimal
+import os
+import sys
+import time
+from collections.abc import Callable, Collection, Mapping
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from functools import lru_cache, partial
+from operator import attrgetter, getitem
+from typing import Any, Final, NamedTuple
+
+from tiercluster.memoize.code.libraries import may_use
+from tiercluster.memoize.hashing.models import torch_mode
+
+Settings = Mapping[str, Any]  # by the name that ``untracked`` takes
+Reader = Callable[[Any], Settings]  # takes the module that has the settings
+
+# Options for display matter only to code that turns values into text. "format" covers f-strings.
+_TEXT_NAMES = frozenset(
+    (
+        *("str", "repr", "format", "render", "style", "array2string", "array_repr", "array_str"),
+        *("to_string", "to_html", "to_latex", "to_markdown", "_repr_html_"),
+    )
+)
+_LOCAL_TIME_NAMES = frozenset(
+    (
+        *("fromtimestamp", "timestamp", "astimezone", "now", "today", "localtime", "mktime"),
+        *("ctime", "asctime", "tzname", "altzone", "time.timezone", "time.strftime", "formatdate"),
+        *("tzlocal", "get_localzone", "dateparser", "duckdb"),
+    )
+)
+_LOCALE_NAMES = frozenset(("locale", "strftime", "strptime", "calendar"))
+RELEVANT_NAMES: Final = _TEXT_NAMES | _LOCAL_TIME_NAMES | _LOCALE_NAMES
+
+_DECIMAL_FIELDS = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
+_decimal_values_of = attrgetter(*_DECIMAL_FIELDS)
+# This context must stay alive, because its ``traps`` are only a view of its memory.
+_DECIMAL_DEFAULT_CONTEXT = decimal.Context(
+    prec=28,
+    rounding=decimal.ROUND_HALF_EVEN,
+    Emin=-999_999,
+    Emax=999_999,
+    capitals=1,
+    clamp=0,
+    traps=[decimal.InvalidOperation, decimal.DivisionByZero, decimal.Overflow],
+)
+_DECIMAL_DEFAULTS = _decimal_values_of(_DECIMAL_DEFAULT_CONTEXT)
+_NUMPY_PRINT_DEFAULTS = {
+    "precision": 8,
+    "threshold": 1000,
+    "edgeitems": 3,
+    "linewidth": 75,
+    "suppress": False,
+    "nanstr": "nan",
+    "infstr": "inf",
+    "sign": "-",
+    "floatmode": "maxprec",
+    "legacy": False,
+}
+_TORCH_DEFAULTS = {
+    "default_dtype": "torch.float32",
+    "default_device": "cpu",
+    "autocast": [],
+    "float32_matmul_precision": "highest",
+    "deterministic_algorithms": False,
+}
+_PANDAS_DISPLAY_GROUPS = ("display.", "styler.")
+_PANDAS_WARNING_OPTIONS = ("mode.chained_assignment", "mode.performance_warnings")
+
+
+class SettingGroup(NamedTuple):
+    """Settings that are read together.
+
+    Attributes:
+        module: The module that has them. Until it is loaded, they have their defaults.
+        read: Returns those that differ from their defaults, for the calling thread.
+        library: The distribution that the call has to use for them to matter, if any.
+        names: The call's code has to have one of these names for them to matter, if any are given.
+    """
+
+    module: str
+    read: Reader
+    library: str | None = None
+    names: AbstractSet[str] | None = None
+
+
+def groups_for(libraries: Collection[str], names: AbstractSet[str]) -> list[SettingGroup]:
+    """Return the settings that may affect code which uses these libraries, and has these names."""
+    groups = []
+    for group in _GROUPS:
+        if group.names is not None and group.names.isdisjoint(names):
+            continue
+        package = group.module.partition(".")[0]
+        if (
+            group.library is None
+            or package in libraries
+            or any(may_use(library, group.library) for library in libraries)
+        ):
+            groups.append(group)
+    return groups
+
+
+def read_changed(groups: Collection[SettingGroup]) -> dict[str, Any]:
+    """Return the settings in these groups that differ from their defaults."""
+    changed: dict[str, Any] = {}
+    for group in groups:
+        if group.module in sys.modules:
+            changed |= group.read(sys.modules[group.module])
+    return changed
+
+
+def _differences(prefix: str, values: Settings, defaults: Settings) -> Settings:
+    return {prefix + name: value for name, value in values.items() if value != defaults.get(name)}
+
+
+# --- Python ---------------------------------------------------------------------------------------
+
+
+def _read_decimal(module: Any) -> Settings:
+    values = _decimal_values_of(module.getcontext())
+    if values == _DECIMAL_DEFAULTS:  # hot path: each call checks this
+        return {}
+
+    changed = {}
+    for name, value, default in zip(_DECIMAL_FIELDS, values, _DECIMAL_DEFAULTS, strict=True):
+        if value != default:
+            changed[f"decimal.{name}"] = repr(value)
+    return changed
+
+
+def _read_time_zone(_: Any) -> Settings:
+    """Return the local time zone unless it is UTC, whether ``TZ`` or the system has chosen it."""
+    variable = os.environ.get("TZ", "UTC").lstrip(":").removeprefix("Etc/")
+    zone = (time.tzname[0], time.timezone, time.altzone)
+    if zone == ("UTC", 0, 0) and variable in ("UTC", "UTC0"):
+        return {}
+    return {"TZ": (variable, *zone)}
+
+
+def _read_locale(module: Any) -> Settings:
+    categories = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
+    values = {name: module.setlocale(getattr(module, name)) for name in categories}
+    return _differences("locale.", values, dict.fromkeys(categories, "C"))
+
+
+# --- libraries ------------------------------------------------------------------------------------
+
+
+def _read_numpy_errors(numpy: Any) -> Settings:
+    modes = numpy.geterr().items()
+    return {f"numpy.{error}": mode for error, mode in modes if mode in ("raise", "call")}
+
+
+def _read_numpy_printing(numpy: Any) -> Settings:
+    return _differences("numpy.", numpy.get_printoptions(), _NUMPY_PRINT_DEFAULTS)
+
+
+def _read_sklearn(config: Any) -> Settings:
+    # `set_config` changes only the thread's copy of these defaults.
+    defaults = vars(config)["_global_config"]
+    values = config.get_config()
+    return {} if values == defaults else _differences("sklearn.", values, defaults)
+
+
+def _read_torch(torch: Any) -> Settings:
+    values = {
+        "default_dtype": str(torch.get_default_dtype()),
+        "deterministic_algorithms": torch.are_deterministic_algorithms_enabled(),
+    }
+    if mode := torch_mode():  # since PyTorch 2.4
+        _, values["autocast"] = mode
+        values["default_device"] = torch.get_default_device().type
+    with suppress(RuntimeError):  # the program has set the precision for each backend instead
+        values["float32_matmul_precision"] = torch.get_float32_matmul_precision()
+    return _differences("torch.", values, _TORCH_DEFAULTS)
+
+
+class _PandasOptions(NamedTuple):
+    """Options of pandas in parallel lists. The value of each is ``holders[i][keys[i]]``."""
+
+    names: list[str]
+    holders: list[dict[str, Any]]
+    keys: list[str]
+    defaults: list[Any]
+
+
+def _read_pandas(config: Any, *, for_display: bool) -> Settings:
+    option_count = len(vars(config)["_registered_options"])
+    options = _find_pandas_options(config, option_count, for_display=for_display)
+
+    # Hot path: `get_option` takes microseconds for each of the dozens of options.
+    values = list(map(getitem, options.holders, options.keys))
+    if values == options.defaults:
+        return {}
+
+    return {
+        f"pandas.{name}": value
+        for name, value, default in zip(options.names, values, options.defaults, strict=True)
+        if value != default and (name not in _PANDAS_WARNING_OPTIONS or value == "raise")
+    }
+
+
+@lru_cache(2)
+def _find_pandas_options(config: Any, option_count: int, *, for_display: bool) -> _PandasOptions:
+    """Locate the options for display, or all others. Another ``option_count`` repeats that."""
+    options = _PandasOptions([], [], [], [])
+    for name, option in list(vars(config)["_registered_options"].items()):
+        if name.startswith(_PANDAS_DISPLAY_GROUPS) != for_display:
+            continue
+        *groups, key = name.split(".")
+        holder = vars(config)["_global_config"]
+        for group in groups:
+            holder = holder[group]
+
+        options.names.append(name)
+        options.holders.append(holder)
+        options.keys.append(key)
+        options.defaults.append(option.defval)
+    return options
+
+
+def _read_memory_files(memory: Any) -> Settings:
+    """Return the files under ``memory://``, which all users of fsspec in a process share."""
+    store = dict(memory.MemoryFileSystem.store)
+    if not store:
+        return {}
+    return {"fsspec.memory": [(path, store[path].getvalue()) for path in sorted(store)]}
+
+
+_GROUPS = (
+    SettingGroup("decimal", _read_decimal),  # any library may return a `Decimal`
+    SettingGroup("time", _read_time_zone, names=_LOCAL_TIME_NAMES),
+    SettingGroup("_locale", _read_locale, names=_LOCALE_NAMES),
+    SettingGroup("numpy", _read_numpy_errors, "numpy"),
+    SettingGroup("numpy", _read_numpy_printing, "numpy", _TEXT_NAMES),
+    SettingGroup("pandas._config.config", partial(_read_pandas, for_display=False), "pandas"),
+    SettingGroup(
+        "pandas._config.config", partial(_read_pandas, for_display=True), "pandas", _TEXT_NAMES
+    ),
+    SettingGroup("sklearn._config", _read_sklearn, "scikit-learn"),
+    SettingGroup("torch", _read_torch, "torch"),
+    SettingGroup("fsspec.implementations.memory", _read_memory_files, "fsspec"),
+)

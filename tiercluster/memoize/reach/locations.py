@@ -1,0 +1,90 @@
+"""Decides whether a call depends on where the checkout or the working directory is."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from tiercluster.common.recent import Recent
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.folder_names import Variable, name_in_calls, reads_folder_name
+from tiercluster.memoize.code.origins import file_of, portable_path
+from tiercluster.memoize.inputs.value_strings import held_strings
+
+from .findings import Findings
+
+MAX_REMEMBERED: Final = 64  # combinations of paths in arguments, for one function
+
+_WORKING_DIRECTORY = {Variable("cwd"): 0, Variable("getcwd"): 0}
+
+
+class LocationUse:
+    """Tells whether some code reads the names of the folders that keys normally leave out.
+
+    Attributes:
+        names_checkout: It reads the checkout's name from ``__file__`` or from a variable.
+        names_working_directory: It reads the name of the working directory.
+        names_any_folder: It does either.
+    """
+
+    def __init__(self, code: Findings) -> None:
+        self._checkout = code.origin.checkout
+        self._codes = [function.__code__ for function in code.definitions.functions]
+        self._answers: Recent[frozenset[tuple[Variable, int]], bool] = Recent(MAX_REMEMBERED)
+
+        depths = self._lowest_depths([*_paths_in_variables(code), *_source_files(code)])
+        self.names_checkout = reads_folder_name(self._codes, depths)
+        self.names_working_directory = reads_folder_name(self._codes, _WORKING_DIRECTORY)
+        self.names_any_folder = self.names_checkout or self.names_working_directory
+
+    def names_checkout_given(self, arguments: Sequence[tuple[str, Any]]) -> bool:
+        """Return whether the code reads the checkout's name from one of these named arguments."""
+        if not self._codes:
+            return False
+        function = name_in_calls(self._codes[0])
+
+        paths = []
+        for parameter, value in arguments:
+            for holder, text in held_strings(parameter, value):
+                if holder in (parameter, None):
+                    paths.append((Variable(parameter, function, is_container=holder is None), text))
+                else:
+                    paths.append((Variable(str(holder)), text))
+
+        depths = self._lowest_depths(paths)
+        question = frozenset(depths.items())
+        answer = self._answers.get(question)
+        if answer is None:
+            answer = reads_folder_name(self._codes, depths)
+            self._answers.put(question, answer)
+        return answer
+
+    def _lowest_depths(self, paths: Sequence[tuple[Variable, str]]) -> dict[Variable, int]:
+        """Return how far below the checkout the path in each variable is. Others are left out."""
+        depths: dict[Variable, int] = {}
+        if not self._checkout:
+            return depths
+
+        top = portable_path(self._checkout.removesuffix("/"), self._checkout)
+        for variable, path in paths:
+            first, *segments = portable_path(path, self._checkout).removesuffix("/").split("/")
+            if first == top:
+                depth = len(segments) - 2 * segments.count("..")
+                depths[variable] = min(depth, depths.get(variable, depth))
+        return depths
+
+
+def _paths_in_variables(code: Findings) -> Iterator[tuple[Variable, str]]:
+    for holder, text in code.files.variable_strings:
+        if holder is not None:
+            yield Variable(holder), text
+    for variable in code.variables.values():
+        for path in variable.paths:
+            yield Variable(variable.id.name, is_container=True), path
+
+
+def _source_files(code: Findings) -> Iterator[tuple[Variable, str]]:
+    for function in code.definitions.functions:
+        file = file_of(function.__globals__)
+        if file and "__file__" in analyze(function.__code__).names_read:
+            yield Variable("__file__"), file
