@@ -40,7 +40,6 @@ from tiercluster.operations.operations import (
     Attachment,
     DeleteOp,
     Fetched,
-    FillOp,
     FoundIn,
     GetOp,
     Incr,
@@ -147,17 +146,10 @@ class _KeyState(NamedTuple):
 class TraceCheck(Protocol):
     """Validates traces: the records of the inputs that a cached function read while it ran."""
 
-    def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
-        """Return whether the inputs from which a cached result was computed are unchanged.
+    def drop_outdated(self, entries: dict[int, Envelope], keys: Sequence[bytes]) -> Procedure[None]:
+        """Remove the results whose traces show that a run could now return something else.
 
-        ``data`` is the result's trace: the stored list of those inputs. The check runs before a
-        large result is downloaded, and False turns the read into a miss.
-        """
-
-    def is_lasting(self, data: bytes) -> bool:
-        """Return whether a result's inputs, just found unchanged, need no check at later hits.
-
-        ``data`` is the result's trace: the stored list of what its function has read.
+        The check runs before a large result is downloaded. ``entries`` is indexed like ``keys``.
         """
 
 
@@ -482,7 +474,7 @@ class Api:
             The metadata of the values that were loaded, by index. The other keys remain misses.
         """
         if self._trace_check is not None:
-            yield from _drop_outdated_results(entries, read, self._trace_check)
+            yield from self._trace_check.drop_outdated(entries, read.keys)
 
         metadata_by_index = {}
         large_indexes = []
@@ -1277,92 +1269,6 @@ class Api:
         """
         return self.or_recompute(self.lookup(encoded_key, fetch))
 
-    def fill(
-        self,
-        key: Key,
-        value: Any,
-        ttl: TTL | Default,
-        metadata: Metadata,
-        *,
-        is_retry: bool = False,
-    ) -> Procedure[bool]:
-        """Cache a value that was computed after a miss.
-
-        Another caller may have stored a value meanwhile. Ours replaces it, because ours may be from
-        after a delete that the other caller's computation has missed. There are two exceptions:
-
-        - A usable persistent value is kept. Replacing it has to wait for the disk, and if that disk
-          has failed, all its small persistent values would be invalidated.
-        - A retry keeps any usable value, which may be newer than our first attempt.
-
-        Returns:
-            True if our value was stored, or one of these exceptions has kept the other value.
-        """
-        encoded_key = self.space.encode_key(key)
-        data, flags = self.values.encode(value, encoded_key)
-        data, flags = yield from self.prepare_entry(data, flags, metadata)
-        ttl_s = self.ttl_of(ttl)
-
-        # The key is usually still absent. Only an upload costs enough to check that first.
-        if not isinstance(data, Large):
-            version = yield from _fill_entry(encoded_key, data, flags, ttl_s)
-            was_absent = version != 0
-            if was_absent:
-                return version != UNSTORED
-
-        # See whether the key has an entry, and whether one of the two exceptions protects it.
-        read = GetOp((encoded_key,), meta=True)
-        read.is_transfer = isinstance(data, Large)
-        yield read
-        old_entry = read.found(0)
-        is_protected = old_entry is not None and (is_retry or old_entry.is_persistent)
-        if is_protected and (yield from self._is_hit(read)):
-            return True
-
-        old_version = None if old_entry is None else old_entry.version
-        return (yield from self._fill_over(encoded_key, data, flags, ttl_s, old_version))
-
-    def _fill_over(
-        self,
-        encoded_key: bytes,
-        data: bytes | Large,
-        flags: int,
-        ttl_s: float | None,
-        old_version: int | None,
-    ) -> Procedure[bool]:
-        """Store a computed value if its key is absent, or still has the version ``old_version``.
-
-        Return whether the value was stored. Since the caller has had a miss, a failure leaves no
-        stale value to invalidate.
-        """
-
-        def store_entry(entry: bytes) -> Procedure[int]:
-            version = yield from _fill_entry(encoded_key, entry, flags, ttl_s, old_version)
-            if version == 0 and old_version is not None:
-                # The old entry may have expired since it was read.
-                version = yield from _fill_entry(encoded_key, entry, flags, ttl_s)
-            return 0 if version == UNSTORED else version
-
-        if not isinstance(data, Large):
-            version = yield from store_entry(data)
-            return bool(version)
-
-        try:
-            version = yield from self.store.store_large(encoded_key, data, commit=store_entry)
-        except NotKept as error:
-            self.swallowed.note(error, "the value was not stored")
-            return False
-        return bool(version)
-
-    def _is_hit(self, read: GetOp) -> Procedure[bool]:
-        """Return whether a completed read of one key has found a value that this client can use."""
-        try:
-            yield from self.unseal(read)
-            read.value(self.values, default=None)  # Raises if the value cannot be decoded.
-        except SerializationError:
-            return False
-        return read.datas[0] is not None
-
     # --- errors that the caller does not see ------------------------------------------------------
 
     def or_miss(self, procedure: Procedure[T], fallback: T) -> Procedure[T]:
@@ -1446,31 +1352,6 @@ class Api:
         return is_miss
 
 
-def _drop_outdated_results(
-    entries: dict[int, Envelope], read: GetOp, check: TraceCheck
-) -> Procedure[None]:
-    """Drop the cached results that are out of date, because a file or other input has changed.
-
-    Args:
-        entries: The entries that were found, by the index of their key. This dict is modified.
-        read: The read that has found them.
-        check: Compares a result's *trace*, the stored list of what its function has read, with the
-            present state of those inputs.
-    """
-    # The results in a batch mostly have the same trace, so remember those that need no new check.
-    accepted_traces = set[bytes]()
-    for index, entry in list(entries.items()):
-        trace = entry.metadata.trace
-        if not trace or trace in accepted_traces:
-            continue
-
-        is_unchanged = yield from check.accepts(read.keys[index], trace)
-        if not is_unchanged:
-            del entries[index]
-        elif check.is_lasting(trace):  # It lists only inputs that stay fixed, such as libraries.
-            accepted_traces.add(trace)
-
-
 def _compresses_well(data: Buffer, flags: int) -> bool:
     """Return whether a sample from the middle of a serialized value compresses to under half."""
     if flags in IN_SECTIONS:
@@ -1511,25 +1392,6 @@ def _store_entry_if(
     if version == UNSTORED:
         raise no_room_error()
     return version
-
-
-def _fill_entry(
-    encoded_key: bytes,
-    data: bytes,
-    flags: int,
-    ttl_s: float | None,
-    replaced_version: int | None = None,
-) -> Procedure[int]:
-    """Store a computed entry if the key has ``replaced_version``, or by default if it is absent.
-
-    Returns:
-        The new version, 0 if the key has another entry, or UNSTORED if the store has declined it.
-    """
-    mode = Mode.ADD if replaced_version is None else Mode.CAS
-    expected = replaced_version or 0
-    write = FillOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
-    yield write
-    return write.versions[0]
 
 
 def _tier_name(result: Fetched) -> str:
@@ -1689,12 +1551,25 @@ class Tags:
                 tokens[tag_id] = token
         return tokens
 
+    def token_keys(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
+        """Return the keys of both tokens of each of these tags."""
+        return self.encode_keys(
+            each for tag_id in ids for each in (tag_id, fallback_tag_id(tag_id))
+        )
+
     def invalidate(self, tag: Key) -> Procedure[int]:
-        """Invalidate all entries with this tag, by deleting both of its tokens. Always return 1."""
-        (tag_id,) = tag_ids([tag])
-        token_keys = self.encode_keys([tag_id, fallback_tag_id(tag_id)])
-        yield from self._unconfirmed.write_or_invalidate(DeleteOp(token_keys))
+        """Invalidate all entries with this tag. Always return 1."""
+        yield from self.invalidate_ids(tag_ids([tag]))
         return 1
+
+    def invalidate_ids(self, ids: Iterable[bytes]) -> Procedure[None]:
+        """Invalidate all entries with any of these tags, by deleting their tokens."""
+        yield from self._unconfirmed.write_or_invalidate(DeleteOp(self.token_keys(ids)))
+
+    def are_current(self, tokens: Mapping[bytes, bytes]) -> Procedure[bool]:
+        """Return whether each of these tags, by id, still has the given token."""
+        current = yield from self._read_tokens(tokens)
+        return tokens == {tag_id: token.data for tag_id, token in current.items()}
 
     # --- reads ----------------------------------------------------------------------------------
 

@@ -46,7 +46,7 @@ from tiercluster.memoize.calls.cached_calls import (
     KeywordOptions,
     function_and_ttl,
 )
-from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.reports import FunctionStats
 from tiercluster.memoize.hashing.fingerprints import HashBy
@@ -302,7 +302,7 @@ class AsyncClient(BaseClient[AsyncConnection]):
     ) -> Any:
         """Return the value of a key. On a miss, compute the value, store it and return it.
 
-        If another caller stores a persistent value during the computation, the cache keeps it.
+        If the key is written or deleted during the computation, the value is not stored.
 
         ``default`` may also be a coroutine function. A background thread renews the lock, even
         while the event loop is blocked. See `Client.get_or_set`.

@@ -46,7 +46,7 @@ from tiercluster.memoize.calls.cached_calls import (
     KeywordOptions,
     function_and_ttl,
 )
-from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.reports import FunctionStats
 from tiercluster.memoize.hashing.fingerprints import HashBy
@@ -149,6 +149,8 @@ class Client(BaseClient[Connection]):
             for signing, and all are accepted when reading.
         proxy: A SOCKS5 proxy, as ``"socks5://host:port"``, that carries all connections and
             resolves all host names. ``ssh -D`` provides such a proxy.
+        untracked: Added to the option of that name of each cached function without ``key=``.
+        hash_by: Likewise. For a class that both name, the function's own rule applies.
 
     Raises:
         ValueError: An argument has an invalid value.
@@ -680,7 +682,7 @@ class Client(BaseClient[Connection]):
     ) -> Any:
         """Return the value of a key. On a miss, compute the value, store it and return it.
 
-        If another caller stores a persistent value during the computation, the cache keeps it.
+        If the key is written or deleted during the computation, the value is not stored.
 
         Examples:
             >>> cache.get_or_set("total", lambda: sum(range(100)), ttl="1h")

@@ -46,6 +46,7 @@ from tiercluster.memoize.reach.tracking import Tracked, Tracking
 from tiercluster.operations.steps import Compute
 from tiercluster.values.classes import SCRIPT, derives_from, module_of
 from tiercluster.values.keys import Key
+from tiercluster.values.serialization import DEFAULT, seconds
 
 from .runners import Runner
 from .setup import BaseClient, api_of, async_client_of, hit_reporter_of
@@ -335,7 +336,14 @@ class _CachedBase(Tracked):
         That is the original function, the bound instance, and the options that affect its keys.
         """
         _client, _function, caching = self.__made_of__()
-        return self.__wrapped__, self._bound_args, caching.key, caching.version
+        identity = self.__wrapped__, self._bound_args, caching.key, caching.version
+
+        # A caller's result inherits these when it is stored, so one from before must not match.
+        ttl_s = None if caching.ttl is DEFAULT else seconds(caching.ttl)
+        depends_on = self._tracking().depends_on
+        has_varying_dependencies = depends_on is not None and bool(depends_on.arguments)
+        inherited = ttl_s, tuple(caching.tags), has_varying_dependencies
+        return (*identity, *inherited) if any(inherited) else identity
 
     def _tracking(self) -> Tracking:
         return self._runner.calls.tracking
@@ -343,10 +351,6 @@ class _CachedBase(Tracked):
     def _become(self, new: Any) -> None:
         vars(self).update(vars(new))
         vars(self._runner).update(vars(new._runner))
-
-    def _has_custom_key(self) -> bool:
-        _client, _function, caching = self.__made_of__()
-        return caching.key is not None
 
     def __getstate__(self) -> tuple[Any, ...]:
         """Return the state to pickle: the bound instance, the recipe, and added attributes.

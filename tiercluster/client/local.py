@@ -47,8 +47,9 @@ def local(
             None keeps the size that was last set. A new cache gets a quarter of the free space, up
             to 16 GiB.
         **options: ``namespace``, ``default_ttl``, ``serializer``, ``timeout``, ``on_error``,
-            ``persist`` and ``hmac_key``, as for `Client`. ``timeout`` defaults to 10 s, and
-            ``hmac_key`` to a secret that is kept in ``~/.local/state/tiercluster``.
+            ``persist``, ``hmac_key``, ``untracked`` and ``hash_by``, as for `Client`. ``timeout``
+            defaults to 10 s, and ``hmac_key`` to a secret that is kept in
+            ``~/.local/state/tiercluster``.
 
     Raises:
         ValueError: An argument has an invalid value.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -29,7 +29,8 @@ from tiercluster.memoize.catalog.reports import (
     Table,
     summary_html,
 )
-from tiercluster.memoize.hashing.fingerprints import StandsFor
+from tiercluster.memoize.hashing.fingerprints import HashBy, StandsFor
+from tiercluster.memoize.keys.project_options import checked_project_options
 from tiercluster.operations.interface import AsyncConnection, Connection, Counts, Store
 from tiercluster.operations.operations import Patience
 from tiercluster.operations.options import (
@@ -79,6 +80,8 @@ class LocalOptions(TypedDict, total=False):
     on_error: OnErrorName
     persist: bool | None
     hmac_key: HmacKey | None
+    untracked: Sequence[str]
+    hash_by: HashBy | None
 
 
 class ClientOptions(LocalOptions, total=False):
@@ -114,6 +117,8 @@ class BaseClient(StandsFor, Generic[C]):
         credentials: str | os.PathLike[str] | None = None,
         hmac_key: HmacKey | None = None,
         proxy: str | None = None,
+        untracked: Sequence[str] = (),
+        hash_by: HashBy | None = None,
     ) -> None:
         # This only validates the arguments and creates objects. The first call connects.
         disk_options = disk_cache_options(disk_cache, disk_cache_size)
@@ -142,7 +147,14 @@ class BaseClient(StandsFor, Generic[C]):
             persist=persist,
         )
         secret = find_secret(hmac_key, os.environ, hmac_key_in(credentials_text))
-        options = _with_local_defaults(replace(options, secret=secret))
+        project = checked_project_options(untracked, hash_by)
+        options = replace(
+            options,
+            secret=secret,
+            untracked=tuple(sorted(project.untracked)),
+            hash_by=project.hash_by,
+        )
+        options = _with_local_defaults(options)
         self._set_up_connection_and_threads(options)
 
         if cluster_store is not None and disk_options is not None:
@@ -232,6 +244,8 @@ class BaseClient(StandsFor, Generic[C]):
             "on_error": options.on_error.value,
             "persist": options.persist,
         }
+        if options.untracked or options.hash_by:
+            arguments |= {"untracked": options.untracked, "hash_by": options.hash_by}
         if options.disk_cache:
             arguments["disk_cache"] = options.disk_cache.given
             arguments["disk_cache_size"] = options.disk_cache.size_bytes

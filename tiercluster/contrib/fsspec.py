@@ -26,6 +26,7 @@ from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.values.serialization import DEFAULT, NO_METADATA
 
+from .procedures import add
 from .settings import Location, client_for_bytes
 
 BLOCK_BYTES = 2**20
@@ -230,10 +231,13 @@ class TierclusterFileSystem(ChainedFileSystem):
         for gap in gaps:
             for number, block in zip(gap, self._fetch_blocks(path, version, gap), strict=True):
                 key = keys[number]
-                # `fill` never overwrites a readable value, so an invalid block needs `put`.
-                store = api.put if key in blocks_by_key else api.fill
+                # `add` never overwrites a readable value, so an invalid block needs `put`.
+                if key in blocks_by_key:
+                    store = api.put(key, block, DEFAULT, NO_METADATA)
+                else:
+                    store = add(api, key, block, api.ttl_of(DEFAULT), tags=())
                 blocks_by_key[key] = block
-                run(api.best_effort(store(key, block, DEFAULT, NO_METADATA), fallback=False))
+                run(api.best_effort(store, fallback=False))
 
         return [blocks_by_key[key] for key in keys.values()]
 

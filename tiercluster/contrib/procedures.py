@@ -9,11 +9,12 @@ from collections.abc import Callable, Iterable
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
-from tiercluster.calls.api import NOT_CACHED, Api
+from tiercluster.calls.api import Api
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.errors import CannotWrite, SerializationError, TierclusterError
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.calls.get_or_set import ValueLoader
 from tiercluster.operations.operations import GetOp, Mode
-from tiercluster.operations.steps import Compute, Procedure
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import NO_METADATA, TTL, Large, Metadata, checked_tags
 
@@ -136,33 +137,12 @@ def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int | None]:
 def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) -> Procedure[Any]:
     """Return a key's value. If it is missing, store ``compute``, or its result if it is callable.
 
-    Unlike in `get_or_set`, a value that another client stores during the computation is always
-    kept, and is returned instead.
+    Unlike in `get_or_set`, a value that another client stores during the computation is returned.
     """
-    encoded_key = api.space.encode_key(key)
-    tags = checked_tags(tags)
-    hit = yield from api.cached(encoded_key)
-    api.lookups.count(is_hit=hit is not None)
-    if hit is not None:
-        return hit.value
-
-    # Read the tags first, so that an invalidation during the computation affects the value.
-    metadata = yield from api.best_effort(api.add_tag_tokens(tags), fallback=None)
-    if callable(compute):
-        value = yield Compute(compute)
-    else:
-        value = compute
-    if metadata is None:  # The tags could not be read, so the value cannot be stored.
+    loader = ValueLoader(api, key, compute, ttl, checked_tags(tags), persist=None)
+    value = yield from loader.get_or_load(lock=None)
+    if not loader.was_superseded:
         return value
 
-    try:
-        data, flags = api.values.encode(value, encoded_key)
-        data, flags = yield from api.prepare_entry(data, flags, metadata)
-        was_stored = yield from _add_encoded(api, encoded_key, data, flags, ttl)
-        if not was_stored:  # Another client was faster.
-            hit = yield from api.cached(encoded_key)
-    except CannotWrite:
-        raise
-    except TierclusterError as error:
-        api.swallowed.note(error, NOT_CACHED)
+    hit = yield from api.best_effort(api.cached(loader.encoded_key), fallback=None)
     return value if hit is None else hit.value

@@ -378,6 +378,10 @@ def _increment(request: Incr, transaction: Transaction) -> Counter:
     if old_header is None or old_value is None:
         return _create_counter(request, transaction)
 
+    if is_claim(old_value, old_header.flags):  # `get_or_set` is computing the missing counter
+        transaction.remove(old_header)
+        return _create_counter(request, transaction)
+
     is_integer = (old_header.flags & ENCODING) == INT and _INTEGER.fullmatch(old_value)
     if not is_integer:
         return Counter(found=True, integer=False, value=0, version=old_header.version)

@@ -5,8 +5,8 @@ A result may be returned only while everything that the function depends on is u
 1. What is known before the call is hashed into the *key*: the arguments, and the user's code and
    variables that the function can get to by name, which is its *reach*.
 2. What shows only during the run, such as the files that it opens, is stored with the result as
-   its *trace*, and is checked at each hit. Another version of a library is only reported.
-3. What can be neither hashed nor checked causes a warning, or a run without the cache.
+   its *trace*, and is checked at each hit.
+3. What can be neither hashed nor checked is a *hidden input*. A call that has one is not stored.
 
 Checking the inputs must cost less than running the function. So a large value is hashed once and
 then only checked for changes, only the part of a variable that the code reads is hashed, and a
@@ -27,6 +27,7 @@ Each folder imports only those below it, and lists its modules in its own docstr
     catalog/   records and counters, for listings and explanations
     code/      facts about bytecode and modules
     symbols    the names of the things in a key
+    hidden_inputs  what no hit could check, and how to declare it
     bugs, caveats, switches: falling back to the plain function, warning, and turning caching off
 
 The objects that the decorator returns are in `client/functions.py`.

@@ -18,8 +18,6 @@ from .catalog.reports import escape_unprintable
 MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not repeat
 MAX_SUBJECTS: Final = 12  # subjects that one sentence names; the others are only counted
 
-# The caveats that ``depends_on`` answers.
-UNNOTICED: Final = "will not notice changes to {}, so it may return outdated results"
 
 _log = logging.getLogger("tiercluster")
 _logged: Recent[tuple[object, Caveat | str], bool] = Recent(MAX_REMEMBERED)
@@ -27,20 +25,17 @@ _logged: Recent[tuple[object, Caveat | str], bool] = Recent(MAX_REMEMBERED)
 
 @dataclass(frozen=True, slots=True)
 class Caveat:
-    """One way in which a cached function may not behave like the plain one.
+    """A warning that a function is not cached, or that the cache costs it time or money.
 
     Attributes:
-        what: Follows the function's name, with ``{}`` for the subject: "will not notice {}".
-        subject: Caveats that differ only in this and in ``name`` share a sentence.
+        what: Follows the function's name, with ``{}`` for the subject: "modified its argument {}".
+        subject: Caveats that differ only in this share a sentence.
         remedy: What the user can do, as a sentence without its period.
-        name: The entry of ``untracked`` that silences the caveat, if any. The warning does not
-            advise it, since what it leaves out may decide the result.
     """
 
     what: str
     subject: str = ""
     remedy: str = ""
-    name: str = ""
 
 
 class Caveats:
@@ -91,7 +86,7 @@ class Caveats:
 
 
 def _format_warning(group: Sequence[Caveat]) -> str:
-    """Return a text such as "will not notice a, b and 3 more", followed by the remedy."""
+    """Return a text such as "modified its argument a, b and 3 more", followed by the remedy."""
     subjects = ", ".join(caveat.subject for caveat in group[:MAX_SUBJECTS])
     if len(group) > MAX_SUBJECTS:
         subjects += f" and {len(group) - MAX_SUBJECTS} more"

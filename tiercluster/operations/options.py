@@ -77,6 +77,8 @@ class Options:
     disk_cache: DiskCacheOptions | None = None
     persist: bool | None = None
     secret: Secret | None = None  # for the pickles of cached functions
+    untracked: tuple[str, ...] = ()
+    hash_by: Mapping[type, Callable[[Any], Any]] = field(default_factory=dict, hash=False)
 
     @property
     def misses_on_error(self) -> bool:

@@ -61,6 +61,7 @@ class Scope(NamedTuple):
         stored_classes: The application's and libraries' classes that the CBOR codec has stored by
             name.
         jars: The cookie jars of the API clients in the call's key, by id.
+        generator_states: The state in which a hit must leave each global random generator.
     """
 
     script: Mapping[str, Any]
@@ -70,6 +71,7 @@ class Scope(NamedTuple):
     modules_before: int
     stored_classes: set[type]
     jars: dict[int, Any]
+    generator_states: dict[str, bytes]
 
     @classmethod
     def of_new_call(cls, script: Mapping[str, Any], function_classes: dict[str, type]) -> Scope:
@@ -82,6 +84,7 @@ class Scope(NamedTuple):
             modules_before=len(sys.modules),
             stored_classes=set(),
             jars={},
+            generator_states={},
         )
 
 

@@ -12,6 +12,7 @@ from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import batches, cached_calls, results, single_flight
 from tiercluster.memoize.calls.cached_calls import Batching, CachedCalls, Caching
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.entry_keys import CatalogKeys
 from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S
@@ -60,7 +61,7 @@ class Caller:
 
     def get_or_set(self, size: int = SMALL, lock: bool = False, tags: Any = ()) -> None:
         own = self.cluster.api
-        call = single_flight.get_or_set(
+        call = get_or_set(
             own, "result", lambda: bytes(size), ttl=None, lock=lock, tags=tags, persist=True
         )
         assert self.run(call) == bytes(size)

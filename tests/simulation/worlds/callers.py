@@ -29,6 +29,7 @@ from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import cached_calls, explanations, results, single_flight
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog import catalog, hits
 from tiercluster.operations.operations import StoreOp
 from tiercluster.operations.steps import Compute, Pause, Procedure, intercepted
@@ -173,7 +174,7 @@ class Callers:
         began = self._loop.now
         if item.function == LOADED:
             load = partial(_function, item.number)
-            call = single_flight.get_or_set(self._api, item.key, load, ttl=None, lock=None)
+            call = get_or_set(self._api, item.key, load, ttl=None, lock=None)
         else:
             call = self._functions[item.function].call((item.number,), {})
         value = yield from self._watched(item, call)

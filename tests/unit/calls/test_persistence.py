@@ -11,7 +11,7 @@ from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import Unavailable
-from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.node.store.entries.retention import pinned_for
 from tiercluster.operations.operations import GetOp, OnceStoreOp
 from tiercluster.values.keys import Space

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.harness.memory_node import Going, Memory
 from tests.harness.seeds import seeds
 from tiercluster.errors import InvalidKey, SerializationError, Unavailable
-from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.operations.operations import GetOp, OnceStoreOp, PeekOp
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import ENVELOPE, MAX_TAGS, Large, Metadata, seal, unseal

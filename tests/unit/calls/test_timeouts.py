@@ -13,7 +13,7 @@ from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.contrib import procedures
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.steps import Procedure, Step, run
 from tiercluster.values.keys import Space

@@ -11,7 +11,7 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.unconfirmed import MAX_BULK_DELETES, MAX_KEYS, BulkDelete, Unconfirmed
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.operations.operations import DeleteOp, GetOp, Patience, StoreOp, TouchOp
 from tiercluster.operations.steps import Pause
 

@@ -80,6 +80,11 @@ class Case(NamedTuple):
     options: str = ""  # with which it gets the warning
 
 
+def declared(name: str, options: str = OF_DATA) -> dict[str, str]:
+    """Return the advice about a hidden input, whose two options go together."""
+    return dict.fromkeys(("depends_on", "untracked"), f"{options}, untracked=[{name!r}]")
+
+
 CASES = {
     "a session that is partly hidden": Case(
         SESSION.format(pool="threading.local()", wrap=""),
@@ -116,21 +121,13 @@ CASES = {
         },
         "H()",
     ),
-    "a store": Case("import kit\nC = kit.StoreClient()", "C.get_object()", {"depends_on": OF_DATA}),
-    "a store in an argument": Case(
-        "import kit", "x.get_object()", {"depends_on": OF_DATA}, "kit.StoreClient()"
-    ),
-    "a lookup": Case("N = 1", "globals()['N']", {"depends_on": "depends_on=[lambda: N]"}),
-    "a lookup in an argument": Case(
-        "def g(): return eval('1')", "x()", {"depends_on": OF_DATA}, "g"
-    ),
-    "a table": Case(
-        "import duckdb", "x and duckdb.sql('select * from stock')", {"depends_on": OF_DATA}
-    ),
+    "a lookup": Case("N = 1", "globals()['N']", declared("globals", "depends_on=[lambda: N]")),
+    "a lookup in an argument": Case("def g(): return eval('1')", "x()", declared("eval"), "g"),
+    "a table": Case("import duckdb", "x and duckdb.sql('select * from stock')", declared("stock")),
     "fields": Case(
         "import kit\nclass C(kit.Model): age = kit.Field()", "C().age", {"version": "version=1"}
     ),
-    "an inner dependency": Case(INNER, "inner(1)", {"depends_on": OF_DATA}),
+    "an inner dependency": Case(INNER, "inner(1)", declared("depends_on:app.inner")),
     "a pickle": Case(
         "import pickle\nclass C: pass\nDATA = pickle.dumps(C())",
         "bool(pickle.loads(DATA))",
@@ -139,18 +136,13 @@ CASES = {
     "an unwatched import": Case(
         "import importlib",
         "importlib.import_module('math').pi",
-        {"depends_on": f"watch=False, {OF_DATA}"},
+        declared("importlib.import_module", f"watch=False, {OF_DATA}"),
         options="watch=False",
     ),
     "a pool whose initializer is hidden": Case(
         "import concurrent.futures\nP = concurrent.futures.Executor()",
         "P.shutdown()",
-        {"depends_on": OF_DATA},
-    ),
-    "an inner function with a custom key": Case(
-        "@cache.cached(key='k')\ndef g(): return 1",
-        "g()",
-        {"key": "@cache.cached\ndef g(): return 1"},
+        declared("P"),
     ),
 }
 
@@ -180,7 +172,7 @@ def test_each_option_that_a_warning_names_ends_it(project: Project, caplog: Log,
     above, read, advice, argument, options = CASES[name]
     warnings_of(project, caplog, program(above, f"return {read}", options), argument)
     assert advised(caplog) == advice.keys()
-    for change in advice.values():
+    for change in dict.fromkeys(advice.values()):
         is_code = "\n" in change
         source = program(change if is_code else above, f"return {read}", "" if is_code else change)
         assert warnings_of(project, caplog, source, argument) == ([], 1)
@@ -239,15 +231,16 @@ class FileCase(NamedTuple):
 MARKER = "untracked=['data/'], depends_on=['stamp.txt']"
 READ_ALL = "[path.read_text() for path in pathlib.Path('data').iterdir()]"
 FILE_CASES = {
-    "all changes in data": FileCase(READ_ALL, MARKER, limit=("files.MAX_FILES", 9)),
-    "files beyond that limit": FileCase(READ_ALL, MARKER, limit=("watching.MAX_WATCHED", 9)),
+    "uses the folder data": FileCase(READ_ALL, MARKER, limit=("files.MAX_FILES", 9)),
+    "files, too many to check": FileCase(READ_ALL, MARKER, limit=("watching.MAX_WATCHED", 9)),
     "too long to be stored": FileCase(READ_ALL, MARKER, limit=("traces.MAX_TRACE_BYTES", 200)),
     "holds more than": FileCase(
         "pass", "depends_on=['stamp.txt']", "depends_on=['data']", ("files.MAX_FILES", 9)
     ),
-    "does not exist": FileCase("pass", "depends_on=['stamp.txt']", "depends_on=['stump.txt']"),
-    "from another file": FileCase(
-        "duckdb.sql(pathlib.Path('query.sql').read_text())", "depends_on=['data/1.csv']"
+    "does not exist": FileCase(
+        "pass",
+        "depends_on=['stump.txt'], untracked=['missing:*stump.txt']",
+        "depends_on=['stump.txt']",
     ),
     "changed while the function was running": FileCase(
         "(path := pathlib.Path('stamp.txt')).write_text(path.read_text() + '1')",
@@ -266,7 +259,6 @@ def test_the_advice_about_files_ends_the_warning(
     monkeypatch.chdir(tmp_path / "work")
     for name in ("stamp.txt", *(f"data/{n}.csv" for n in range(20))):
         Path(name).write_text(name)
-    Path("query.sql").write_text("select * from 'data/1.csv'")
     if limit:
         monkeypatch.setattr(f"tiercluster.memoize.inputs.{limit[0]}", limit[1])
     warnings_of(project, caplog, program("import duckdb", body, before), "0")
@@ -298,7 +290,7 @@ def test_untracked_keeps_a_result_from_before_an_upgrade(project: Project, caplo
         app.f()
         return len(app.RUNS)
 
-    assert (runs_with(1), runs_with(2), advised(caplog, "package:NAME")) == (1, 0, {"untracked"})
+    assert (runs_with(1), runs_with(2), advised(caplog, "package:scoring")) == (1, 1, {"untracked"})
     assert (runs_with(3, "untracked=['package:scoring']"), caplog.messages) == (0, [])
 
 
@@ -309,7 +301,7 @@ def test_untracked_keeps_a_result_of_an_older_secret(
     for seed in (1, 2):
         monkeypatch.setenv("SHOP_API_KEY", Random(seed).randbytes(20).hex())
         warnings_of(project, caplog, program("", body), "0")
-    assert advised(caplog, "env:NAME") == {"untracked"}
+    assert advised(caplog, "env:SHOP_API_KEY") == {"untracked"}
     source = program("", body, "untracked=['env:SHOP_API_KEY']")
     assert warnings_of(project, caplog, source, "0") == ([], 0)
 

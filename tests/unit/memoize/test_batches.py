@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,7 +23,7 @@ from tiercluster.errors import Unavailable
 from tiercluster.memoize import caveats
 from tiercluster.memoize.calls import batches, claims
 from tiercluster.memoize.calls.batch_arguments import MAX_COLUMNS
-from tiercluster.operations.operations import DeleteOp, GetOp, OnceStoreOp
+from tiercluster.operations.operations import DeleteOp, FillOp, GetOp, OnceStoreOp
 from tiercluster.operations.steps import run
 from tiercluster.values.serialization import PERSISTENT
 
@@ -404,20 +403,10 @@ def test_a_tuple_of_columns_is_not_taken_for_rows(memory: Memory) -> None:
         assert (f(items), f.batches) == ((items, [-one for one in items]), [items])
 
 
-def test_repeated_items_are_named_if_the_function_draws_by_chance(
-    memory: Memory, caplog: pytest.LogCaptureFixture
-) -> None:
-    f = Batched(memory, lambda items: [os.urandom(8) for _ in items])
-    f([1, 2])
-    assert not caplog.messages
-    f([1, 1])
-    assert "gives equal items the same result" in caplog.text
-
-
 @pytest.mark.parametrize("mode", [Mode.ADD, Mode.CAS])
 def test_a_failing_owner_costs_only_its_own_items(memory: Memory, mode: Mode) -> None:
     def carry_out(step: Any) -> Any:
-        if type(step) is OnceStoreOp and step.mode is mode and len(step.keys) == 3:
+        if type(step) in (OnceStoreOp, FillOp) and step.mode is mode and len(step.keys) == 3:
             read_reply(step, (0, 2), memory.cluster["n1"].ask(*build_request(step, (0, 2))))
             raise Unavailable("the owner of the second key is down")
         return memory.carry_out(step)

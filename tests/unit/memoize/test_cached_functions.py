@@ -18,7 +18,8 @@ from tiercluster.cluster.protocol.messages import Store
 from tiercluster.cluster.session.operations import build_request
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
-from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
+from tiercluster.memoize.calls.get_or_set import get_or_set
+from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.operations.options import OnError
@@ -400,7 +401,7 @@ def test_the_owner_learns_that_a_value_was_costly(memory: Memory, how: str, cost
     fields, _ = build_request([one for one in memory.steps if isinstance(one, StoreOp)][-1], (0,))
     assert isinstance(fields, Store)
     assert (fields.flags[0] & COST > 0) == (cost_s > COSTLY_S)
-    assert (fields.flags[0] & ENCODING == ENVELOPE) == (how == "tagged")
+    assert (fields.flags[0] & ENCODING == ENVELOPE) == (how in ("tagged", "cached"))
 
 
 def test_what_a_long_call_relies_on_is_read_so_that_it_is_not_evicted(memory: Memory) -> None:

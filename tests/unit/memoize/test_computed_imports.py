@@ -351,7 +351,7 @@ def test_a_class_that_a_library_finds_in_a_notebook_gets_a_warning_which_its_adv
     run_script(project, monkeypatch, NET.format(1), has_file=False).SIZE = 0
     above = "import pydantic\nfrom __main__ import Net"
     app = project.load(program(above, f"return {FIND_NET}().get()", advice))
-    assert (app.f(), app.f(), len(app.RUNS)) == (1, 1, 1)
+    assert (app.f(), app.f(), len(app.RUNS)) == (1, 1, 1 if advice else 2)
     assert len(caplog.messages) == caplog.text.count("finds __main__.Net ") == (not advice)
 
 
@@ -463,7 +463,7 @@ def test_a_file_counts_only_in_the_functions_of_a_plugin_that_the_call_names(
     # The first run, a change of the file that only `log` names, and a change of the input.
     for read, written, misses in (("1", "", 1), ("1", "a", 0), ("22", "a", 1)):
         files = {"plugin.py": plugin, "in.txt": read, "out.txt": written}
-        app = load_app(project, "import_module", files)
+        app = load_app(project, "import_module", files, "untracked=['program:cat']")
         with chdir(project.checkout):
             assert (app.f(), len(app.RUNS)) == (read, misses)
 
@@ -487,23 +487,18 @@ def test_what_a_plugin_has_read_for_an_earlier_call_counts(
     assert caplog.messages == []
 
 
-@pytest.mark.parametrize("is_cleared", [False, True])
-def test_a_memo_that_the_program_has_filled_gets_a_warning_unless_it_is_cleared(
-    project: Project, caplog: Log, is_cleared: bool
-) -> None:
+def test_an_old_value_in_a_plugins_memo_does_not_outlive_the_process(project: Project) -> None:
     files = {
         "plugin.py": "import base\ndef apply(x): return base.settings()",
-        "base.py": "import functools\n@functools.cache\ndef settings(): return 1",
+        "base.py": "import functools\nN = 1\n@functools.cache\ndef settings(): return N",
     }
-    app = load_app(project, "import_module", files)
-    settings = vars(import_module("base"))["settings"]
-    settings()
-    if is_cleared:
-        settings.cache_clear()
-    assert (app.f(1), app.f(2)) == (1, 1)
-    assert (
-        caplog.text.count("call settings.cache_clear()") == len(caplog.messages) == 1 - is_cleared
-    )
+    for is_filled_before, expected in ((True, 1), (False, 2)):
+        app = load_app(project, "import_module", files)
+        base = vars(import_module("base"))
+        if is_filled_before:
+            base["settings"]()
+        base["N"] = 2
+        assert app.f() == expected
 
 
 def test_a_loaded_plugin_with_a_composed_name_counts_beside_one_that_a_run_loads(
@@ -588,10 +583,10 @@ def test_a_caller_depends_on_the_variables_behind_a_hit(project: Project) -> Non
         assert getattr(app, name)() == 10 + n
 
 
-@pytest.mark.parametrize("advice", ["depends_on=[lambda: 1]", "untracked=['config.SEEN']"])
 def test_a_variable_that_a_plugin_changes_gets_a_warning_which_its_advice_ends(
-    project: Project, caplog: Log, advice: str
+    project: Project, caplog: Log
 ) -> None:
+    advice = "untracked=['config.SEEN']"
     plugin = "import config\ndef apply(x): return config.SEEN.append(x) or len(config.SEEN)"
     for options, misses, warnings in (("", 1, 1), (advice, None, 0), (advice, 0, 0)):
         caplog.clear()
@@ -606,4 +601,4 @@ def test_a_variable_that_a_plugin_changes_gets_a_warning_which_its_advice_ends(
 
 def test_without_a_watch_there_is_a_warning_instead(project: Project, caplog: Log) -> None:
     load_app(project, "import_module", {}, "watch=False").f()
-    assert "finds with importlib.import_module" in caplog.text
+    assert "runs without the cache: the module app uses importlib.import_module" in caplog.text

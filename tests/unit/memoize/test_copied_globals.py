@@ -44,7 +44,7 @@ def test_equal_copies_change_no_key_and_no_running_call(script: Any) -> None:
     before = reach(script)
     cloudpickle.loads(cloudpickle.dumps(script.Point))
     assert script.Point.size.__globals__ is not vars(script)
-    assert (reach(script).digest, before.accept_own_changes()) == (before.digest, [])
+    assert (reach(script).digest, before.accept_harmless_changes()) == (before.digest, ([], []))
 
 
 def test_copies_that_differ_count_each_in_its_place(script: Any) -> None:

@@ -71,7 +71,7 @@ def test_the_data_of_the_users_package_counts(
 ) -> None:
     monkeypatch.setattr(origins, "_adopted", set())
     source = "import pkgutil, polars\nfrom importlib import resources\nfrom caches import cache\n"
-    source += f"{WITH_LIBRARY}@cache.cached\ndef f(): return str({read})"
+    source += f"{WITH_LIBRARY}@cache.cached(untracked=['exec'])\ndef f(): return str({read})"
     app = project.load(
         "from shop import f", {"shop/__init__.py": source, "shop/a.csv": "a\n1"}, within
     )
@@ -283,7 +283,7 @@ class Model:
 )
 def test_a_name_counts_however_it_is_built_or_held(project: Project, body: str, given: str) -> None:
     create("photos/a.jpg", "masks/a_1.jpg", "masks/a_1.xyz", "masks/b.xyz")
-    app = defined(project, body, above=f"{UNSEEN}{SETTINGS}GIVEN = {given}")
+    app = defined(project, body, "untracked=['program:echo']", f"{UNSEEN}{SETTINGS}GIVEN = {given}")
     app.f(app.GIVEN)
     assert app.f.explain(app.GIVEN)
     create("masks/a_1.xyz", text="2")
@@ -417,13 +417,15 @@ def test_each_folder_of_a_batch_counts_only_for_its_item(project: Project) -> No
     assert app.RUNS == ["a", "b", "b"]
 
 
-@pytest.mark.parametrize(("reader", "count"), [("polars", 1), ("json", 0)])
-def test_a_name_that_goes_from_a_file_to_a_native_reader_is_reported(
-    project: Project, caplog: pytest.LogCaptureFixture, reader: str, count: int
+@pytest.mark.parametrize(("reader", "changed"), [("polars", ("file data/a1.csv",)), ("json", ())])
+def test_a_name_that_goes_from_a_file_to_a_native_reader_counts(
+    project: Project, reader: str, changed: tuple[str, ...]
 ) -> None:
     create("query.sql", text="select * from 'data/*.csv'")
-    defined(project, f"{reader}.__name__, Path('query.sql').read_text()").f()
-    assert ["changes to data/*.csv" in text for text in caplog.messages] == [True] * count
+    function = defined(project, f"{reader}.__name__, Path('query.sql').read_text()").f
+    function()
+    create("data/a1.csv", text="other")
+    assert function.explain().changed == changed
 
 
 def test_a_name_is_sought_only_in_so_many_directories(project: Project) -> None:

@@ -200,7 +200,8 @@ def test_a_function_in_depends_on_gets_the_arguments_that_it_names(
 def test_code_in_depends_on_counts_even_if_it_is_found_by_a_computed_name(project: Project) -> None:
     source = (
         "from caches import cache\ndef step(row): return {}\n"
-        "@cache.cached(depends_on=[step])\ndef f(name): return globals()[name](0)"
+        "@cache.cached(depends_on=[step], untracked=['globals'])\n"
+        "def f(name): return globals()[name](0)"
     )
     assert [project.load(source.format(n)).f("step") for n in (1, 2)] == [1, 2]
 

@@ -311,14 +311,6 @@ def test_under_the_strict_switch_it_raises(cache: Client, monkeypatch: pytest.Mo
             call([object()])
 
 
-def test_a_seed_that_is_none_is_named(project: Project, caplog: Log) -> None:
-    app = project.load(program("import random", "return random.Random(x).random()"))
-    app.f(1)
-    assert not caplog.messages
-    app.f(None)
-    assert "'x', which is None" in caplog.text
-
-
 @pytest.mark.parametrize(("size", "is_seen"), [(2, True), (9, False)])
 def test_a_large_callable_that_is_partly_unseen_counts_by_its_class(
     project: Project, monkeypatch: pytest.MonkeyPatch, size: int, is_seen: bool

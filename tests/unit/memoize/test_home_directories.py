@@ -87,7 +87,10 @@ READERS = {
     ),
     "depends_on": script(f"({IN_HOME}).read_text()", options='depends_on=["~/FOLDER/a.txt"]'),
     "glob": script('"".join(p.read_text() for p in (Path.home() / "FOLDER").glob("*.txt"))'),
-    "another process": script(f'subprocess.check_output(["cat", {IN_HOME}], text=True)'),
+    "another process": script(
+        f'subprocess.check_output(["cat", {IN_HOME}], text=True)',
+        options='untracked=["program:cat"]',
+    ),
 }
 
 

@@ -327,7 +327,7 @@ def test_memoized_helpers_share_one_limit_and_are_still_reported(
     assert (app.f(1), app.f(2), walks.call_count, caplog.messages) == (9, 9, 1, [])
     app.N8 = 2
     app.f()
-    assert "h8 still holds" in caplog.text
+    assert "Call h8.cache_clear()" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def test_a_model_that_stays_loaded_after_a_change_of_its_inputs_warns(
     app.FILE = tmp_path / "weights"
     exec(f"FILE.write_text('old'); f(); {step}", vars(app))  # noqa: S102
     assert app.f() == answer
-    assert ["reset M" in text for text in caplog.messages] == [True] * (answer == "a")
+    assert ["Reset M" in text for text in caplog.messages] == [True] * (answer == "a")
 
 
 EMBEDDER = """
@@ -237,7 +237,7 @@ def test_a_model_that_stays_in_self_after_a_change_of_its_inputs_warns(
     app = project.load(program(f"NAME = PROMPT = 'a'{source}one = Embedder('')", "pass"))
     app.FILE = tmp_path / "weights"
     exec(f"FILE.write_text('old'); one.embed(1); {step}; one.embed(2)", vars(app))  # noqa: S102
-    assert ["reset model" in text for text in caplog.messages] == [True] * is_outdated
+    assert ["Reset model" in text for text in caplog.messages] == [True] * is_outdated
 
 
 @pytest.mark.slow_after_first

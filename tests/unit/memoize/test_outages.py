@@ -16,10 +16,11 @@ from tiercluster.calls.circuit_breaker import STORE_TRIES, CircuitBreaker
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
-from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog.catalog import ShortGetOp
 from tiercluster.operations.operations import (
     DeleteOp,
+    FillOp,
     GetOp,
     OnceStoreOp,
     Operation,
@@ -30,7 +31,7 @@ from tiercluster.operations.operations import (
 from tiercluster.operations.steps import Compute, Pause, Procedure
 from tiercluster.values.serialization import COSTLY_S
 
-KINDS = (GetOp, ShortGetOp, PeekOp, StoreOp, OnceStoreOp, DeleteOp, TouchOp)
+KINDS = (GetOp, ShortGetOp, PeekOp, StoreOp, OnceStoreOp, FillOp, DeleteOp, TouchOp)
 TTL_S = 60.0
 
 
@@ -239,7 +240,7 @@ def test_a_result_that_cannot_be_stored_does_not_prolong_the_outage_for_ever(
 ) -> None:
     job = Job(memory)
     job.into_an_outage()
-    memory.fails[OnceStoreOp] = Unavailable("not now")
+    memory.fails[FillOp] = Unavailable("not now")
     for _ in range(STORE_TRIES):
         assert job.api.circuit_breaker.is_open
         job.probe()

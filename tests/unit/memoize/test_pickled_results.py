@@ -32,7 +32,6 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, register_type
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.inputs import outputs
 from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace
 from tiercluster.operations.operations import GetOp
@@ -205,7 +204,7 @@ def test_a_pickle_of_another_namespace_is_replaced(cache: Client) -> None:
     assert_not_loaded(cache)
 
 
-@pytest.mark.parametrize("trace", [None, b"", Trace(caveats=(Caveat("is"),)).pack() + bytes(16)])
+@pytest.mark.parametrize("trace", [None, b"", Trace(used_network=True).pack() + bytes(16)])
 def test_a_pickle_without_its_own_trace_is_replaced(cache: Client, trace: bytes | None) -> None:
     Counted(cache, Canary).call()
     if trace is None:

@@ -125,9 +125,9 @@ def test_an_object_that_others_replace_meanwhile_is_no_change_of_its_own(project
     assert app.g() == "old"
 
 
-def test_a_library_that_is_installed_beside_the_code_counts_by_name(project: Project) -> None:
+def test_a_library_that_is_installed_beside_the_code_counts_by_its_build(project: Project) -> None:
     source, record = program("import rates", "return rates.N"), {"r.dist-info/RECORD": "rates.py,,"}
-    assert [project.load(source, record | {"rates.py": f"N = {n}"}).f() for n in (1, 2)] == [1, 1]
+    assert [project.load(source, record | {"rates.py": f"N = {n}"}).f() for n in (1, 2)] == [1, 2]
 
 
 def test_a_docstring_counts_if_the_code_reads_it(project: Project) -> None:
@@ -189,12 +189,12 @@ def test_a_function_may_count_its_calls_in_a_global(
         ("import random\nn = random.Random(1)", "(lambda rng: rng.random())(n)"),
     ],
 )
-def test_its_own_changes_of_what_it_reads_do_not_count_and_are_named(
+def test_its_own_changes_of_what_it_reads_are_never_skipped(
     project: Project, caplog: Log, above: str, change: str
 ) -> None:
-    for runs in ([1, 2], []):
+    for _ in range(2):
         app = project.load(program(above, f"{change}\n return x"))
-        assert ([app.f(1), app.f(2), app.f(1)], app.RUNS) == ([1, 2, 1], runs)
+        assert [app.f(1), app.f(2), app.f(1)] == app.RUNS == [1, 2, 1]
     assert "global app.n" in caplog.messages[0]
 
 
@@ -219,28 +219,28 @@ def test_a_result_is_not_stored_if_others_changed_a_global_meanwhile(
     assert "global app.RATES changed while" in caplog.text
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.usefixtures("lenient")
 @pytest.mark.parametrize(
-    ("above", "read", "name"),
+    ("above", "read", "advice"),
     [
-        ("N = 1", "globals()['N']", "globals"),
-        ("import kit\nclass C(kit.Model): age = kit.Field()", "bool(C)", "kit"),
-        ("import duckdb", "duckdb.sql('with t as (from stock) from t')", "stock"),
+        ("N = 1", "globals()['N']", "untracked=['globals']"),
+        ("import kit\nclass C(kit.Model): age = kit.Field()", "bool(C)", "version=1"),
+        ("import duckdb", "duckdb.sql('with t as (from stock) from t')", "untracked=['stock']"),
     ],
 )
-def test_what_cannot_be_seen_is_named_once_with_a_way_to_accept_it(
-    project: Project, caplog: Log, above: str, read: str, name: str
+def test_what_cannot_be_checked_runs_uncached_until_it_is_declared(
+    project: Project, caplog: Log, above: str, read: str, advice: str
 ) -> None:
     app = project.load(program(above, f"return {read}"), FRAMEWORKS)
-    assert app.f(1) == app.f(2)
+    assert (app.f(1) == app.f(1), app.RUNS) == (True, [1, 1])
     (warning,) = caplog.messages
-    assert warning.startswith("app.f will not notice")
-    advice = f"untracked=[{name!r}]"
-    assert name in warning
-    assert "untracked" not in warning
+    assert warning.startswith("app.f runs without the cache")
+    assert advice in warning
+
     caller = "\n@cache.cached\ndef g(): return f()"
-    project.load(program(above, f"return {read}", advice) + caller, FRAMEWORKS).g()
-    assert caplog.messages == [warning]
+    app = project.load(program(above, f"return {read}", advice) + caller, FRAMEWORKS)
+    app.g()
+    assert (app.g.explain().reason, caplog.messages) == ("hit", [warning])
 
 
 @pytest.mark.parametrize("pattern", ["get", "N", "rates.*", "*"])
@@ -454,11 +454,12 @@ def test_a_model_with_a_forward_reference_hits_at_once(project: Project) -> None
         ("from importlib import import_module as load", "load"),
     ],
 )
+@pytest.mark.usefixtures("lenient")
 def test_loading_code_by_name_unwatched_warns(
     project: Project, caplog: Log, above: str, lookup: str
 ) -> None:
     project.load(program(above, f"return x and {lookup}(x)", "watch=False")).f()
-    assert "finds with" in caplog.text
+    assert "tiercluster cannot check what that finds" in caplog.text
 
 
 def test_a_module_counts_that_only_the_function_can_find(project: Project, tmp_path: Path) -> None:
@@ -501,19 +502,10 @@ def test_an_argument_hits_after_it_was_used(
         assert len(app.RUNS) == runs
 
 
-def test_a_helper_with_a_custom_key_is_named_in_a_warning(project: Project, caplog: Log) -> None:
-    helper = "@cache.cached(key='rate')\ndef rate(): return 1"
-    project.load(program(helper, "return rate()", "untracked=['rate']")).f()
-    assert not caplog.messages
-    project.load(program(helper, "return rate()")).f()
-    assert "because it calls rate, which uses key=" in caplog.text
-
-
 @pytest.mark.parametrize(
     ("steps", "is_warned"),
     [
         ("f(); RATE = 2", True),
-        ("rate(); RATE = 2", True),
         ("f(); FILE.write_text('new')", True),
         ("f(); RATE = 2; rate.cache_clear()", False),
         ("f(); OTHER = 2", False),
@@ -677,12 +669,13 @@ def test_what_a_function_from_a_library_holds_unseen_is_named(
     assert "the variable model of" in caplog.text
 
 
+@pytest.mark.usefixtures("lenient")
 def test_a_pool_whose_initializer_cannot_be_read_causes_a_warning(
     project: Project, caplog: pytest.LogCaptureFixture
 ) -> None:
     pool = "from concurrent.futures import Executor\nPOOL = Executor()\n"
     project.load(f"{HEAD}{pool}@cache.cached\ndef f(): return bool(POOL)").f()
-    assert "will not notice changes to the initializer of the global app.POOL" in caplog.text
+    assert "cannot check the initializer of the global app.POOL" in caplog.text
 
 
 def test_a_function_counts_that_its_wrapper_finds_only_by_its_attribute(project: Project) -> None:

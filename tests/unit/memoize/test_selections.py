@@ -122,6 +122,7 @@ def test_only_what_is_read_counts(
         ("class C(dict): __getitem__ = lambda c, k: c.get('b')\nG = C(G)", "return G[k]"),
     ],
 )
+@pytest.mark.usefixtures("lenient")
 def test_in_any_doubt_the_whole_counts(project: Project, above: str, body: str) -> None:
     app = project.load(program(f"{PAIR}\n{above}", body))
     first = app.f()
@@ -190,7 +191,7 @@ def test_what_calls_share_is_read_once(
 @pytest.mark.parametrize("read", ["G[j].run(H[k])", "G[k].run(k)"])
 @pytest.mark.parametrize("loaded", ["[1]", "threading.Thread"])
 @pytest.mark.parametrize("is_record", [True, False])
-def test_a_part_that_loads_on_first_use_hits_in_the_second_run(
+def test_a_part_that_the_first_call_changes_keeps_only_that_call_from_being_stored(
     project: Project, caplog: Log, read: str, loaded: str, is_record: bool
 ) -> None:
     source = f"""{HEAD}import threading
@@ -206,7 +207,7 @@ H = [0, 1, 2]
 def f(k, j=0):
     RUNS.append(k)
     return {read}"""
-    for runs in (3, 0):
+    for runs in (3, 1):
         app = project.load(source)
         assert (list(map(app.f, app.H)), len(app.RUNS)) == (app.H, runs)
     assert f"changes the global app.{read[:4] if is_record else 'G'}, which" in caplog.text
@@ -320,13 +321,11 @@ def test_a_change_during_the_run_is_noticed(project: Project, key: str, old: obj
     assert app.f() == old
 
 
-def test_its_own_change_of_a_chosen_value_warns_also_at_a_hit(
-    project: Project, caplog: Log
-) -> None:
-    for runs in (1, 0):
+def test_its_own_change_of_a_chosen_value_is_never_skipped(project: Project, caplog: Log) -> None:
+    for _ in range(2):
         caplog.clear()
         app = project.load(program("G = {'a': [1, 2]}", "return G[k].pop()"))
-        assert (app.f(), len(app.RUNS)) == (2, runs)
+        assert (app.f(), app.G) == (2, {"a": [1]})
         assert "changes the global app.G[k]" in caplog.text
 
 

@@ -256,3 +256,8 @@ def test_the_file_of_an_image_is_not_moved_even_for_a_moment(cache: Client, tmp_
         seeks.clear()
         cache.cached(lambda image: 0).key_for(image)
     assert not seeks
+
+
+def test_a_counter_that_get_or_set_is_computing_counts_as_missing(cache: Client) -> None:
+    assert cache.get_or_set("visits", lambda: cache.incr("visits", initial=10) - 11) == 0
+    assert cache.get("visits") == 11

@@ -13,10 +13,10 @@ from tiercluster.calls import locks
 from tiercluster.calls.api import Api
 from tiercluster.calls.locks import MAX_HOLD_S, MAX_SLACK_S, RENEW_S
 from tiercluster.errors import DeadlineExceeded
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.calls.single_flight import (
     MAX_RETRY_PERIOD_S,
     SINGLE_FLIGHT_LOCK_S,
-    get_or_set,
 )
 from tiercluster.operations.operations import DeleteOp, FillOp, GetOp, OnceStoreOp
 from tiercluster.operations.steps import Compute, Pause, Procedure

@@ -28,6 +28,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
+from tiercluster.memoize.calls import runs
 from tiercluster.memoize.inputs import file_rules, files, named_files, traces, watching
 from tiercluster.memoize.inputs.named_files import MAX_GUESSED
 from tiercluster.memoize.inputs.value_strings import MAX_SEARCHED, strings_in
@@ -76,7 +77,7 @@ Log, Patch = pytest.LogCaptureFixture, pytest.MonkeyPatch
     ],
 )
 def test_a_file_counts_however_it_is_read(project: Project, caplog: Log, read: str) -> None:
-    app = defined(project, f"return str({read})")
+    app = defined(project, f"return str({read})", "untracked=['program:cat']")
     assert app.f() == app.f()
     Path("unrelated.txt").write_text("1")
     assert app.f.explain()
@@ -242,7 +243,7 @@ def test_a_directory_that_is_too_large_to_search_is_reported(
     monkeypatch.setattr(caveats, "_logged", Recent(10))
     defined(project, f"return polars.read_csv(b'a').height, {name!r}").f()
     (warning,) = caplog.messages
-    assert "will not notice all changes in data," in warning
+    assert "runs without the cache: it uses the folder data," in warning
     assert "depends_on=" in warning
 
 
@@ -262,6 +263,7 @@ def test_a_secret_is_not_taken_for_the_name_of_an_absent_file(
     monkeypatch.setenv("DB_PASSWORD", "of.variable")
     stored: list[traces.Trace] = []
     monkeypatch.setattr(traces.Trace, "pack", lambda one: stored.append(one) or b"")
+    monkeypatch.setattr(runs, "_pack_with_cache", traces.Trace.pack)
     cache.cached(lambda password="", text="": os.path.exists(""))(**arguments)
     assert stored == [traces.Trace()]
 
@@ -290,6 +292,7 @@ def test_a_private_argument_is_not_stored_as_a_name(
     monkeypatch.setenv("DB_PASSWORD", "marker-of-variable")
     stored: list[traces.Trace] = []
     monkeypatch.setattr(traces.Trace, "pack", lambda one: stored.append(one) or b"")
+    monkeypatch.setattr(runs, "_pack_with_cache", traces.Trace.pack)
     defined(project, f"return {body}").f(argument)
     assert stored
     assert "marker" not in repr(stored)
@@ -546,10 +549,10 @@ def test_a_variable_counts_however_it_is_read(
 @pytest.mark.parametrize(
     ("name", "old", "new", "is_hit"),
     [
-        ("OPENAI_API_KEY", "a", "b", True),
-        ("HF_TOKEN", "a", "b", True),
-        ("SERVICE_KEY", "A1" * 10, "B2" * 10, True),
-        ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:b@host/db", True),
+        ("OPENAI_API_KEY", "a", "b", False),
+        ("HF_TOKEN", "a", "b", False),
+        ("SERVICE_KEY", "A1" * 10, "B2" * 10, False),
+        ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:b@host/db", False),
         ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:a@host/other", False),
         ("OPENAI_API_KEY", "", "b", False),
         ("SORT_KEY", "age", "name", False),
@@ -560,7 +563,7 @@ def test_a_variable_counts_however_it_is_read(
     ],
 )
 @pytest.mark.parametrize("read", ["os.environ[NAME]", "Path('.env').read_text()"])
-def test_a_secret_does_not_count(
+def test_a_secret_counts_like_any_other_setting(
     project: Project, monkeypatch: Patch, read: str, name: str, old: str, new: str, is_hit: bool
 ) -> None:
     options = "untracked=['env:LEFT_OUT', '.env']" if name == "LEFT_OUT" else ""
@@ -609,31 +612,6 @@ def test_what_a_memo_has_read_counts_for_later_calls(project: Project, caplog: L
 
 
 # --- warnings -------------------------------------------------------------------------------------
-
-
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    ("body", "named"),
-    [
-        ("random.random()", "(from random)"),
-        ("numpy.random.rand()", "(from numpy.random)"),
-        ("numpy.random.rand(), random.random(), eval('1')", "(from numpy.random, random)"),
-        ("RNG.random()", "changes the global app.RNG"),
-        ("random.Random(n).random(), numpy.random.default_rng(n).random()", ""),
-    ],
-)
-def test_each_process_repeats_the_warning_of_a_result_once(
-    project: Project, monkeypatch: Patch, caplog: Log, body: str, named: str
-) -> None:
-    for runs in (1, 0):
-        monkeypatch.setattr(caveats, "_logged", Recent(10))
-        caplog.clear()
-        app = defined(project, f"return {body}", above="RNG = random.Random(0)")
-        app.f(), app.f()
-        others = [text for text in caplog.messages if "with eval" not in text]
-        assert len(caplog.messages) - len(others) == body.count("eval")
-        assert [named in text for text in others] == [True] * bool(named)
-        assert len(app.RUNS) == runs
 
 
 def test_a_method_of_an_own_generator_is_no_draw_from_the_global_one(
@@ -685,7 +663,7 @@ def test_too_many_files_to_watch_are_reported(
 ) -> None:
     monkeypatch.setattr(watching, "MAX_WATCHED", 1)
     defined(project, "return [one.read_text() for one in DATA.glob('a*')]").f()
-    assert "will not notice changes to the files beyond that limit" in caplog.text
+    assert "files, too many to check" in caplog.text
 
 
 def test_a_trace_that_is_too_large_is_not_stored(project: Project, monkeypatch: Patch) -> None:

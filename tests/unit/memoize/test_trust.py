@@ -125,8 +125,11 @@ def test_colleagues_without_a_common_secret_share_calls_and_items(
     person: Person, read: Callable[[str], object], argument: str
 ) -> None:
     def results(client: Client) -> Any:
-        single = client.cached(lambda name: (read(name), os.urandom(8)))
-        batched = client.batched(lambda names: [(read(one), os.urandom(8)) for one in names])
+        declared = ["program:test"]
+        single = client.cached(untracked=declared)(lambda name: (read(name), os.urandom(8)))
+        batched = client.batched(untracked=declared)(
+            lambda names: [(read(one), os.urandom(8)) for one in names]
+        )
         return single(argument), batched([argument])
 
     assert results(person("ada", SECRET)) == results(person("bob"))

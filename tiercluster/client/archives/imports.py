@@ -690,8 +690,11 @@ def _undecided(items: Sequence[_ImportItem]) -> list[_ImportItem]:
 
 def _recorded_inputs(entry: Entry) -> object:
     """Return the files and variables that a cached function read to compute an archived result."""
-    trace = traces.unpack_trace(entry.trace) or traces.Trace()
-    return trace.inputs
+    return _inputs_of(traces.unpack_trace(entry.trace) or traces.Trace())
+
+
+def _inputs_of(trace: traces.Trace) -> object:
+    return trace.inputs, trace.libraries
 
 
 def _read_inputs_of_stored_results(
@@ -709,7 +712,7 @@ def _read_inputs_of_stored_results(
     inputs_by_key: dict[bytes, object] = {}
     for key, stored in stored_results.items():
         is_untrusted = yield from _has_untrusted_signature(api, key, stored)
-        inputs_by_key[key] = None if is_untrusted else stored.trace.inputs
+        inputs_by_key[key] = None if is_untrusted else _inputs_of(stored.trace)
     return inputs_by_key
 
 

@@ -5,7 +5,10 @@ batches         a call of a function that takes a list, with `batch_arguments` a
 runs            one run of the function, and the checks after it
 plugins         the code that a run loads by a computed name
 results, claims storing a result, unless it was invalidated after the run began
-single_flight   computing a missing value once while other callers wait; also `get_or_set`
+inheritance     what a result takes over from the cached results that its run has used
+draws           what a run has done to the global random generators
+single_flight   computing a missing value once while other callers wait
+get_or_set      a call with a key of the user's, and no decorator
 variants        several results of one call, for colleagues and branches that differ
 former_names    the names under which a script has stored results before
 bypassing       running uncached where the checks cost more than a run, as `payoff` decides

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.common.stopwatch import Stopwatch
-from tiercluster.errors import SerializationError
+from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import call_user_code, ignoring_bugs, with_bug_fallback
 from tiercluster.memoize.catalog.hits import Hits
@@ -38,7 +38,7 @@ from tiercluster.memoize.inputs.watching import is_watched, record_files
 from tiercluster.memoize.keys.arguments import checked_names, is_generator
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.default_keys import DefaultKeys
-from tiercluster.memoize.keys.errors import ChangedArgument, NoKey
+from tiercluster.memoize.keys.errors import NoKey
 from tiercluster.operations.steps import Compute, FileWork, Just, Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import Metadata
@@ -46,6 +46,7 @@ from tiercluster.values.serialization import Metadata
 from . import rows
 from .batch_arguments import Batch, BatchParameters
 from .cached_calls import (
+    INPUTS_CHANGED,
     BatchedOptions,
     Batching,
     CachedCalls,
@@ -55,6 +56,7 @@ from .cached_calls import (
     why_uncached,
 )
 from .explanations import Hit
+from .inheritance import current_heir
 from .payoff import NOTICEABLE_CHECK_S
 from .results import CacheFill, RunResults, Storable
 from .rows import Row, Unsplittable
@@ -67,8 +69,6 @@ MAX_READ_SIZE: Final = 1024  # items in one bulk read
 QUICK_READ_FRACTION: Final = 0.1  # a read is quick if it takes at most this much of the timeout
 
 _OPTION_NAMES = tuple(BatchedOptions.__annotations__)
-# The names by which code gets random numbers that no seed determines.
-_RANDOM_SOURCES = frozenset(("urandom", "uuid4", "secrets", "SystemRandom"))
 _NOT_SPLIT = "so the call is neither split nor cached"
 
 
@@ -105,13 +105,15 @@ class _BatchRun(NamedTuple):
 
     Attributes:
         rows: The result, split by item.
-        traces: The recorded inputs of each item; empty if the rows must not be stored.
+        traces: The recorded inputs of each item.
+        refusal: Why the rows must not be stored; None if they may be.
         cost_s: The run time per item.
         busy_s: The run time per item on an idle machine; None if the run mostly waited.
     """
 
     rows: list[Row]
     traces: list[bytes]
+    refusal: str | None
     cost_s: float
     busy_s: float | None
 
@@ -266,7 +268,7 @@ class BatchedCalls(CachedCalls):
             # An item has a result for each version of the code, and their keys share a prefix.
             prefixes = yield from self._try_deriving_key(self._item_key_prefixes(scheme, batch))
             for prefix in prefixes or ():
-                has_deleted |= yield from self._delete_all_versions(prefix)
+                has_deleted |= yield from self._delete_all_versions(prefix, reach_callers=True)
         else:
             # With ``key=``, an item has a single key, like a call of an unbatched function.
             for item_args, item_kwargs in batch.arguments_per_item():
@@ -441,7 +443,10 @@ class BatchedCalls(CachedCalls):
                 if error.result is not None and rows.count_rows(error.result) == len(batch.items):
                     return error.result
 
-        return (yield Compute(batch.bind(self._function)))
+        return (yield from self._run_whole_batch(batch))
+
+    def _run_whole_batch(self, batch: Batch) -> Procedure[Any]:
+        return self._run_as_source(batch.bind(self._function), batch.arguments_per_item())
 
     def _can_split(self, batch: Batch) -> Procedure[bool]:
         """Return whether the call can safely be cached item by item, and warn if that is unclear.
@@ -487,7 +492,7 @@ class BatchedCalls(CachedCalls):
         return rows.join(all_rows)
 
     def _run_batch_uncached(self, batch: Batch) -> Procedure[list[Row]]:
-        result = yield Compute(batch.bind(self._function))
+        result = yield from self._run_whole_batch(batch)
         return self._split_result(result, batch)
 
     def _compute_missing_rows(
@@ -557,9 +562,9 @@ class BatchedCalls(CachedCalls):
 
         call_by_key = {call.key: call for call in item_calls}
         distinct_calls = list(call_by_key.values())
-        has_repeated_items = len(distinct_calls) < len(item_calls)
-        if has_repeated_items:
-            self._warn_if_function_is_random(item_calls[0])
+        heir = current_heir()
+        if heir is not None:
+            yield from self._introduce(heir, distinct_calls)
 
         # A refresh reads nothing, and must not leave old results under a script's former names.
         if mode != switches.ON:
@@ -577,23 +582,6 @@ class BatchedCalls(CachedCalls):
             yield from self._try_deriving_key(add_older_rows)
             yield from self._report_misses(lookup)
         return lookup
-
-    def _warn_if_function_is_random(self, call: Call) -> None:
-        """Warn that repeated items get the same result, if the function uses unseeded randomness.
-
-        For example, a user who calls ``sample(["a", "a"])`` expects two different samples.
-        """
-        for source in _find_random_sources(call):
-            if self.tracking.is_untracked(source):  # the user has silenced this warning
-                continue
-            caveat = Caveat(
-                "gives equal items the same result, although it uses random numbers from {}",
-                subject=source,
-                remedy="To get different samples for an item, pair each copy of the item with a "
-                "different number, as in [(item, 0), (item, 1)]",
-                name=source,
-            )
-            self.caveats.add(caveat)
 
     def _add_rows_from_former_names(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
         """Add the rows to ``lookup`` that a script has stored before its project was renamed."""
@@ -617,6 +605,7 @@ class BatchedCalls(CachedCalls):
 
     def _report_misses(self, lookup: _Lookup) -> Procedure[None]:
         """Count the lost time if no item has hit, and log the reason for the first miss."""
+        self._trust.announce_changes(lookup.item_calls)
         if not lookup.cached_rows:
             self._count_miss(lookup.shared_call)
         for call in lookup.item_calls:
@@ -813,7 +802,7 @@ class BatchedCalls(CachedCalls):
         """
         are_keys_current = self._are_keys_still_valid(item_calls)
 
-        run = begin_run(self._keys, whole_call)
+        run = begin_run(self._keys, self._trust.libraries, whole_call)
         stopwatch = Stopwatch(is_thorough=whole_call.check_s > NOTICEABLE_CHECK_S)
         started_at = monotonic()
         result = yield from run.compute(Compute(batch.bind(self._function)))
@@ -823,15 +812,18 @@ class BatchedCalls(CachedCalls):
         result_rows = call_user_code(self._split_result, result, batch)
 
         # A trace lists the files and variables that an item used. Without one, it is not stored.
-        build_traces = _build_item_traces(run, whole_call, result, batch.items)
-        traces: list[bytes] = yield from self._api.best_effort(
-            build_traces, fallback=[], subject=self._keys.name
-        )
+        traces: list[bytes] = []
+        refusal = None
+        try:
+            traces = yield from _build_item_traces(run, whole_call, result, batch.items)
+        except TierclusterError as error:
+            refusal = yield from self._decorated.context.report_refusal(error)
         yield from run.record_imports(self._catalog, item_calls, self._ttl_s)
 
         return _BatchRun(
             rows=result_rows,
-            traces=traces if are_keys_current else [],
+            traces=traces,
+            refusal=refusal if are_keys_current else INPUTS_CHANGED,
             cost_s=elapsed_s / len(item_calls),
             busy_s=None if busy_s is None else busy_s / len(item_calls),
         )
@@ -873,7 +865,6 @@ class BatchedCalls(CachedCalls):
         """
         batch_size = len(item_calls)
         persist = self._persist_option(run.cost_s, batch_size, total_missing)
-        are_inputs_unchanged = bool(run.traces)  # a run that changed an input has no traces
 
         @cache  # The items mostly have the same tags and the same trace.
         def add_run(metadata: Metadata, trace: bytes) -> Metadata:
@@ -893,7 +884,7 @@ class BatchedCalls(CachedCalls):
                 continue
 
             value = rows.element_of(row)
-            reason = reason_not_to_store(self._decorated, value, are_inputs_unchanged)
+            reason = run.refusal or reason_not_to_store(self._decorated, value)
             if reason is not None:
                 results.append(Outcome(row, Status.NOT_STORED, reason))
                 continue
@@ -926,15 +917,6 @@ def _ambiguous_argument_warning(name: str) -> Caveat:
     )
 
 
-def _find_random_sources(call: Call) -> list[str]:
-    """Return the unseeded sources of randomness that a function or any of its helpers uses."""
-    used_names = set[str]()
-    for reachable_code in call.reaches:
-        for function in reachable_code.definitions.functions:
-            used_names |= _global_names(function)
-    return sorted(_RANDOM_SOURCES & used_names)
-
-
 def _global_names(function: Any) -> set[str]:
     """Return the names of the globals that a function uses, and of their attributes."""
     if type(function) is not FunctionType:
@@ -946,15 +928,12 @@ def _global_names(function: Any) -> set[str]:
 def _build_item_traces(
     run: Run, whole_call: Call, result: Any, items: list[Any]
 ) -> Procedure[list[bytes]]:
-    """Return each item's recorded inputs, or an empty list if the function changed an argument.
+    """Return each item's recorded inputs.
 
     Raises:
-        SerializationError: The items' keys no longer describe the other inputs.
+        SerializationError: The items' keys no longer describe their inputs.
     """
-    try:
-        call_after_run = yield from run.check_inputs()
-    except ChangedArgument:
-        return []
+    call_after_run = yield from run.check_inputs()
 
     has_written_input_files = call_after_run.files != whole_call.files
     if has_written_input_files:

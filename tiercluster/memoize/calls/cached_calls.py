@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
 from math import inf
-from typing import Any, NamedTuple, NoReturn, Self, TypedDict, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, Self, TypedDict, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
@@ -37,6 +37,7 @@ from tiercluster.memoize.bugs import (
     ignoring_bugs,
     with_bug_fallback,
 )
+from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.catalog.reports import (
@@ -50,17 +51,21 @@ from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.hashing.fingerprints import HashBy
+from tiercluster.memoize.hidden_inputs import HiddenInput
+from tiercluster.memoize.inputs import generators
 from tiercluster.memoize.inputs.depends_on import Dependency, UncheckableInput
 from tiercluster.memoize.inputs.watching import record_files
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import ImportedLate, NoKey, UntestedPython
 from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
 from tiercluster.memoize.keys.key_settings import tracking_of
+from tiercluster.memoize.keys.project_options import with_project_options
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import api_for_results
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.operations import DeleteOp, GetOp
 from tiercluster.operations.steps import Compute, Just, Procedure, intercepted, with_one_timeout
+from tiercluster.values.classes import current_scope
 from tiercluster.values.keys import Key
 from tiercluster.values.numbers import period
 from tiercluster.values.serialization import (
@@ -78,8 +83,9 @@ from .bypassing import KeepReason, PayoffMonitor, payoff_for, warn_about_slow_do
 from .claims import Claim
 from .explanations import Explainer
 from .former_names import FormerNames
+from .inheritance import Heir, Source, SourceApi, current_heir
 from .payoff import NOTICEABLE_CHECK_S
-from .results import CacheFill, RunResults, Storable, StoreContext
+from .results import RUNS_UNCACHED, CacheFill, RunResults, Storable, StoreContext
 from .runs import Run, begin_run, complete_key, repeat_earlier_imports, yield_to_event_loop
 from .single_flight import (
     RENEWED_LOCK,
@@ -95,6 +101,8 @@ from .single_flight import (
 from .variants import Choice, Variants
 
 T = TypeVar("T")
+
+INPUTS_CHANGED: Final = "its inputs changed between the cache lookup and the start of the function"
 
 _miss_log = logging.getLogger("tiercluster.misses")
 
@@ -242,14 +250,25 @@ class CachedCalls:
             api = api.with_serializer(caching.serializer)
         self._ttl_s = api.ttl_of(caching.ttl)
         self._stale_s = period("stale", caching.stale_s)
+        self._stored_ttl_s = self._ttl_s
+        if self._ttl_s is not None and self._ttl_s > 0:
+            self._stored_ttl_s = self._ttl_s + self._stale_s
         self._lock = single_flight_lock(caching.lock)
         persist = checked_persist(caching.persist)
         self._persist = api.options.persist if persist is None else persist
 
         # Deriving keys
         self.tracking = tracking_of(
-            function, caching.ignore, caching.hash_by, caching.depends_on, caching.untracked
+            function,
+            caching.ignore,
+            caching.hash_by,
+            caching.depends_on,
+            caching.untracked,
+            caching.version,
         )
+        if caching.key is None:
+            project = api.options
+            self.tracking = with_project_options(self.tracking, project.untracked, project.hash_by)
         self._keys = FunctionKeys(
             function,
             key=caching.key,
@@ -266,8 +285,11 @@ class CachedCalls:
 
         # Reading results, with a check of the files and variables that they depend on
         api = api_for_results(api, self.caveats)
-        trust = Trust(api, self._keys)
-        api = api.with_trace_check(trust)
+        trust = self._trust = Trust(api, self._keys, self._stored_ttl_s)
+        self._call_tags = CallTags.of_function(self._keys.prefix)
+        self._source = Source(api, self._keys.name, self._ttl_s, self._stale_s, self._call_tags)
+        find_expired = None if self._ttl_s is None else trust.find_expired
+        api = SourceApi(api.with_trace_check(trust), self._source, find_expired)
         if api.store.directory is None and api.options.disk_cache is None:
             api.on_download = partial(warn_about_slow_download, self.caveats)
         self._api = api
@@ -293,6 +315,7 @@ class CachedCalls:
             trust=trust,
             explainer=self._explainer,
             variants=self._variants,
+            source=self._source,
             base_metadata=Metadata(is_optional=True, persist=self._persist),
             has_previews=caching.previews,
             hidden_types=tuple(self.tracking.hash_by),
@@ -402,11 +425,21 @@ class CachedCalls:
         if not has_key:
             return (yield from self._run_uncached(args, kwargs))
 
+        heir = current_heir()
+        if heir is not None:
+            yield from self._introduce(heir, [call])
+
         # A refresh invalidates the old result, so it must reach the cluster even in an outage.
         if mode == switches.REFRESH:
             return (yield from self._recompute(call))
 
         value = yield from self._api.circuit_breaker.guard(self._get_or_compute(call, started_at))
+
+        # A hit leaves the global random generators as the run has left them.
+        scope = current_scope.get()
+        if scope is not None and scope.generator_states:
+            for generator, state in scope.generator_states.items():
+                generators.restore(generator, state)
 
         # If hashing the inputs was slow, reconsider whether caching this function saves time.
         if call.check_s > NOTICEABLE_CHECK_S or payoff.was_last_check_slow:
@@ -414,7 +447,33 @@ class CachedCalls:
         return value
 
     def _run_uncached(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        return (yield Compute(partial(self._function, *args, **kwargs)))
+        return self._run_as_source(partial(self._function, *args, **kwargs), [(args, kwargs)])
+
+    def _run_as_source(
+        self, function: Callable[[], Any], arguments: Iterable[tuple[Any, Any]]
+    ) -> Procedure[Any]:
+        """Run the function uncached. Its cached callers still inherit its TTL and its tags."""
+        heir = current_heir()
+        if heir is None:
+            return (yield Compute(function))
+
+        yield from self._introduce(heir, [Call(args, kwargs) for args, kwargs in arguments])
+        value = yield Compute(function)
+        heir.add_expiry(self._source, self._ttl_s)
+        return value
+
+    def _introduce(self, heir: Heir, calls: Sequence[Call]) -> Procedure[None]:
+        """Tell the cached function that makes these calls what can make their results outdated."""
+        name = self._keys.name
+        depends_on = self.tracking.depends_on
+        if depends_on is not None and depends_on.arguments:
+            reason = f"it calls {name}, whose depends_on= varies with its arguments"
+            remedy = "List the same dependencies in this function's own depends_on="
+            heir.add_hidden_input(HiddenInput(reason, remedy, f"depends_on:{name}"))
+
+        tags = (self._keys.tags(call.args, call.kwargs) for call in calls)
+        call_ids = [call.group or call.key for call in calls]
+        return heir.read_tokens(self._source, tags, call_ids if all(call_ids) else None)
 
     def _get_or_compute(self, call: Call, started_at: float) -> Procedure[Any]:
         """Return the cached result of a call whose key is known, or compute it on a miss."""
@@ -507,7 +566,7 @@ class CachedCalls:
         if not switches.allows_runs():  # the call will raise `NotCached`, which gives the reason
             return
 
-        caveat = Caveat("runs without the cache: {}", why_uncached(error))
+        caveat = Caveat(RUNS_UNCACHED, why_uncached(error))
         if isinstance(error, UntestedPython):  # one warning speaks for all functions
             shared = Caveats(self.caveats.function, source=UntestedPython)
             shared.add(caveat)
@@ -595,6 +654,7 @@ class CachedCalls:
         self, call: Call, claim: Claim, started_at: float, deadline: float
     ) -> Procedure[Any]:
         """Compute and store a missing result, or wait for another caller that is doing so."""
+        self._trust.announce_changes([call])
         yield from self._log_miss(call)
 
         # A process that may not run the function must not take the lock. It would fail while
@@ -610,11 +670,7 @@ class CachedCalls:
     def _new_loader(
         self, call: Call, claim: Claim | None = None, mode: str = switches.ON
     ) -> CallLoader:
-        """Return a loader whose result is kept for its TTL, plus the ``stale`` period."""
-        ttl_s = self._ttl_s
-        if ttl_s is not None and ttl_s > 0:
-            ttl_s += self._stale_s
-        return CallLoader(self._decorated, call, ttl_s, claim, mode)
+        return CallLoader(self._decorated, call, self._stored_ttl_s, claim, mode)
 
     def _log_miss(self, call: Call) -> Procedure[None]:
         """Log the reason for a miss, if the logger ``tiercluster.misses`` is enabled.
@@ -709,6 +765,9 @@ class CachedCalls:
 
         # If another cached function is calling this one, its result depends on these files too.
         record_files(call.keyed_paths)
+        heir = current_heir()
+        if heir is not None:
+            yield from self._introduce(heir, [call])
 
         # Only a default key changes with the code, and so may have results of other code versions.
         return (yield from self._recompute(call, delete_other_versions=_has_default_key(call)))
@@ -766,12 +825,19 @@ class CachedCalls:
             if outcome.status is not Status.STORED
         ]
 
+        # Inside another cached function, reaching the callers would invalidate that very function.
+        call_ids = [] if current_heir() else [call.group or call.key for call in calls]
+
         if unreplaced_keys:
             # Some calls are left without a result, so record this as an invalidation.
-            yield from self._delete_keys(unreplaced_keys + other_variant_keys)
-        elif other_variant_keys:
+            yield from self._delete_keys(unreplaced_keys + other_variant_keys, call_ids)
+            return
+
+        if other_variant_keys:
             # All new results are in place, so a plain delete of the others is enough.
             yield from self._api.or_recompute(self._api.delete_many(other_variant_keys))
+        if call_ids:
+            yield from self._api.or_recompute(self._call_tags.invalidate(self._api, call_ids))
 
     # --- deleting ---------------------------------------------------------------------------------
 
@@ -789,24 +855,34 @@ class CachedCalls:
         try:
             key_prefix = self._keys.scheme.group(args, kwargs)
             if key_prefix:
-                return (yield from self._delete_all_versions(key_prefix))
+                return (yield from self._delete_all_versions(key_prefix, reach_callers=True))
             custom_key = self._keys.key(args, kwargs)
-            return (yield from self._delete_keys([custom_key]))
-        except NoKey as error:  # a call without a key has no result either
+            return (yield from self._delete_keys([custom_key], call_ids=[custom_key]))
+        except NoKey as error:  # a call without a key has no result, but its callers may have one
             yield from self._report_missing_key(error)
+            yield from self._api.or_miss(self._call_tags.invalidate(self._api, []), fallback=None)
             return False
 
-    def _delete_all_versions(self, key_prefix: str, except_key: Key = "") -> Procedure[bool]:
+    def _delete_all_versions(
+        self, key_prefix: str, except_key: Key = "", *, reach_callers: bool = False
+    ) -> Procedure[bool]:
         """Delete the results of all code versions for some arguments, given their `Call.group`."""
         delete = scans.delete_group(self._api, key_prefix, except_key)
+        if reach_callers:
+            delete = self._call_tags.invalidate_after(self._api, delete, [key_prefix])
         deleted_keys = yield from self._api.or_miss(delete, fallback=[])
         yield from self._catalog.invalidate(deleted_keys)
         return bool(deleted_keys)
 
-    def _delete_keys(self, keys: Sequence[Key]) -> Procedure[bool]:
-        """Delete these keys, record that for `explain`, and return whether any of them existed."""
+    def _delete_keys(self, keys: Sequence[Key], call_ids: Sequence[Key]) -> Procedure[bool]:
+        """Delete these keys, record that for `explain`, and return whether any of them existed.
+
+        The results that have used the calls in ``call_ids`` are invalidated too.
+        """
         delete = DeleteOp(self._api.space.encode_keys(keys))
         send_delete = self._api.unconfirmed.write_or_invalidate(delete)
+        if call_ids:
+            send_delete = self._call_tags.invalidate_after(self._api, send_delete, call_ids)
         yield from self._api.or_miss(send_delete, fallback=None)
 
         deleted_keys = list(compress(keys, delete.found))
@@ -845,7 +921,7 @@ class CachedCalls:
     def clear(self) -> Procedure[None]:
         """Delete all results of the function, and the records that describe them in listings."""
         with self._former_names.revoking_on_failure():
-            yield from self._clear_results()
+            yield from self._call_tags.invalidate_after(self._api, self._clear_results(), None)
             yield from self._catalog.clear()
 
             # Keys contain the project's name, so results from before a renaming have other keys.
@@ -1124,12 +1200,14 @@ class CallLoader:
         ``metadata`` is None if the key could not be reserved, or the tags could not be read.
         """
         are_inputs_unchanged = self._is_key_still_valid(lock_state)
-        run = begin_run(self._keys, self.call)
+        run = begin_run(self._keys, self._context.trust.libraries, self.call)
         timed = yield from self._run_and_time(run, lock_state)
 
         if metadata is None:
             return Outcome(timed.value, Status.UNPREPARED)
-        reason = reason_not_to_store(self._decorated, timed.value, are_inputs_unchanged)
+        if not are_inputs_unchanged:
+            return Outcome(timed.value, Status.NOT_STORED, INPUTS_CHANGED)
+        reason = reason_not_to_store(self._decorated, timed.value)
         if reason is not None:
             return Outcome(timed.value, Status.NOT_STORED, reason)
 
@@ -1138,7 +1216,8 @@ class CallLoader:
             call_after_run = yield from self._check_inputs_after_run(run)
             (trace,) = yield from run.build_traces(call_after_run, timed.value)
         except TierclusterError as error:
-            return self._context.report_not_stored(timed.value, error)
+            reason = yield from self._context.report_refusal(error)
+            return Outcome(timed.value, Status.NOT_STORED, reason)
 
         metadata = metadata._replace(cost_s=timed.cost_s, busy_s=timed.busy_s, trace=trace)
         return Storable(timed.value, call_after_run, metadata)
@@ -1203,22 +1282,14 @@ def why_uncached(error: TierclusterError) -> str:
     return error.why if isinstance(error, NoKey) else str(error)
 
 
-def reason_not_to_store(decorated: Decorated, value: Any, are_inputs_unchanged: bool) -> str | None:
-    """Return why a function's result must not be stored; None if it may be.
-
-    Args:
-        decorated: The function and its options.
-        value: The result.
-        are_inputs_unchanged: Whether the key still described the inputs when the function began.
-    """
+def reason_not_to_store(decorated: Decorated, value: Any) -> str | None:
+    """Return why a function's result must not be stored; None if it may be."""
     if inspect.iscoroutine(value):
         remedy = "Put the decorator directly on the async def function that creates the coroutine"
         caveat = Caveat("returns a coroutine, which is not cached", remedy=remedy)
         decorated.context.keys.caveats.add(caveat)
         return "it returns a coroutine"
 
-    if not are_inputs_unchanged:
-        return "its inputs changed between the cache lookup and the start of the function"
     if not decorated.caching.allows(value):
         return "its result was excluded by unless= or cache_none="
     return None

@@ -39,6 +39,7 @@ from tiercluster.operations.operations import (
     UNSTORED,
     Attachment,
     DeleteOp,
+    FillOp,
     GetOp,
     Mode,
     OnceStoreOp,
@@ -481,11 +482,10 @@ def store(
 def _store_small(entries: Sequence[Entry], ttl_s: float | None, cost_s: float) -> Procedure[None]:
     """Store results in one request, each only if its key still has the version that was claimed."""
     claims, datas, flags, records = zip(*entries, strict=True)
-    write = OnceStoreOp(Mode.CAS, _keys_of(claims), datas, bytes(flags), ttl_s)
+    write = FillOp(Mode.CAS, _keys_of(claims), datas, bytes(flags), ttl_s)
     write.each_expected = [claim.version for claim in claims]
     write.attachments = [record for record in records if record is not None]
     write.cost_s = cost_s
-    write.is_fill = True
 
     have_all_nodes_answered = False
     try:

@@ -13,11 +13,12 @@ from tiercluster.calls.api import Api
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
+from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.catalog.catalog import Catalog, peek_stored_results, shorten_digests
 from tiercluster.memoize.catalog.records import NO_TOKENS, NO_VERSION, Digests, Record
-from tiercluster.memoize.catalog.reports import Explanation, Reason
+from tiercluster.memoize.catalog.reports import NETWORK_NOTE, Explanation, Reason
 from tiercluster.memoize.catalog.versions import python_release_of
-from tiercluster.memoize.inputs.traces import Input, Trace, unpack_trace
+from tiercluster.memoize.inputs.traces import unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -29,7 +30,15 @@ from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.keys import Key, encode_key
 from tiercluster.values.result_keys import with_variant, without_variant
-from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope
+from tiercluster.values.serialization import (
+    MANIFEST,
+    RAW,
+    SIGNED,
+    Envelope,
+    Metadata,
+    in_envelope,
+    unseal,
+)
 
 from .former_names import FormerNames
 from .variants import read_stored_variants
@@ -37,12 +46,18 @@ from .variants import read_stored_variants
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
 MAX_COMPARED_VERSIONS: Final = 8
 
+_BY_TAG: Final = "by one of its tags"
+
 
 class Hit(NamedTuple):
-    """The key that a call would hit, and the libraries and secrets that have changed since."""
+    """The key that a call would hit.
+
+    Attributes:
+        is_from_network: Whether the result has used the network, and has no expiry.
+    """
 
     key: Key
-    changed: Sequence[Input]
+    is_from_network: bool
 
 
 class Explainer:
@@ -105,6 +120,7 @@ class Explainer:
             busy_s=metadata.busy_s,
             pattern=self._keys.pattern,
             batch_size=batch_size,
+            used_network_without_ttl=ttl_s is None and _keeps_network_answer(metadata),
         )
 
     def remember_stored(
@@ -163,24 +179,16 @@ class Explainer:
             if encoded_key != self._api.space.encode_key(call.key):
                 self._keys.scheme.searches_all_variants = True
 
-            changed = self._find_changed_libraries_and_secrets(call, entry)
-            return Hit(self._api.space.text(encoded_key), changed)
+            is_from_network = _keeps_network_answer(entry.metadata)
+            return Hit(self._api.space.text(encoded_key), is_from_network)
         return None
 
-    def _find_changed_libraries_and_secrets(self, call: Call, entry: Envelope) -> Sequence[Input]:
-        """Return the changes since a result was stored that cause a warning, but no miss."""
-        trace = unpack_trace(entry.metadata.trace) or Trace()
-        return self._keys.advisories.find_changed(trace.advisories, call)
-
     def explain_hits(self, hits: Iterable[Hit], detail: str) -> Explanation:
-        """Explain a call that would hit, with the libraries and secrets that have changed since."""
-        changed_inputs = dict.fromkeys(changed for hit in hits for changed in hit.changed)
-        changes = [changed.change for changed in changed_inputs]
-
+        """Explain a call that would hit, and say if it keeps the answer of a server for ever."""
         details = [detail] if detail else []
-        if changes:
-            details.append(f"before a change to the {listed(changes)}")
-        return self.explanation("hit", ", ".join(details), changes)
+        if any(hit.is_from_network for hit in hits):
+            details.append(NETWORK_NOTE)
+        return self.explanation("hit", "; ".join(details))
 
     def _read_stored_results(self, call: Call) -> Procedure[dict[bytes, Envelope]]:
         """Return the stored variants of a call by their encoded keys, newest first."""
@@ -197,6 +205,8 @@ class Explainer:
         """Return whether a stored result is up to date and can be loaded in this process."""
         changed_inputs = yield from self._find_changed_inputs(call, entry)
         if changed_inputs:
+            return False
+        if (yield from self._trust.find_expired({encoded_key: entry.metadata.trace})):
             return False
 
         return (yield from self._can_be_loaded(encoded_key, entry))
@@ -257,6 +267,10 @@ class Explainer:
         changed = yield from self._find_fewest_changed_inputs(call, entries.values())
         if changed:
             return self.explanation("changed", listed(changed), changed)
+
+        traces = {encoded_key: entry.metadata.trace for encoded_key, entry in entries.items()}
+        if (yield from self._trust.find_expired(traces)):
+            return self.explanation("expired", "it is older than the function's present ttl")
 
         # Otherwise, consult the records that the catalog keeps of earlier results.
         explanation = yield from self._explain_from_records(call)
@@ -325,7 +339,7 @@ class Explainer:
             if without_variant(row.encoded_key) != own_key:
                 other_keys.append(row.encoded_key)
             elif row.is_invalidated:
-                return self.explanation("invalidated", "by one of its tags")
+                return self.explanation("invalidated", _BY_TAG)
         if not other_keys:
             return None
 
@@ -340,7 +354,7 @@ class Explainer:
         """Explain why a result that has a record is no longer stored."""
         has_valid_tags = yield from self._are_tags_valid(record)
         if not has_valid_tags:
-            return self.explanation("invalidated", "by one of its tags")
+            return self.explanation("invalidated", _describe_invalidation(record))
 
         if record.ttl_s is not None and record.age_s >= record.ttl_s:
             expired_for_s = record.age_s - record.ttl_s
@@ -460,6 +474,19 @@ def _sort_for_comparison(records: Iterable[Record], python: str | None) -> list[
         return is_same_python, record.stored_at
 
     return sorted(records, key=preference, reverse=True)
+
+
+def _describe_invalidation(record: Record) -> str:
+    """Say what can have made one of a result's tokens invalid."""
+    if any(CallTags.containing(tag_id) for tag_id, _ in unseal(record.tokens).metadata.tokens):
+        return "together with a cached result that it has used, or by a tag"
+    return _BY_TAG
+
+
+def _keeps_network_answer(metadata: Metadata) -> bool:
+    """Return whether a result has used the network, and was stored without a TTL."""
+    trace = unpack_trace(metadata.trace) if metadata.trace else None
+    return trace is not None and trace.used_network and trace.ttl_s is None
 
 
 def _is_large_and_not_pickled(entry: Envelope) -> bool:

@@ -31,7 +31,6 @@ from weakref import WeakKeyDictionary
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.caveats import UNNOTICED, Caveat
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
 from tiercluster.memoize.code.libraries import read_or_empty
@@ -46,6 +45,7 @@ from tiercluster.memoize.code.origins import (
     script_of,
 )
 from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
+from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import events
 from tiercluster.memoize.inputs.callers import CodeRole, find_caller, role_of
 from tiercluster.memoize.inputs.earlier_runs import InputsByCaller, add_bounded
@@ -227,14 +227,14 @@ class PluginInputs:
     """Adds the code and data behind plugins to the inputs of one run. Create it before the run.
 
     Attributes:
-        caveats: The warnings about parts of plugins that cannot be tracked, filled in by `record`.
+        hidden_inputs: The parts of plugins that cannot be tracked, filled in by `record`.
     """
 
     def __init__(self, keys: DefaultKeys, call: Call, watch: Watch) -> None:
         self._keys = keys
         self._watch = watch
-        self._helpers_filled_before = _find_filled_helpers() if call.computed_imports else set()
-        self.caveats: list[Caveat] = []
+        self.helpers_filled_before = _find_filled_helpers() if call.computed_imports else set()
+        self.hidden_inputs: list[HiddenInput] = []
 
     def record(self, call: Call, items: Sequence[Any]) -> Call:
         """Record the source files and variables of the plugins that the run may have used.
@@ -305,7 +305,7 @@ class PluginInputs:
 
         is_notebook = not script_files
         if is_notebook:
-            self._warn_about_plugins_in_notebook(call, plugins)
+            self._record_plugins_in_notebook(call, plugins)
 
     def _record_import_time_reads(self) -> None:
         """Record what plugins read when they were first imported, which affects later runs too."""
@@ -314,14 +314,14 @@ class PluginInputs:
         for name in _import_time_reads.variables:
             self._watch.record_variable(name, os.environ.get(name), Caller.USER)
 
-    def _warn_about_plugins_in_notebook(self, call: Call, plugins: set[Plugin]) -> None:
-        """Warn about plugins that a notebook defines, since they have no source file to check."""
+    def _record_plugins_in_notebook(self, call: Call, plugins: set[Plugin]) -> None:
+        """Record the plugins that a notebook defines as hidden, since they have no source file."""
         in_notebook = [
             plugin
             for plugin in plugins
             if isinstance(plugin, Definition) and plugin.module == SCRIPT
         ]
-        self.caveats += self._keys.code.warn_of_code_outside_key(call, in_notebook)
+        self.hidden_inputs += self._keys.code.find_code_outside_key(call, in_notebook)
 
     def _record_source_files(self, paths: set[str]) -> None:
         _check_not_edited_since_import(paths)
@@ -351,7 +351,7 @@ class PluginInputs:
 
         # Helpers under `functools.cache` that were empty before the run hold nothing outdated.
         helpers = mentioned_code.definitions.memoized_helpers.keys()
-        note_empty_memos(helpers - self._helpers_filled_before)
+        note_empty_memos(helpers - self.helpers_filled_before)
 
         extended_call = copy(call)
         extended_call.reaches = [*call.reaches, mentioned_code]
@@ -363,8 +363,7 @@ class PluginInputs:
         if calls_into_script:
             self._record_source_files(_script_files())
 
-        warnings = self._record_globals(call, plugin_code)
-        self.caveats += self._keys.settings.filter_warnings(warnings)
+        self.hidden_inputs += self._record_globals(call, plugin_code)
 
     def _find_requested(self, loaded_code: Iterable[Plugin], strings: CallStrings) -> set[Plugin]:
         """Return the loaded code that this run requested, or that one of its strings names.
@@ -410,13 +409,12 @@ class PluginInputs:
 
         return self._keys.code.reach_of_extra_code(tuple(entry_points), build_functions)
 
-    def _record_globals(self, call: Call, plugin_code: Reach) -> Iterator[Caveat]:
-        """Record the hashes of the globals that plugins read, and yield warnings for the others.
+    def _record_globals(self, call: Call, plugin_code: Reach) -> Iterator[HiddenInput]:
+        """Record the hashes of the globals that plugins read, and yield those that cannot be.
 
         The globals are hashed after the run. That says nothing about the earlier value of a global
-        that the run may have changed, so such a global causes a warning unless it is in the key.
+        that the run may have changed, so such a global is a hidden input unless it is in the key.
         """
-        yield from plugin_code.warnings.general
 
         code_in_key = call.reaches
         all_code = [*code_in_key, plugin_code]
@@ -430,8 +428,11 @@ class PluginInputs:
                 digest = self._keys.code.hash_global(variable.qualified_name)
                 self._watch.globals[variable.qualified_name] = [digest]
             elif not is_in_key:
-                remedy = "List the files and other inputs that the function uses in depends_on="
-                yield Caveat(UNNOTICED, f"the {variable.symbol}", remedy, variable.qualified_name)
+                yield HiddenInput(
+                    f"it loads code that reads the {variable.symbol}, which it may also change",
+                    "List whatever that variable is computed from in depends_on=",
+                    name=variable.qualified_name,
+                )
 
 
 def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool:

@@ -22,9 +22,16 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import SAMPLE_ROWS, Record, is_sampled
-from tiercluster.memoize.inputs.traces import Input, contains_path, double_inputs, unpack_trace
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.inputs.traces import (
+    Input,
+    contains_path,
+    double_inputs,
+    repack_with_ttl,
+    unpack_trace,
+)
 from tiercluster.memoize.keys.call import Call
-from tiercluster.memoize.keys.errors import ChangedArgument, NoKey
+from tiercluster.memoize.keys.errors import ChangedArgument, HasHiddenInputs, NoKey
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
@@ -35,13 +42,17 @@ from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metada
 from . import claims, rows
 from .claims import Claim, Entry, State
 from .explanations import Explainer
+from .inheritance import Heir, Source, add_inherited
 from .previews import preview_arguments
+from .runs import Exclusions
 from .single_flight import LockState, Outcome, Status
 from .variants import Variants
 
 SEE_THE_LOG: Final = (
     "it ran, but its result could not be stored; see the warnings of the 'tiercluster' logger"
 )
+
+RUNS_UNCACHED: Final = "runs without the cache: {}"
 
 _FAILED = (Status.UNPREPARED, Status.NOT_STORED)
 
@@ -109,18 +120,32 @@ class StoreContext:
     trust: Trust
     explainer: Explainer
     variants: Variants
+    source: Source
     base_metadata: Metadata
     has_previews: bool
     hidden_types: tuple[type, ...]
 
+    def report_refusal(self, error: TierclusterError) -> Procedure[str]:
+        """Report why the checks after a run have refused its results, and return the reason."""
+        if not isinstance(error, HasHiddenInputs):
+            return self._log_not_stored(error)
+
+        self.keys.caveats.add(Caveat(RUNS_UNCACHED, error.why))
+        yield from self.explainer.catalog.record_uncached_call(error.brief)
+        return error.why
+
     def report_not_stored(self, value: Any, error: TierclusterError) -> Outcome:
         """Log the error that keeps a result from being stored, and return the call's outcome."""
+        # The log shows only the first of many errors, so keep the reason for `explain`.
+        return Outcome(value, Status.NOT_STORED, reason=self._log_not_stored(error))
+
+    def _log_not_stored(self, error: TierclusterError) -> str:
+        """Log the error that keeps a result from being stored, and return its message."""
         if isinstance(error, NoKey):  # its message repeats the name of the function
             error = SerializationError(error.why)
         if not isinstance(error, ChangedArgument):  # which has a warning of its own
             self.api.swallowed.note(error, NOT_CACHED, self.keys.name)
-        # The log shows only the first of many errors, so keep the reason for `explain`.
-        return Outcome(value, Status.NOT_STORED, reason=str(error))
+        return str(error)
 
 
 class CacheFill:
@@ -157,7 +182,7 @@ class CacheFill:
         self._backup_claims: dict[int, Claim] = {}  # by index; see `_compute_with_backup_claims`
 
         self._checkout_paths = context.keys.scheme.input_checker.private_path_prefixes()
-        self._test_doubles = double_inputs()
+        self._extra_inputs = double_inputs()  # the mocks in place, and later the declarations used
         self._shared_metadata: dict[_TraceSources, Metadata] = {}  # see `_complete_trace`
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
@@ -185,7 +210,7 @@ class CacheFill:
     def _run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Reserve the keys, run the function, and store its results. Return each call's outcome."""
         metadata = yield from self._prepare()
-        results = yield from self._compute(compute, metadata)
+        results = yield from self._compute(partial(self._compute_as_heir, compute), metadata)
 
         encoded_results, unstorable_outcomes = yield from self._encode_all(results)
         store_outcomes = yield from self._store_all(encoded_results)
@@ -203,6 +228,42 @@ class CacheFill:
         backups = list(self._backup_claims.values())
         computation = self._compute_with_backup_claims(compute(metadata))
         return claims.withdraw_on_error(backups, computation)
+
+    def _compute_as_heir(
+        self, compute: Computation, metadata: Sequence[Metadata | None]
+    ) -> Procedure[RunResults]:
+        """Run the function, and give its results the expiry and tags of those that it has used."""
+        context = self._context
+        declarations = Exclusions(context.keys.scheme.input_checker, ignored_paths=())
+        has_default_key = context.keys.scheme.has_variants
+        heir = Heir(context.source, declarations.excludes_name if has_default_key else None)
+        results = yield from heir.run(compute(metadata))
+
+        storable = [result for result in results if isinstance(result, Storable)]
+        if not storable:
+            return results
+
+        tokens = yield from heir.settle(max(len(result.metadata.tokens) for result in storable))
+        refusal = yield from self._check_inheritance(heir)
+        self._ttl_s = heir.limit_ttl(self._ttl_s)
+        self._extra_inputs += tuple(declarations.used_patterns_as_inputs())
+
+        def settled(result: Storable | Outcome) -> Storable | Outcome:
+            if isinstance(result, Outcome):
+                return result
+            if refusal is not None:
+                return refusal._replace(value=result.value)
+            return result._replace(metadata=add_inherited(tokens, result.metadata))
+
+        return list(map(settled, results)) if tokens or refusal else results
+
+    def _check_inheritance(self, heir: Heir) -> Procedure[Outcome | None]:
+        """Return the outcome for all results of a run if they cannot inherit what they must."""
+        if heir.hidden_inputs:
+            error = HasHiddenInputs(self._context.keys.name, heir.hidden_inputs)
+            reason = yield from self._context.report_refusal(error)
+            return Outcome(None, Status.NOT_STORED, reason)
+        return None if heir.is_complete else Outcome(None, Status.UNPREPARED)
 
     def _store_all(self, encoded_results: Sequence[_Encoded]) -> Procedure[dict[int, Outcome]]:
         """Store results in as few requests as possible, and return their outcomes by call index."""
@@ -324,7 +385,7 @@ class CacheFill:
 
     def _has_recorded_inputs(self, result: Storable) -> bool:
         trace = unpack_trace(result.metadata.trace)
-        return bool(self._test_doubles or (trace is not None and trace.inputs))
+        return bool(self._extra_inputs or (trace is not None and trace.inputs))
 
     def _find_already_cached(self, results: dict[int, Storable]) -> Procedure[set[int]]:
         """Return the indexes of the calls for which another caller has stored a usable result."""
@@ -433,13 +494,16 @@ class CacheFill:
         trace = result.metadata.trace
 
         # A hit also needs the libraries whose objects were pickled, and the same mocks in place.
-        extra_inputs = (*pickle_inputs, *self._test_doubles)
+        extra_inputs = (*pickle_inputs, *self._extra_inputs)
         if extra_inputs:
             trace = input_checker.add_inputs(trace, extra_inputs)
 
         # Such a path would be wrong in another copy of the project, so only this one may hit.
         if has_project_path:
             trace = input_checker.tie_to_checkout(trace)
+
+        if self._ttl_s is not None:
+            trace = repack_with_ttl(trace, self._ttl_s)
 
         if not trace:
             return result.metadata

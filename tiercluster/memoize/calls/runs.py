@@ -5,60 +5,66 @@ A key describes what is known before a call. The caller of `begin_run` then take
 1. `Run.compute` calls the function, and watches which files and environment variables it uses.
 2. `Run.check_inputs` verifies that nothing in the key changed while the function was running.
 3. `Run.build_traces` lists the inputs that the key lacks. That list, the *trace*, is stored with
-   the result, and checked at each hit.
+   the result, and checked at each hit. If the run has an input that no hit could check, the
+   result is not stored.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
-from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import environment, patches
-from tiercluster.memoize.inputs.earlier_runs import SERVICE_VARIABLES
+from tiercluster.memoize.inputs.earlier_runs import CONNECTIONS, SERVICE_VARIABLES
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import (
     MAX_CACHED_TRACES,
-    MAX_CAVEATS,
     Input,
     InputChecker,
     Kind,
     Root,
     Trace,
+    secret_input,
 )
 from tiercluster.memoize.inputs.watching import Caller, Watch
 from tiercluster.memoize.inputs.workers import WorkerDetector
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.call_strings import collect_call_strings
 from tiercluster.memoize.keys.default_keys import DefaultKeys
-from tiercluster.memoize.keys.errors import ImportedLate, listed
-from tiercluster.memoize.keys.external_inputs import check_external_inputs
+from tiercluster.memoize.keys.errors import HasHiddenInputs, ImportedLate, listed
+from tiercluster.memoize.keys.external_inputs import (
+    check_external_inputs,
+    find_missing_dependencies,
+)
 from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.memoize.keys.library_versions import LibraryVersions, read_versions
+from tiercluster.memoize.keys.loaders import Loaders
 from tiercluster.memoize.keys.stale_memos import check_memos
 from tiercluster.memoize.reach.imports import is_loaded
-from tiercluster.memoize.reach.messages import OWN_CHANGE
-from tiercluster.memoize.reach.random_draws import may_run
 from tiercluster.operations.steps import Compute, FileWork, Procedure, YieldToEventLoop
+from tiercluster.values.classes import current_scope
 
+from .draws import DrawDetector
+from .inheritance import follow_into_threads
 from .payoff import NOTICEABLE_CHECK_S
 from .plugins import PluginInputs
 
 T = TypeVar("T")
 
-_UNSEEDED_GENERATOR = (
-    "uses the global random generator (from {}), so every cache hit repeats the random numbers "
-    "of the first call"
-)
-_PASS_A_SEED = "Pass the function a seed, and create a generator from that seed"
+
+# These talk to their servers in native code.
+_NATIVE_CLIENTS = frozenset(("psycopg", "psycopg2", "MySQLdb", "pyodbc", "oracledb", "grpc"))
 
 _pack_with_cache = lru_cache(MAX_CACHED_TRACES)(Trace.pack)
 
@@ -102,14 +108,14 @@ class Run(Protocol):
             items: The items of the batch; empty for a single call.
 
         Raises:
-            SerializationError: An input changed during the run.
+            SerializationError: An input changed during the run, or cannot be checked.
         """
 
 
-def begin_run(keys: FunctionKeys, call: Call) -> Run:
+def begin_run(keys: FunctionKeys, libraries: LibraryVersions, call: Call) -> Run:
     """Prepare to run a cached function. Call `Run.compute` right afterwards."""
     if isinstance(keys.scheme, DefaultKeys):
-        return DefaultKeyRun(keys, keys.scheme, call)
+        return DefaultKeyRun(keys, keys.scheme, libraries, call)
     return CustomKeyRun(call)
 
 
@@ -139,39 +145,30 @@ class CustomKeyRun:
         return _finished([b""] * _count_results(items))
 
 
-class _RunInputs(NamedTuple):
-    """What a run depends on besides its key.
-
-    Attributes:
-        per_result: The inputs of each item of a batch, or of the only result of a single call.
-        secrets: The secret environment variables that the run read, by name.
-        warnings: The warnings about inputs that cannot be tracked.
-    """
-
-    per_result: list[tuple[Input, ...]]
-    secrets: Mapping[str, str]
-    warnings: Sequence[Caveat]
-
-
 class DefaultKeyRun:
     """A `Run` of a function whose key is derived from its arguments, code and variables."""
 
-    def __init__(self, keys: FunctionKeys, scheme: DefaultKeys, call: Call) -> None:
+    def __init__(
+        self, keys: FunctionKeys, scheme: DefaultKeys, libraries: LibraryVersions, call: Call
+    ) -> None:
         """Record the state of the process before the run, for comparison afterwards."""
         self._keys = keys
         self._scheme = scheme
         self._settings = scheme.settings
+        self._libraries = libraries
         self._call = call
         self._workers = WorkerDetector()
 
         # A helper under `functools.cache` may hold a value from before its inputs changed.
-        self._caveats = list(check_memos(scheme.settings, call, guessed={}, seen={}))
+        self._hidden_inputs = list(check_memos(scheme.settings, call, guessed={}, seen={}))
 
         # Copying `sys.modules` is slow, and needed only if the function may import more modules.
         self._modules_before = sys.modules.copy() if call.awaited_modules else None
 
-        self._exclusions = _Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
+        self._exclusions = Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
         self._watch = Watch(self._exclusions)
+        follow_into_threads(self._watch)
+        self._loaders = Loaders(call, self._watch)
         self._plugins = PluginInputs(scheme, call, self._watch)
 
         # A path that is not in the key is a folder or does not exist. The run may add files there.
@@ -179,12 +176,22 @@ class DefaultKeyRun:
             if call.is_watched and path not in call.files:
                 self._watch.record_path_argument(path)
 
+        # A stored result that failed to load may have left the states for a hit.
+        scope = current_scope.get()
+        if scope is not None:
+            scope.generator_states.clear()
+        self._draws = DrawDetector()
+
     def compute(self, step: Compute) -> Procedure[Any]:
         """Have the user's function called, and record its inputs unless it has ``watch=False``."""
         with receiving_cookies(self._settings.scope.function):
-            if not self._call.is_watched:
-                return (yield step)
-            return (yield from patches.running(self._watch, step))
+            if self._call.is_watched:
+                result = yield from patches.running(self._watch, step)
+            else:
+                result = yield step
+
+        self._draws.stop()
+        return result
 
     # --- checking the key -----------------------------------------------------------------------
 
@@ -284,83 +291,86 @@ class DefaultKeyRun:
     def build_traces(
         self, call: Call, result: Any, items: Sequence[Any] = ()
     ) -> Procedure[list[bytes]]:
-        """Return the serialized trace for each result: the inputs and warnings to store with it.
+        """Return the serialized trace for each result: the inputs to store with it.
 
         A single call has one result, and a batch has one for each of its ``items``.
-        """
-        self._caveats += self._find_caveats(call)
-        checker = self._scheme.input_checker_for(call)
 
+        Raises:
+            HasHiddenInputs: The run has an input that no hit could check.
+        """
+        inputs_per_result: list[tuple[Input, ...]]
         if self._call.is_watched:
-            inputs = yield from self._collect_inputs(call, checker, result, items)
+            inputs_per_result = yield from self._collect_inputs(call, result, items)
         else:
-            inputs = self._inputs_of_unwatched_run(call, items)
+            inputs_per_result = [()] * _count_results(items)
+            self._hidden_inputs += check_memos(self._settings, call, guessed={}, seen={})
 
-        self._caveats += inputs.warnings
-        self._keys.caveats.add(*self._caveats)
+        used_network = self._has_used_network(call)
+        draws = self._draws.describe(
+            call,
+            used_by_hits=self._watch.generators,
+            used_network=used_network,
+            is_batch=bool(items),
+        )
+        self._check_no_hidden_inputs(call, draws.hidden_inputs)
 
-        advisories = self._report_libraries_and_secrets(call, inputs.secrets)
-        return self._pack_traces(inputs, advisories)
+        shared = Trace(
+            inputs=(
+                *draws.inputs,
+                *self._find_inputs_outside_key(call),
+                *self._exclusions.used_patterns_as_inputs(),
+            ),
+            libraries=self._libraries.record(call),
+            generator_changes=tuple(draws.changes),
+            used_network=used_network,
+        )
 
-    def _inputs_of_unwatched_run(self, call: Call, items: Sequence[Any]) -> _RunInputs:
-        """Return no inputs for each result, since a run with ``watch=False`` records none."""
-        warnings = list(check_memos(self._settings, call, guessed={}, seen={}))
-        return _RunInputs(per_result=[()] * _count_results(items), secrets={}, warnings=warnings)
-
-    def _report_libraries_and_secrets(
-        self, call: Call, secrets: Mapping[str, str]
-    ) -> tuple[Input, ...]:
-        """Return the library versions and secrets that the run used, and tell its cached callers.
-
-        These are called *advisories*, because a change of one causes a warning but no miss.
-        """
-        from_nested_calls = list(self._watch.advisories)
-        advisories = self._keys.advisories.collect(call, secrets, from_nested_calls)
-        if advisories:
-            self._keys.advisories.report_to_callers(advisories)
-        return advisories
-
-    def _pack_traces(self, inputs: _RunInputs, advisories: tuple[Input, ...]) -> list[bytes]:
-        """Serialize the inputs of each result, and pass them on to the run's cached callers."""
         # The items of a batch mostly have the same inputs, so each distinct trace is packed once.
-        traces = {}
-        for result_inputs in dict.fromkeys(inputs.per_result):
-            self._scheme.input_checker.report_to_callers(result_inputs)
-            traces[result_inputs] = self._pack_trace(result_inputs, advisories)
-        return [traces[result_inputs] for result_inputs in inputs.per_result]
+        traces = {
+            inputs: self._pack_trace(shared, inputs) for inputs in dict.fromkeys(inputs_per_result)
+        }
+        return [traces[inputs] for inputs in inputs_per_result]
 
     def _collect_inputs(
-        self, call: Call, checker: InputChecker, result: Any, batch_items: Sequence[Any]
-    ) -> Procedure[_RunInputs]:
+        self, call: Call, result: Any, batch_items: Sequence[Any]
+    ) -> Procedure[list[tuple[Input, ...]]]:
         """Find the files and variables that a run has used, so that later hits can check them.
 
         That includes those of *plugins*: modules that the run loaded by a computed name.
 
         Args:
             call: The call, after its run.
-            checker: Reads the current state of each input.
             result: What the function returned.
             batch_items: The list that a batched function was given; otherwise empty.
+
+        Returns:
+            The inputs of each item of a batch, or of the only result of a single call.
         """
         self._record_settings_of_reused_clients(call)
         call_with_plugins = self._plugins.record(call, batch_items)
+        self._watch.libraries.update(call_with_plugins.library_modules - call.library_modules)
 
         # Native code opens files unseen, so any string that the function had may name an input.
         extra_values = (*batch_items, *self._environment_values())
         strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
 
+        passed = [*batch_items, *(argument.value for argument in call.arguments)]
+        self._hidden_inputs += self._loaders.record(
+            call_with_plugins, passed, self._plugins.helpers_filled_before
+        )
+
+        checker = self._scheme.input_checker_for(call)
         recording = Recording(self._watch, strings, checker, files_in_key=call.files)
         read_input_states = partial(recording.collect_inputs, result, batch_items)
-        inputs_per_result = yield FileWork(read_input_states)
+        inputs_per_result: list[tuple[Input, ...]] = yield FileWork(read_input_states)
 
-        memo_warnings = self._check_memoized_helpers(call_with_plugins, recording)
-        warnings = [*self._plugins.caveats, *memo_warnings, *recording.caveats]
-        return _RunInputs(inputs_per_result, recording.secrets(), warnings)
-
-    def _check_memoized_helpers(self, call: Call, recording: Recording) -> list[Caveat]:
-        """Check if a helper under `functools.cache` holds a value from before an input changed."""
+        # A helper under `functools.cache` may hold a value from before one of those inputs changed.
         states = recording.states()
-        return list(check_memos(self._settings, call, guessed=states.guessed, seen=states.seen))
+        self._hidden_inputs += check_memos(
+            self._settings, call_with_plugins, guessed=states.guessed, seen=states.seen
+        )
+        self._hidden_inputs += [*self._plugins.hidden_inputs, *recording.hidden_inputs]
+        return inputs_per_result
 
     def _record_settings_of_reused_clients(self, call: Call) -> None:
         """Record variables such as ``OPENAI_BASE_URL`` that the code read during an earlier run.
@@ -386,45 +396,69 @@ class DefaultKeyRun:
             if environment.may_be_setting(name) and not is_secret(name, read.value):
                 yield read.value
 
-    def _find_caveats(self, call: Call) -> Iterator[Caveat]:
-        """Yield the warnings that only a run can reveal. They are stored, for hits to repeat."""
-        # The function changed a global that it also reads. Prefer the analysis made after the run.
-        for analyzed_code in call.reaches_after or call.own_reaches:
-            for caveat in analyzed_code.warnings.general:
-                if caveat.what == OWN_CHANGE:
-                    yield caveat
+    def _has_used_network(self, call: Call) -> bool:
+        """Return whether the run has talked to a server, as far as Python can tell.
+
+        A request on an open connection raises no event, and neither does a native driver. So it is
+        enough that the code has a client or a driver, or has connected during an earlier run.
+        """
+        if self._watch.used_network or call.has_client:
+            return True
+
+        for code in call.reaches:
+            if code.has_client or not _NATIVE_CLIENTS.isdisjoint(code.names.identifiers):
+                return True
+            if not CONNECTIONS.is_empty and CONNECTIONS.recall(code.definitions.functions, ()):
+                return True
+        return False
+
+    def _check_no_hidden_inputs(self, call: Call, from_draws: Sequence[HiddenInput]) -> None:
+        """Raise `HasHiddenInputs` unless the user has declared all that the run has revealed."""
+        hidden_inputs = [*self._hidden_inputs, *from_draws, *find_missing_dependencies(call)]
 
         # It imports modules by computed names, and we could not see which ones.
         if self._watch.has_workers or not self._call.is_watched:
-            yield from self._settings.filter_warnings(call.computed_imports)
+            hidden_inputs += call.computed_imports
 
         # It unpickled objects of classes whose code is not in the key.
-        yield from self._scheme.code.warn_of_code_outside_key(call, self._watch.unpickled)
+        hidden_inputs += self._scheme.code.find_code_outside_key(call, self._watch.unpickled)
 
-        # It draws random numbers without a seed.
-        for generator in _find_unseeded_generators(call):
-            silencing_option = f"seed:{generator}"
-            if silencing_option not in self._scheme.input_checker.untracked:
-                yield Caveat(_UNSEEDED_GENERATOR, generator, _PASS_A_SEED, silencing_option)
+        undeclared = [
+            hidden
+            for hidden in hidden_inputs
+            if hidden.name is None or not self._exclusions.excludes_name(hidden.name)
+        ]
+        if undeclared:
+            raise HasHiddenInputs(self._settings.name, undeclared)
 
-    def _pack_trace(self, inputs: tuple[Input, ...], advisories: tuple[Input, ...]) -> bytes:
-        """Serialize the inputs of one result, along with the warnings of the run."""
-        distinct_caveats = tuple(dict.fromkeys(self._caveats))
-        trace = Trace(
-            inputs=(*inputs, *self._exclusions.used_patterns_as_inputs()),
-            caveats=distinct_caveats[:MAX_CAVEATS],
-            place=self._scheme.input_checker.location_hash() if inputs else b"",
-            advisories=advisories,
-        )
+    def _find_inputs_outside_key(self, call: Call) -> Iterator[Input]:
+        """Yield the secrets that the key leaves out, and the libraries that only a run shows."""
+        for name, value in sorted(call.secrets.items()):
+            yield secret_input(name, value)
 
-        # A trace that lists only library versions and secrets (advisories) is the same for most
-        # calls, so its serialized form is cached.
-        if advisories and not inputs:
-            return _pack_with_cache(trace)
+        if self._watch.libraries:
+            own_libraries = self._libraries.record(call).used
+            yield from (
+                library
+                for library in read_versions(self._watch.libraries)
+                if library not in own_libraries
+            )
+
+    def _pack_trace(self, shared: Trace, own_inputs: tuple[Input, ...]) -> bytes:
+        """Serialize the trace of one result, and pass its inputs on to the run's cached callers."""
+        checker = self._scheme.input_checker
+        inputs = tuple(dict.fromkeys((*own_inputs, *shared.inputs)))
+        if not inputs:
+            # Most calls of a function then have the same trace, so its serialized form is cached.
+            checker.report_to_callers(shared)
+            return _pack_with_cache(shared)
+
+        trace = replace(shared, inputs=inputs, place=checker.location_hash())
+        checker.report_to_callers(trace)
         return trace.pack()
 
 
-class _Exclusions:
+class Exclusions:
     """Decides which files and variables the options of a function exclude from one run's inputs.
 
     Args:
@@ -451,6 +485,13 @@ class _Exclusions:
             return True
         return False
 
+    def excludes_name(self, name: str) -> bool:
+        pattern = self._checker.pattern_for_name(name)
+        if pattern:
+            self._used_patterns.add(pattern)
+            return True
+        return False
+
     def used_patterns_as_inputs(self) -> Iterator[Input]:
         """Yield an input for each pattern in ``untracked`` that has excluded something.
 
@@ -469,24 +510,6 @@ def _check_all_loaded(modules: set[str], problem: str) -> None:
             f"{problem} {listed(missing)}, so changes to that code would go unnoticed; move the "
             "import to the top of the module"
         )
-
-
-def _find_unseeded_generators(call: Call) -> list[str]:
-    """Return the global random generators that a call's code draws from, and does not seed."""
-    reachable_code = call.reaches  # the cached function, and all the code that it may call
-    draws = [draw for code in reachable_code for draw in code.random_use.draws]
-    if not draws:
-        return []
-
-    # Reachable code includes all methods of a class, but a method that is never mentioned by name
-    # does not run, and so draws nothing.
-    mentioned_names = {name for code in reachable_code for name in code.names.possible_attributes}
-    cached_function = reachable_code[0].origin.root
-    mentioned_names.add(getattr(cached_function, "__name__", ""))
-    used = {generator for generator, function in draws if may_run(function, mentioned_names)}
-
-    seeded = {name for code in reachable_code for name in code.random_use.seeded_generators}
-    return sorted(used - seeded)
 
 
 def _count_results(items: Sequence[Any]) -> int:

@@ -20,12 +20,11 @@ would take the lock one after another, and the last would wait for all the other
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from functools import partial
 from itertools import chain
 from math import inf
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -37,7 +36,6 @@ from tiercluster.calls.locks import MAX_HOLD_S, CacheLock
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import AccessDenied, DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.memoize import switches
 from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.steps import (
     Compute,
@@ -49,11 +47,7 @@ from tiercluster.operations.steps import (
 )
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import (
-    TTL,
-    Default,
     Metadata,
-    checked_persist,
-    checked_tags,
     tag_ids,
 )
 
@@ -194,6 +188,13 @@ class LockState:
             with suppress(ValueError):  # an abandoned task is closed in another context
                 _enclosing_locks.reset(token)
 
+    def compute_timed(self, function: Callable[[], Any]) -> Procedure[tuple[Any, float]]:
+        """Have a function called under this lock, and return its result and its duration."""
+        started_at = monotonic()
+        with self.while_function_runs():
+            value = yield Compute(function)
+        return value, monotonic() - started_at
+
     def give_up(self) -> None:
         """Give up the lock once a value kept through an outage has been stored or dropped."""
         if self.cache_lock is not None:
@@ -264,38 +265,6 @@ class SingleFlightLock:
 RENEWED_LOCK = SingleFlightLock(SINGLE_FLIGHT_LOCK_S, is_renewed=True)
 
 
-def get_or_set(
-    api: Api,
-    key: Key,
-    compute: Any,
-    ttl: TTL | Default,
-    lock: bool | Duration | None,
-    tags: Iterable[Key] = (),
-    persist: bool | None = None,
-) -> Procedure[Any]:
-    """Return the value of a key; on a miss, compute and store it.
-
-    `Client.get_or_set` documents the arguments.
-
-    Raises:
-        ValueError: The ``lock`` is invalid.
-    """
-    loader = ValueLoader(api, key, compute, ttl, checked_tags(tags), checked_persist(persist))
-    return (yield from api.circuit_breaker.guard(_get_or_load(loader, single_flight_lock(lock))))
-
-
-def _get_or_load(loader: ValueLoader, lock: SingleFlightLock | None) -> Procedure[Any]:
-    deadline = first_read_deadline(loader.api)
-    cached = yield from loader.read()
-    if cached is not None:
-        loader.api.lookups.count(is_hit=True)
-        return cached.value
-
-    loader.check_run_allowed()
-    outcome = yield from with_lookup_counted(loader.api, load_missing(loader, lock, deadline))
-    return outcome.value
-
-
 def with_lookup_counted(api: Api, load: Procedure[Outcome]) -> Procedure[Outcome]:
     """Run ``load``, and count one hit or miss for `Client.stats`.
 
@@ -319,72 +288,6 @@ def first_read_deadline(api: Api) -> float:
     Otherwise there is no such limit: callers wait for each holder of a fixed lock in turn.
     """
     return api.new_deadline() if api.options.misses_on_error else inf
-
-
-class ValueLoader:
-    """The `Loader` of `get_or_set`, for a function without arguments or a ready value."""
-
-    def __init__(
-        self,
-        api: Api,
-        key: Key,
-        value_or_function: Any,
-        ttl: TTL | Default,
-        tags: Sequence[Key],
-        persist: bool | None,
-    ) -> None:
-        self.api = api
-        self.encoded_key = api.space.encode_key(key)
-        self._key = key
-        self._value_or_function = value_or_function
-        self._ttl_s = api.ttl_of(ttl)
-        self._tags = tags
-        self._base_metadata = Metadata(is_optional=True, persist=persist)
-        self._has_tried_to_store = False
-
-    def read(self) -> Procedure[Just | None]:
-        return self.api.cached(self.encoded_key)
-
-    def check_run_allowed(self) -> None:
-        """Raise `NotCached` if the value would have to be computed, and that is forbidden."""
-        if callable(self._value_or_function):
-            switches.check_run_allowed(repr(self._key), "no value could be read for this key")
-
-    def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
-        """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
-        metadata = yield from self._read_tag_tokens(lock_state)
-
-        started_at = monotonic()
-        value = self._value_or_function
-        if callable(value):
-            with lock_state.while_function_runs():
-                value = yield Compute(value)
-
-        # Without the tokens of its tags, an invalidation could not reach the stored value.
-        if metadata is None:
-            return Outcome(value, Status.UNPREPARED)
-
-        cost_s = monotonic() - started_at
-        metadata = metadata._replace(cost_s=cost_s)
-        store_once = partial(self._store, value, metadata)
-        store = lock_state.store_with_retries(self.api, store_once, cost_s)
-        is_stored = yield from self.api.best_effort(store, fallback=False)
-        return Outcome(value, Status.STORED if is_stored else Status.NOT_STORED)
-
-    def can_prepare(self) -> Procedure[bool]:
-        metadata = yield from self._read_tag_tokens(LockState())
-        return metadata is not None
-
-    def _read_tag_tokens(self, lock_state: LockState) -> Procedure[Metadata | None]:
-        metadata = yield from lock_state.read_tag_tokens(
-            self.api, [self._tags], self._base_metadata
-        )
-        return None if metadata is None else metadata[0]
-
-    def _store(self, value: Any, metadata: Metadata) -> Procedure[bool]:
-        is_retry = self._has_tried_to_store
-        self._has_tried_to_store = True
-        return self.api.fill(self._key, value, self._ttl_s, metadata, is_retry=is_retry)
 
 
 def load_missing(

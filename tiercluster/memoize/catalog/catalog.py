@@ -70,6 +70,7 @@ from tiercluster.values.serialization import (
     unseal,
 )
 
+from .call_tags import CallTags
 from .entry_keys import (
     BYPASS_FORBIDDEN,
     BYPASS_THRESHOLD,
@@ -347,6 +348,7 @@ class Catalog:
         """
         count = yield from self._clear_custom_keys(on_keys)
         count += yield from scans.delete_prefix(self._api, self._result_prefix + "{", on_keys)
+        yield from CallTags.of_function(self._result_prefix).invalidate(self._api, calls=None)
 
         # If a script's project was renamed, results remain under the old name. They can only be
         # found through the script's "copy tokens", so deleting those makes them unreachable.
@@ -553,6 +555,7 @@ class Catalog:
                 age_s=record.age_s,
                 cost_s=record.cost_s,
                 is_current=record.version in current,
+                used_network_without_ttl=record.used_network_without_ttl,
             )
             for record in stored_records
         ]

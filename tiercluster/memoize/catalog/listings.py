@@ -191,6 +191,8 @@ class ListedFunction:
         if self._last_uncached_call and self.newest_version is None:
             uncached_reason = self._last_uncached_call.why
 
+        newest_version = self.newest_version
+        newest = None if newest_version is None else self._newest_records[newest_version]
         return FunctionStats(
             namespace=self.namespace,
             name=self.name,
@@ -200,6 +202,7 @@ class ListedFunction:
             hits=counters.hits,
             saved_s=counters.saved_s,
             uncached=uncached_reason,
+            used_network_without_ttl=newest is not None and newest.used_network_without_ttl,
         )
 
     def _group_record_keys_by_version(self, sorted_keys: Sequence[bytes]) -> dict[str, list[bytes]]:

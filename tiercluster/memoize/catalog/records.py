@@ -67,6 +67,7 @@ class Record:
         busy_s: The time that the run would take on an idle machine; None if it mostly waited.
         pattern: Matches all keys of the function's key template, if `clear` goes by that.
         batch_size: The number of items in the run, if the result is a row of a batched function.
+        used_network_without_ttl: Whether the result holds the answer of a server, for ever.
     """
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
@@ -83,6 +84,7 @@ class Record:
     busy_s: _Seconds | None = None
     pattern: KeyPattern | None = None
     batch_size: Unsigned | None = None
+    used_network_without_ttl: bool = False
 
     @property
     def has_custom_key(self) -> bool:

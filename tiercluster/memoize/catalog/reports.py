@@ -11,6 +11,8 @@ from typing import Final, Literal, TypeVar
 from tiercluster.common.units import short_size, short_time
 
 MAX_PRINTED_ROWS: Final = 60
+NETWORK_NOTE: Final = "used the network, and never expires"
+
 # A heading that starts with # is that of a column of numbers.
 RESULT_HEADINGS: Final = ("arguments", "#size", "#age", "#cost", "code")
 FUNCTION_HEADINGS: Final = (
@@ -47,8 +49,7 @@ class Explanation:
             outage, or ``"bypassed"`` if the call would not read the cache.
         detail: A readable description of the reason. Its wording may change between releases.
         changed: What differs from the most similar call that was cached, such as
-            ``"global shop.RATES"`` or ``"argument year"``. For a hit, the libraries and secrets
-            that have changed since it was computed.
+            ``"global shop.RATES"`` or ``"argument year"``.
     """
 
     function: str
@@ -78,6 +79,8 @@ class CachedResult:
             those items of a batch, it is the age of the function's latest batch.
         cost_s: Seconds that it took to compute.
         is_current: False if it was computed by other code, or with other globals.
+        used_network_without_ttl: True if the function has talked to a server, and the result never
+            expires. A change on that server then goes unnoticed.
     """
 
     key: str
@@ -86,6 +89,7 @@ class CachedResult:
     age_s: float
     cost_s: float
     is_current: bool
+    used_network_without_ttl: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +108,7 @@ class FunctionStats:
             hashing inputs and reading results. Negative if caching has made the function slower.
         uncached: If a call has run without the cache since the newest result was stored, the
             reason. Otherwise empty.
+        used_network_without_ttl: True if its newest result has used the network, and never expires.
     """
 
     namespace: str
@@ -114,6 +119,7 @@ class FunctionStats:
     hits: int
     saved_s: float
     uncached: str = ""
+    used_network_without_ttl: bool = False
 
 
 R = TypeVar("R", bound=CachedResult | FunctionStats)
@@ -139,8 +145,11 @@ def format_row(row: CachedResult | FunctionStats, names: Mapping[str, str]) -> t
 
 
 def _format_result(result: CachedResult) -> tuple[str, ...]:
+    arguments = escape_unprintable(result.arguments) or "-"
+    if result.used_network_without_ttl:
+        arguments += f" ({NETWORK_NOTE})"
     return (
-        escape_unprintable(result.arguments) or "-",
+        arguments,
         short_size(result.size_bytes),
         short_time(result.age_s),
         format_duration(result.cost_s),
@@ -152,6 +161,8 @@ def _format_function(stats: FunctionStats, name: str) -> tuple[str, ...]:
     """Return the cells of a function's row, in the order of `FUNCTION_HEADINGS`."""
     if stats.uncached:
         name += f" (runs uncached: {stats.uncached})"
+    elif stats.used_network_without_ttl:
+        name += f" ({NETWORK_NOTE})"
 
     return (
         escape_unprintable(name),

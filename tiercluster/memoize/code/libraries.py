@@ -16,12 +16,17 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.platforms.paths import os_path
 
 from .bytecode import digest_of
 from .origins import MAX_MODULES, globals_in, is_user_package
 
 PYTHON: Final = "Python"  # used as a library's name to mean the interpreter
+
+_REQUIREMENT = lazy_pattern(r"(?m)^Requires-Dist: *(?P<name>[\w.-]+)(?P<conditions>.*)")
+# Extras are mostly not in use, and colleagues on different systems should share their results.
+_OPTIONAL_REQUIREMENT = lazy_pattern(r"\b(extra|sys_platform|os_name|platform_(system|machine))\b")
 
 
 class Version(NamedTuple):
@@ -52,6 +57,15 @@ def is_library(package: str) -> bool:
     """Return whether a top-level package is neither a part of Python nor the user's own."""
     is_candidate = package.isidentifier() and package not in sys.stdlib_module_names
     return is_candidate and not is_user_package(package)
+
+
+def is_installed_module(name: str) -> bool:
+    """Return whether a top-level module could be imported, without importing it."""
+    if not name.isidentifier():  # looking for "a.b" would import "a"
+        return False
+    if name in sys.modules:
+        return sys.modules[name] is not None
+    return find_spec(name) is not None
 
 
 def library_version(package: str, distributions: str = "") -> Version:
@@ -86,11 +100,30 @@ def library_version(package: str, distributions: str = "") -> Version:
 @lru_cache(MAX_MODULES)
 def distribution_version(name: str) -> str:
     """Return the version that pip shows for a name; empty if nothing is installed under it."""
-    for directory in sys.path:
-        metadata_path = _metadata_paths_in(directory).get(_normalize_name(name))
-        if metadata_path is not None:
-            return _version_in_metadata(metadata_path)
-    return ""
+    metadata_path = _installed_distributions().get(_normalize_name(name))
+    return "" if metadata_path is None else _version_in_metadata(metadata_path)
+
+
+def required_versions(distributions: Iterable[str]) -> dict[str, str]:
+    """Return the version of each installed distribution that these require, directly or not."""
+    installed = _installed_distributions()
+    versions: dict[str, str] = {}
+
+    unread = [name for name in distributions if name in installed]
+    while unread:
+        for name in _read_metadata(installed[unread.pop()]).requirements:
+            if name in installed and name not in versions:
+                versions[name] = _read_metadata(installed[name]).version
+                unread.append(name)
+    return versions
+
+
+def _installed_distributions() -> dict[str, str]:
+    """Return the path of each distribution's metadata, from the first directory that has it."""
+    metadata_paths: dict[str, str] = {}
+    for directory in reversed(sys.path):
+        metadata_paths |= _metadata_paths_in(directory)
+    return metadata_paths
 
 
 @lru_cache(MAX_MODULES)
@@ -199,14 +232,34 @@ def _normalize_name(name: str) -> str:
     return name.lower().replace("-", "_").replace(".", "_")
 
 
-def _version_in_metadata(path: str) -> str:
-    """Return the version in a ``.dist-info`` or ``.egg-info``, or else the one in its name."""
-    metadata = (
+class _Metadata(NamedTuple):
+    """A distribution's version, and the distributions that it requires on every system."""
+
+    version: str
+    requirements: tuple[str, ...]
+
+
+@lru_cache(MAX_MODULES)  # An upgrade changes the path, which contains the version.
+def _read_metadata(path: str) -> _Metadata:
+    requirements = [
+        _normalize_name(requirement["name"])
+        for requirement in _REQUIREMENT().finditer(os.fsdecode(_read_metadata_file(path)))
+        if not _OPTIONAL_REQUIREMENT().search(requirement["conditions"])
+    ]
+    return _Metadata(_version_in_metadata(path), tuple(requirements))
+
+
+def _read_metadata_file(path: str) -> bytes:
+    return (
         read_or_empty(path, "METADATA")
         or read_or_empty(path, "PKG-INFO")
         or read_or_empty(path)  # an old ``.egg-info`` is a single file
     )
-    match = re.search(rb"(?m)^Version: *(\S+)", metadata)
+
+
+def _version_in_metadata(path: str) -> str:
+    """Return the version in a ``.dist-info`` or ``.egg-info``, or else the one in its name."""
+    match = re.search(rb"(?m)^Version: *(\S+)", _read_metadata_file(path))
     if match:
         return os.fsdecode(match[1])
     return Path(path).stem.partition("-")[2]

@@ -63,11 +63,6 @@ _TRANSPORT_OPTION = lazy_pattern(
 )
 _POOL_NAME = lazy_pattern(r"(^|_)(pools?|poolmanager|connections)($|_(?!id|name))")
 _SOFTWARE_HEADER = lazy_pattern(r"(user-agent|x-[\w-]*client): .*python|accept-encoding:", re.I)
-# The methods of a client whose answers change with the data in a store.
-_STORE_READING_METHOD = lazy_pattern(
-    r"(get|list|download)_(object|item|blob|record|table|parameter|secret|log|metric|query)s?(_\w+)?"
-    r"|execute_\w+|search|retrieve"
-)
 # Load balancers and CDNs set these cookies on any response, and they never identify a user.
 _ROUTING_COOKIE = lazy_pattern(r"__cf\w+|_cfuvid|AWS[AE]LB\w*|GCLB|ARRAffinity\w*")
 
@@ -94,13 +89,6 @@ def may_be_client(kind: type) -> bool:
     is_database = any(name in vars(base) for base in non_http_bases for name in _DATABASE_METHODS)
     is_pure_python = native_base(kind) is object
     return is_pure_python and not is_database
-
-
-@lru_cache(MAX_CLASSES)
-def reads_store(kind: type) -> bool:
-    """Return whether a client class has methods that fetch stored data, as that of S3 does."""
-    names = (name for base in kind.__mro__ if not is_user_code(base) for name in vars(base))
-    return any(_STORE_READING_METHOD().fullmatch(name) for name in names)
 
 
 def holds_headers(client: Any) -> bool:

@@ -41,7 +41,7 @@ class Constant:
     secrets: Mapping[str, str]
     modules: Collection[str]
     has_tensors: bool
-    has_store: bool
+    has_client: bool
     watcher: ref[Any] | None = None
 
 

@@ -69,7 +69,7 @@ from tiercluster.values.shapes import library_name, library_shape, registered_sh
 from . import callables, columns
 from .cache_attributes import Role, cache_roles, is_written, refine_role
 from .changes import CacheEntry, Fingerprint, ObjectSnapshot, StreamPosition, find_fill
-from .clients import Settings, holds_headers, may_be_client, reads_store
+from .clients import Settings, holds_headers, may_be_client
 from .columns import BUILT_IN_TYPES, MIN_ROWS, PRIMITIVES, SCALARS, Column, Nesting
 from .constants import DECLARED_CONSTANTS, Constant, has_constant
 from .iterators import apply_rule
@@ -298,7 +298,7 @@ class Description:
         paths: The file paths in the values.
         secrets: The credentials in the values that their fingerprints leave out, by name.
         has_tensors: The values hold a tensor or a module of PyTorch.
-        has_store: The values hold a client of a data store, whose data is in no fingerprint.
+        has_client: The values hold an API client, so the function probably uses the network.
         includes_class_code: The code of classes will be hashed too, so that their names need not be
             unique.
         trusts_constants: A value in `constants` is described as it was when it was declared.
@@ -309,7 +309,7 @@ class Description:
     includes_class_code = True
     trusts_constants = True
     has_tensors = False
-    has_store = False
+    has_client = False
     scope = Scope()
     _primitive_types = PRIMITIVES  # values of these types are their own descriptions
     _context = _IN_USER_DATA
@@ -694,7 +694,7 @@ class Description:
         self.paths += source.paths
         self.secrets |= source.secrets
         self.has_tensors |= source.has_tensors
-        self.has_store |= source.has_store
+        self.has_client |= source.has_client
 
     def _hash_separately(self, value: Any, hash_by: HashBy) -> bytes:
         """Hash a nested value independently of the current walk, and without skipping any part."""
@@ -1421,7 +1421,7 @@ class Description:
                 raise error
 
         kind: type = type(client)
-        self.has_store |= reads_store(kind)
+        self.has_client = True
         self.secrets |= settings.secrets
 
         # Objects that the client merely holds, such as hooks, are hashed like any other object.

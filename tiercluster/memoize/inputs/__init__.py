@@ -6,12 +6,14 @@ While the function runs:
     events         interprets what they report, with the help of `callers`
     watching       collects that for each run
     earlier_runs   remembers the settings that a library has read only once
+    seeds          detects that a global random generator was seeded
     workers        detects worker processes, which cannot be watched
 
 After the run:
 
     value_strings  finds the strings in its arguments and variables
     named_files    finds the files that those strings name, which native code may read unseen
+    databases      finds the files behind an engine, a connection or a view
     folders        lists the files below a named folder
     file_rules     decides which of all those files the result depends on
     file_choices   tells which files of a folder the run has chosen
@@ -27,6 +29,9 @@ At a hit:
 
     traces         stores the inputs with the result, and checks them
     files          reads the state of a path, by way of `file_hashes`
+    secret_hashes  hashes tokens and passwords, so that no reader can guess them
+    generators     reads and restores the states of the global random generators
+    memo_values    hashes what a loader holds if its files are unknown
     depends_on     implements the option of that name
     urls           asks a web server for the version of a URL's content
 """

@@ -114,3 +114,15 @@ def has_user_called(frame: FrameType | None, functions: Collection[str]) -> bool
     if outermost_function not in functions:
         return False
     return find_caller(frame, ignore_libraries=True) is Caller.USER
+
+
+def outermost_standard_package(frame: FrameType | None) -> str | None:
+    """Return the package of the standard library that the caller has called, such as "asyncio".
+
+    Return None if ``frame`` is the caller's own.
+    """
+    package = None
+    while frame is not None and role_of(frame.f_code.co_filename) is CodeRole.STANDARD_LIBRARY:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        frame = frame.f_back
+    return package

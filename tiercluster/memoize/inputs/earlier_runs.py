@@ -76,5 +76,7 @@ def add_bounded(items: frozenset[T], new_item: T) -> frozenset[T]:
     return frozenset((new_item, *islice(items, MAX_WATCHED)))
 
 
-# The environment variables from which libraries have read an endpoint, a region or a model.
+# The environment variables from which libraries have read an endpoint, a model or a token.
 SERVICE_VARIABLES: Final = InputsByCaller[str]()
+# The functions that have connected to a server. Their later requests may reuse the connection.
+CONNECTIONS: Final = InputsByCaller[bool]()

@@ -108,3 +108,13 @@ def dotenv_digest(text: str) -> bytes:
         else:
             described_lines.append(value_digest(line))
     return digest_of(described_lines)
+
+
+def dotenv_secrets(text: str) -> dict[str, str]:
+    """Return the secrets that `dotenv_digest` leaves out, by name."""
+    assignments = filter(None, map(_ASSIGNMENT().fullmatch, text.splitlines()))
+    return {
+        assignment["name"]: assignment["value"].strip(" \t'\"")
+        for assignment in assignments
+        if is_secret(assignment["name"], assignment["value"])
+    }

@@ -14,17 +14,24 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from traceback import walk_stack
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from tiercluster.memoize.bugs import is_bug
-from tiercluster.memoize.code.origins import is_in_library
+from tiercluster.memoize.code.origins import is_in_library, is_user_frame
+from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import os_path, slashed
 
 from . import environment, files, watching
-from .callers import find_caller, find_caller_for_file, has_user_called, is_inside_standard_function
-from .earlier_runs import SERVICE_VARIABLES
+from .callers import (
+    find_caller,
+    find_caller_for_file,
+    has_user_called,
+    is_inside_standard_function,
+    outermost_standard_package,
+)
+from .earlier_runs import CONNECTIONS, SERVICE_VARIABLES
 from .files import Listing
 from .watching import (
     Caller,
@@ -41,6 +48,9 @@ _GLOB_FUNCTIONS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursi
 _RESOLVE_FUNCTIONS = ("realpath", "resolve")
 # Their results do not depend on the individual paths that they try.
 _PROBING_FUNCTIONS = _GLOB_FUNCTIONS + _RESOLVE_FUNCTIONS
+# The user's code starts programs through these. Other modules, like `platform`, start their own.
+_PROGRAM_STARTERS = (None, "subprocess", "os", "asyncio", "pty", "threading")
+
 # A hook may be given a file descriptor or an invalid path, which must not fail the user's call.
 _BAD_PATH_ERRORS = (TypeError, ValueError, OSError)
 
@@ -111,6 +121,7 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
             watch.record_write(name, caller, is_append=True)
         else:  # mode "r", "r+" or "a+"
             watch.record_read(name, caller)
+            watch.record_readers(name, caller, _user_code_on_stack(frame))
             if watch.read_listener is not None:
                 watch.read_listener.on_file_read(frame, os_path.abspath(name))
             if flags & os.O_RDWR:
@@ -130,6 +141,11 @@ def _on_sqlite_connect(frame: FrameType, database: Any) -> None:
     if caller is not None:
         for watch in watches_of_file(name):
             watch.record_read(name, caller, is_database=True)
+            watch.record_readers(name, caller, _user_code_on_stack(frame))
+
+
+def _user_code_on_stack(frame: FrameType) -> list[CodeType]:
+    return [outer.f_code for outer, _ in walk_stack(frame) if is_user_frame(outer)]
 
 
 @handles("os.rename")
@@ -276,10 +292,10 @@ def _path_of_descriptor(descriptor: int) -> str | None:
     return None
 
 
-# --- programs and threads -------------------------------------------------------------------------
+# --- programs, servers and threads ----------------------------------------------------------------
 
 
-@handles("subprocess.Popen")
+@handles("subprocess.Popen", "os.posix_spawn")
 def _on_popen(frame: FrameType, executable: object, arguments: Any, *options: object) -> None:
     _record_command(frame, arguments)
 
@@ -291,16 +307,17 @@ def _on_system(frame: FrameType, command: Any) -> None:
 
 @handles("os.fork")
 def _on_fork(frame: FrameType) -> None:
-    """Record a program that is started by gevent's copy of `Popen`, which raises no other event."""
+    """Record a program that `os.spawnv` or gevent's `Popen` starts. They raise no other event."""
     for outer_frame, _ in walk_stack(frame):
-        if outer_frame.f_code.co_qualname == "Popen._execute_child":
+        if outer_frame.f_code.co_qualname in ("Popen._execute_child", "_spawnvef"):
             _record_command(frame, outer_frame.f_locals.get("args", ()))
 
 
 def _record_command(frame: FrameType, command: Any) -> None:
     """Record the arguments of a program that is being started, since they may name its files."""
     # A library counts as a caller, too: Sentry, for example, wraps the user's calls of `Popen`.
-    if find_caller(frame) is None:
+    caller = find_caller(frame)
+    if caller is None:
         return
 
     raw_arguments = command if isinstance(command, list | tuple) else [command]
@@ -311,6 +328,26 @@ def _record_command(frame: FrameType, command: Any) -> None:
     for watch in active_watches():
         if len(watch.command_words) < watching.MAX_WATCHED:
             watch.command_words.update(arguments, words)
+
+    if outermost_standard_package(frame) not in _PROGRAM_STARTERS:
+        caller = Caller.LIBRARY
+    if words:
+        watching.record_program(_program_name(words), caller)
+
+
+def _program_name(words: list[str]) -> str:
+    """Return the name by which users know a command: "sort" for ``/bin/sh -c 'sort a.txt'``."""
+    is_shell_command = words[:2] == ["/bin/sh", "-c"] and len(words) > 2
+    name = os_path.basename(words[2] if is_shell_command else words[0])
+    # The interpreter's name differs between machines, as in "python3.12" or "python.exe".
+    return "python" if name.startswith("python") else name
+
+
+@handles("socket.connect", "http.client.send")
+def _on_network_use(frame: FrameType, *details: object) -> None:
+    if find_caller(frame) is not None:
+        watching.record_network_use()
+        CONNECTIONS.remember(frame, used=True, for_library=False)
 
 
 def on_thread_start(thread: threading.Thread) -> None:
@@ -429,7 +466,7 @@ def _record_variable(
     if skippable_caller is None:
         return None
 
-    if caller is Caller.LIBRARY and environment.selects_service(name):
+    if caller is Caller.LIBRARY and (environment.selects_service(name) or is_secret(name, value)):
         # The library may keep an API client with this setting, and reuse it in later runs.
         SERVICE_VARIABLES.remember(frame, name, for_library=True)
     return skippable_caller

@@ -1,7 +1,7 @@
 """Decides which files the result of a cached function depends on, once the function has run.
 
 1. Each file that the run *opens* or looks for.
-2. Each file or folder that its arguments, variables or code *name*.
+2. Each file or folder that its arguments, variables, code or settings files *name*.
 3. The files that it *lists*.
 4. The files that it *writes*, which must stay as it has left them.
 
@@ -24,7 +24,7 @@ from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
 from tiercluster.platforms.paths import NATIVE_TESTS, SHARED_TEMP, is_remote, os_path, slashed
 
-from . import files
+from . import environment, files, secret_hashes
 from .file_changes import FileChanges
 from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, path_and_parents
@@ -73,6 +73,13 @@ def _merge_file_types(first: Sequence[str], second: Sequence[str]) -> Sequence[s
     return sorted({*first, *second})
 
 
+def _is_download(path: str) -> bool:
+    status = files.status_of(path)
+    if status is None or secret_hashes.is_credentials_file(path):
+        return False
+    return files.is_download(path, status.st_size)
+
+
 class FileRules:
     """Finds the files, folders and listings that one finished run depends on.
 
@@ -115,6 +122,7 @@ class FileRules:
         self._add_named_files()
         self._add_listed_files()
         self._add_written_files(result)
+        self._add_new_downloads()
         # This comes last, since a file's existence needs no check if its contents are checked.
         self._add_probed_files()
 
@@ -123,31 +131,47 @@ class FileRules:
         for listing, names in self.listings.items():
             yield from listing.paths_of(names)
 
+    def files_with_secrets(self) -> Iterator[str]:
+        """Yield the ``.env`` files among the inputs, and the credentials that a library read."""
+        for path, read in self.changes.read.items():
+            if path in self.files:
+                if environment.is_dotenv(path):
+                    yield read.name
+            elif secret_hashes.is_credentials_file(path) and self._may_be_input(path):
+                yield read.name
+
     def possible_settings_files(self) -> list[str]:
-        """Return the input files that may be settings, and hold the names of further input files.
+        """Return the input files that Python has read, and that may name further input files.
 
         The typical case is a function that reads ``config.yaml`` and passes a path from it to
-        native code. If native code is already known to read some input, the list is empty.
+        native code.
         """
-        input_paths = [path for path, file in self.files.items() if file.kind is not Kind.OUTPUT]
-        paths = [path for path in (*input_paths, *self._files_in_key) if os_path.isfile(path)]
-
-        opened_by_python = self.changes.read
-        if any(path not in opened_by_python for path in paths):
-            return []
-
         # The caller will open and close these files, which would release the process's POSIX locks
         # on them. So omit the files that may be locked: databases, and those open for writing.
         return [
             path
-            for path in paths
-            if path not in self._watch.rewritten and not opened_by_python[path].is_database
+            for path, read in self.changes.read.items()
+            if (path in self.files or path in self._files_in_key)
+            and not (read.is_database or path in self._watch.rewritten or files.is_code(path))
         ]
 
-    def is_overlooked(self, name: str) -> bool:
+    def add_indirectly_named(self, words: Iterable[str]) -> None:
+        """Add the files, folders and globs that another file names, if the run may read them."""
+        for word in words:
+            if "*" in word:
+                listing = Listing.from_glob(word, start="")
+                if listing.has_matches() and is_specific_path(next(listing.iter_paths())):
+                    self._add_glob([listing])
+            elif os_path.exists(word) and is_specific_path(word) and self._is_overlooked(word):
+                if os_path.isdir(word):
+                    self._add_folder(os_path.normpath(word))
+                else:
+                    self._add_possibly_read_files([os_path.normpath(word)])
+
+    def _is_overlooked(self, name: str) -> bool:
         """Return whether a file or folder could be an input, but no rule has considered it."""
         path = self._path_of(name)
-        if not self._may_be_input(path):
+        if not self._may_be_input(path) or self._is_software(path):
             return False
 
         was_passed_over = file_type_of(name) in self._choices.chosen_in(os_path.dirname(path))
@@ -184,6 +208,15 @@ class FileRules:
             if read.is_database:
                 self._add_companions(file)
 
+    def _add_new_downloads(self) -> None:
+        """Add the files that a library has fetched during the run, and then loaded."""
+        for path in sorted(self._watch.reread):
+            write = self.changes.written.get(path)
+            if write is None or write.caller is Caller.USER or not self._may_be_input(path):
+                continue
+            if self._is_software(path) and _is_download(path):
+                self.files.setdefault(path, FileInput(path, Kind.OUTPUT, (ABSENT,)))
+
     def _is_input_data(self, path: str, read: FileRead) -> bool:
         """Return whether an opened file existed before the run, and is not a library's own file."""
         if read.status is None or not stat.S_ISREG(read.status.st_mode):
@@ -208,7 +241,9 @@ class FileRules:
             return False
         if read.is_database and self.changes.has_changed(path):  # We cannot see SQLite write.
             return False
-        return self._is_requested_by_user(read.name, read.caller) or not self._is_software(path)
+        if self._is_requested_by_user(read.name, read.caller) or not self._is_software(path):
+            return True
+        return _is_download(path)
 
     def _add_probed_files(self) -> None:
         """Add the paths that the run tested or looked for, without opening them."""
@@ -419,7 +454,7 @@ class FileRules:
         search.search([value])
         if not search.found:
             return
-        if len(search.found) >= files.MAX_FILES:  # The search stopped early, so warn the user.
+        if len(search.found) >= files.MAX_FILES:  # The search stopped early.
             self._watch.is_incomplete = True
 
         # The first strings of each value are among the call's strings, which were handled earlier.
@@ -544,7 +579,7 @@ class FileRules:
         if not folder.is_too_large:
             self._add_files_of_type(folder, template)
         elif pattern in folder.file_types():
-            self.too_large.add(directory)  # The user will be warned that it is not checked.
+            self.too_large.add(directory)
 
     def _add_folder(self, name: str) -> None:
         """Make the result depend on the files below a folder that the run may have read.

@@ -32,6 +32,9 @@ from .file_hashes import hash_files
 
 MAX_FILES: Final = 100_000  # entries in one directory tree
 MAX_DOTENV_BYTES: Final = 2**20
+MIN_DOWNLOAD_BYTES: Final = (
+    2**16
+)  # outside ``~/.cache``, a library's smaller files are its settings
 
 # States of a path that are used in place of the hash of its contents.
 DIRECTORY: Final = b"directory"
@@ -52,6 +55,11 @@ _INSTALLATION_FOLDERS = tuple(
     for folder in ("bin", "sbin", "lib", "lib64", "share", "etc", "ssl")
 )
 _CODE_PATH = re.compile(r"\.(py|pyc|pyd|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/|/__pycache__/")
+# What tools compute for themselves, and what differs between machines without changing any result.
+_TOOL_CACHE = re.compile(
+    r"/\.?(matplotlib|fontconfig|fonts|numba|triton|torch_extensions|pip|uv|ipython|tiercluster[^/]*"
+    r"|site-packages|locks)/|\.(lock|log|nbi|nbc)$"
+)
 # The latest commits of SQLite and DuckDB are only in these files.
 _WRITE_AHEAD_LOGS = ("-wal", ".wal")
 # Formats that have no companion files.
@@ -374,6 +382,14 @@ def contains_system_folder(directory: str) -> bool:
 def is_code(path: str) -> bool:
     """Return whether a path holds code, or the metadata of a package or repository."""
     return bool(_CODE_PATH.search(path))
+
+
+def is_download(path: str, size_bytes: int) -> bool:
+    """Return whether a file among a library's own holds data that it has fetched, like a model."""
+    if is_code(path) or is_system_path(path) or _TOOL_CACHE.search(path):
+        return False
+    is_in_cache = path.startswith(tuple(f"{directory}/" for directory in user_cache_directories()))
+    return is_in_cache or size_bytes >= MIN_DOWNLOAD_BYTES
 
 
 def is_library_path(path: str, working_directory: str) -> bool:

@@ -7,42 +7,44 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.file_names import file_names_in
+from tiercluster.memoize.code.libraries import is_installed_module
 from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.memoize.hidden_inputs import HiddenInput, untracked_option
 from tiercluster.platforms.paths import HOME_VARIABLE, is_remote, os_path
 from tiercluster.platforms.portable import system
 
-from . import environment, files
+from . import databases, environment, files, secret_hashes
 from .file_rules import FileInput, FileRules
-from .files import ABSENT, Listing, path_and_parents
+from .files import ABSENT, path_and_parents
 from .named_files import CallStrings, is_specific_path
 from .relocation import Relocator
-from .traces import HASHED, STATE_BYTES, Input, InputChecker, InputId, Kind, Root
+from .traces import HASHED, STATE_BYTES, Input, InputChecker, InputId, Kind, Root, secret_input
 from .value_strings import MAX_SEARCHED, strings_in
 from .watching import Caller, VariableRead, Watch
 
-MAX_SETTINGS_FILES: Final = 8  # that are searched for the names of other files, for a warning
-MAX_SETTINGS_BYTES: Final = 2**14
+MAX_SETTINGS_FILES: Final = 32  # that are searched for the names of other files
+MAX_SETTINGS_BYTES: Final = 2**16
 
-# These libraries read files in native code. The list serves only a warning.
+# These libraries read files in native code, so they may read those that a settings file names.
 _NATIVE_READERS = frozenset(
     (
         *("polars", "duckdb", "pyarrow", "h5py", "netCDF4", "xarray", "rasterio", "geopandas"),
         *("cv2", "lxml", "fitz", "pymupdf", "soundfile", "onnxruntime", "safetensors", "xgboost"),
-        "faiss",
+        *("faiss", "lightgbm", "catboost", "tables", "pyogrio", "fiona", "pysam", "av", "librosa"),
+        *("torchaudio", "tensorflow", "sentencepiece", "tokenizers", "fasttext", "datasets"),
     )
 )
-_LARGE_FOLDER_REMEDY = (
-    "List the folder in untracked=. Then, in depends_on=, list a file that changes whenever the "
-    "folder does"
-)
+_LARGE_FOLDER_REMEDY = "In depends_on=, list one file that changes whenever the others do"
+# With these, code reads the times of a file, which can change without its contents.
+_TIME_READERS = frozenset(("getmtime", "getctime", "st_mtime", "st_ctime", "st_mtime_ns"))
 
 
 class InputStates(NamedTuple):
@@ -68,7 +70,7 @@ class Recording:
         files_in_key: The paths that the call's key already covers.
 
     Attributes:
-        caveats: The warnings about files that cannot be tracked, once `collect_inputs` has run.
+        hidden_inputs: The files and programs that cannot be tracked, after `collect_inputs`.
     """
 
     def __init__(
@@ -90,7 +92,7 @@ class Recording:
         self._files = self._rules.files
         self._path_of = self._rules.changes.path_of
         self._file_states: dict[str, bytes] = {}  # by absolute name
-        self.caveats: list[Caveat] = []
+        self.hidden_inputs: list[HiddenInput] = []
 
     def collect_inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the run's inputs with their states. This reads files.
@@ -107,9 +109,12 @@ class Recording:
         """
         try:
             self._rules.apply(result)
+            self._rules.add_indirectly_named(self._find_names_in_settings())
+            if "duckdb" in self._strings.libraries:
+                self._rules.add_indirectly_named(databases.names_in_views(self._database_names()))
             if self._files:
                 self._read_file_states()
-            self.caveats += self._find_caveats()
+            self.hidden_inputs += self._find_hidden_inputs()
             return self._inputs_by_item(result, items)
         except (OSError, ValueError) as error:  # The working directory may have been deleted.
             raise SerializationError(f"its files cannot be checked ({error})") from error
@@ -128,8 +133,8 @@ class Recording:
                 continue
             file_id = InputId(file.kind, path, file.pattern)
             state = self._file_states.get(self._watch.absolute(file.name), ABSENT)
-            was_opened_by_python = file.kind is Kind.FILE and path in self._watch.read
-            if was_opened_by_python:
+            was_opened = path in self._watch.read and path not in self._watch.recalled
+            if was_opened and file.kind is Kind.FILE:
                 seen[file_id] = state
             else:
                 guessed[file_id] = state
@@ -142,21 +147,6 @@ class Recording:
                 guessed[variable_id] = environment.value_digest(value)
 
         return InputStates(seen, guessed)
-
-    def secrets(self) -> dict[str, str]:
-        """Return the secret environment variables that the run or its libraries read.
-
-        Those that the run set itself are omitted.
-        """
-        values = {name: read.value for name, read in list(self._watch.variables.items())}
-        values |= self._variables  # These include variables that the code only mentions.
-
-        set_by_run = self._watch.original_values
-        return {
-            name: value
-            for name, value in values.items()
-            if value and name not in set_by_run and is_secret(name, value)
-        }
 
     # --- files ----------------------------------------------------------------------------------
 
@@ -192,7 +182,7 @@ class Recording:
             if depends_on_contents and self._rules.changes.has_changed(path):
                 raise SerializationError(
                     f"the file {file.name} changed while the function was running; if that cannot "
-                    f"change the result, pass untracked=[{os_path.basename(file.name)!r}]"
+                    f"change the result, pass {untracked_option([os_path.basename(file.name)])}"
                 )
 
     def _read_state(self, file: FileInput) -> bytes:
@@ -205,6 +195,8 @@ class Recording:
     def _inputs_by_item(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the inputs of each item of a batch, or of the call if there are no items."""
         shared_inputs = [*self._link_inputs(), *self._listing_inputs(), *self._variable_inputs()]
+        shared_inputs += [*self._secret_inputs(), *self._absent_module_inputs()]
+        shared_inputs += self._time_inputs()
         if self._depends_on_home_location(result):
             home_state = environment.value_digest(os.environ.get(HOME_VARIABLE))
             shared_inputs.append(_make_input(Kind.VARIABLE, HOME_VARIABLE, [home_state]))
@@ -223,6 +215,17 @@ class Recording:
         current_state = self._file_states[self._watch.absolute(file.name)]
         states = [current_state, *file.other_valid_states]
         return self._portable_inputs(file.kind, file.name, states, pattern=file.pattern)
+
+    def _time_inputs(self) -> Iterator[Input]:
+        """Yield the times of the run's files if its code reads any, as when it picks the latest."""
+        if _TIME_READERS.isdisjoint(self._strings.identifiers):
+            return
+
+        names = {file.name for file in self._files.values() if file.kind is Kind.FILE}
+        names.update(self._files_in_key, self._rules.listed_names())
+        for name in sorted(filter(os_path.isfile, names)):
+            state = self._read_state(FileInput(name, Kind.SIZE_AND_TIME))
+            yield from self._portable_inputs(Kind.SIZE_AND_TIME, name, [state])
 
     def _listing_inputs(self) -> Iterator[Input]:
         for listing, names in self._rules.listings.items():
@@ -376,6 +379,8 @@ class Recording:
         """Yield the globals and the environment variables that a hit has to check."""
         for name, hashes in sorted(self._watch.globals.items()):
             yield _make_input(Kind.GLOBAL, name, hashes)
+        for name, digest in sorted(self._watch.memo_values):
+            yield _make_input(Kind.MEMO, name, [digest])
 
         for name, value in sorted(self._variables.items()):
             if name == HOME_VARIABLE:
@@ -388,6 +393,43 @@ class Recording:
 
         if self._watch.has_iterated_environment:
             yield self._settings_input()
+
+    def _secret_inputs(self) -> Iterator[Input]:
+        """Yield the tokens and passwords that the run has used, from wherever it got them."""
+        values = {name: read.value for name, read in list(self._watch.variables.items())}
+        values |= self._variables  # These include variables that the code only mentions.
+
+        # If the run has set a variable itself, the file from which it got the value is the input.
+        for name, value in sorted(values.items()):
+            if value and name not in self._watch.original_values and is_secret(name, value):
+                yield secret_input(name, value)
+
+        for name in self._rules.files_with_secrets():
+            yield from self._inputs_for_secrets_in(name)
+
+    def _inputs_for_secrets_in(self, file_name: str) -> Iterator[Input]:
+        locations = self._relocator.locations_of(file_name)
+        location = next(location for location in locations if location.is_required)
+
+        secrets = secret_hashes.secrets_in_file(self._watch.absolute(file_name))
+        for name, value in sorted(secrets.items()):
+            yield replace(
+                secret_input(name, value),
+                kind=Kind.SECRET_IN_FILE,
+                root=location.root,
+                name=os.fsencode(location.name),
+                version=name,
+            )
+
+    def _absent_module_inputs(self) -> Iterator[Input]:
+        """Yield the modules that the user's code has looked for in vain, and has done without."""
+        candidates = self._watch.imports.intersection(self._strings.libraries)
+        if any(name.endswith("find_spec") for name in self._strings.libraries):
+            candidates |= self._strings.code_strings
+
+        for name in sorted(candidates):
+            if name.isidentifier() and not is_installed_module(name):
+                yield _make_input(Kind.ABSENT_MODULE, name, [ABSENT])
 
     def _depends_on_home_location(self, result: Any) -> bool:
         """Return whether a user with another home directory must not get this result.
@@ -462,51 +504,59 @@ class Recording:
     def _is_named_setting(self, name: str) -> bool:
         return name in self._strings.all_strings and environment.may_be_setting(name)
 
-    # --- warnings -------------------------------------------------------------------------------
+    # --- what Python does not see ---------------------------------------------------------------
 
-    def _find_caveats(self) -> Iterator[Caveat]:
-        """Yield a warning for each group of files whose changes would go unnoticed.
-
-        Each text continues a sentence about the cached function, with ``{}`` in place of the path.
-        """
+    def _find_hidden_inputs(self) -> Iterator[HiddenInput]:
+        """Yield the groups of files whose changes would go unnoticed."""
         limit = f"more than {files.MAX_FILES:,} files"
         for folder in sorted(self._rules.too_large):
-            what = f"will not notice all changes in {{}}, which has {limit}"
-            yield Caveat(what, folder, remedy=_LARGE_FOLDER_REMEDY)
+            reason = f"it uses the folder {folder}, which has {limit}, too many to check"
+            yield HiddenInput(reason, _LARGE_FOLDER_REMEDY, name=os_path.join(folder, ""))
 
         if self._watch.is_incomplete and not self._rules.too_large:
-            what = f"uses {limit}, and will not notice changes to the files beyond that limit"
-            yield Caveat(what, remedy=_LARGE_FOLDER_REMEDY)
+            remedy = f"{_LARGE_FOLDER_REMEDY}, and list their folders in untracked="
+            yield HiddenInput(f"it uses {limit}, too many to check", remedy)
 
-        overlooked_file = self._find_file_named_in_settings()
-        if overlooked_file is not None:
-            what = "will not notice changes to {}, whose name it gets from another file"
-            yield Caveat(
-                what,
-                overlooked_file,
-                "If the function reads that file, list the file in depends_on=",
-            )
+        # The programs that a library starts are part of that library, unless the call chose them.
+        for program, caller in sorted(self._watch.programs.items()):
+            if caller is Caller.USER or self._is_named_program(program):
+                yield HiddenInput(
+                    f"it starts the program {program}, and tiercluster cannot see what that reads",
+                    "List the files that the program reads in depends_on=, unless its command line "
+                    "names them all",
+                    name=f"program:{program}",
+                )
 
-    def _find_file_named_in_settings(self) -> str | None:
-        """Return a file that a settings file names, and that native code probably read unseen.
+    def _is_named_program(self, program: str) -> bool:
+        """Return whether the user's code gives a command to a library that wraps `subprocess`."""
+        if "subprocess" in self._strings.libraries:
+            return True
+        commands = (text.partition(" ")[0] for text in self._strings.code_strings)
+        return any(os_path.basename(command) == program for command in commands)
+
+    def _database_names(self) -> list[str]:
+        """Return the input files that may be DuckDB databases: Python has not opened them."""
+        names = [file.name for file in self._files.values() if file.kind is not Kind.OUTPUT]
+        names += self._files_in_key
+        return [name for name in names if self._path_of(name) not in self._watch.read]
+
+    def _find_names_in_settings(self) -> list[str]:
+        """Return the paths and globs in the run's settings files, if native code may read them.
 
         For example, the function reads ``config.yaml``, and passes a path from there to Polars. The
-        path is in none of the call's own strings, so changes of that file would go unnoticed.
+        path is in none of the call's own strings.
         """
         uses_native_reader = not _NATIVE_READERS.isdisjoint(self._strings.libraries)
-        if not (uses_native_reader or self._watch.has_workers):
-            return None
+        if not (uses_native_reader or self._watch.has_workers or self._watch.command_words):
+            return []
 
-        settings_files = self._rules.possible_settings_files()[:MAX_SETTINGS_FILES]
-        mentioned = {word for path in settings_files for word in _paths_mentioned_in(path)}
-
-        for word in sorted(mentioned):
-            name = word
-            if "*" in word:  # The first match stands for all of them.
-                name = next(Listing.from_glob(word, start="").iter_paths(), "")
-            if os_path.exists(name) and is_specific_path(name) and self._rules.is_overlooked(name):
-                return word
-        return None
+        # A name may start from the working directory, or from the directory of the settings file.
+        names = set[str]()
+        for path in self._rules.possible_settings_files()[:MAX_SETTINGS_FILES]:
+            directory = os_path.dirname(self._watch.read[path].name)
+            for word in _paths_mentioned_in(path):
+                names.update((word, os_path.join(directory, word)))
+        return sorted(names)
 
 
 def _always_matters(name: str, read: VariableRead) -> bool:

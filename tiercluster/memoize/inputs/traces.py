@@ -1,9 +1,9 @@
 """Stores the files and variables that a cached result was computed from, and checks them later.
 
-The list of those inputs, together with the warnings of the run, is the result's *trace*. It is
-stored in the result's envelope, so a read gets both in one round trip. The result is a hit only if
-every input is as the run found it, as in ccache's direct mode. Otherwise the function runs, and its
-new result is stored beside the old one: see `variants`.
+The list of those inputs is the result's *trace*. It is stored in the result's envelope, so a read
+gets both in one round trip. The result is a hit only if every input is as the run found it, as in
+ccache's direct mode. Otherwise the function runs, and its new result is stored beside the old one:
+see `variants`.
 
 See docs/design/inputs.md#traces.
 """
@@ -15,7 +15,7 @@ import os
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from functools import lru_cache
@@ -25,9 +25,8 @@ from typing import Annotated, Any, Final, NamedTuple, assert_never
 from tiercluster.common import codec
 from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.memoize.code.libraries import PYTHON, library_version
+from tiercluster.memoize.code.libraries import PYTHON, is_installed_module, library_version
 from tiercluster.memoize.code.origins import portable_path
 from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.platforms.machines import host_name
@@ -36,20 +35,26 @@ from tiercluster.values.classes import class_named
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.pieces import Piece, views_for_sampling
 
-from . import doubles, environment, files
+from . import doubles, environment, files, generators, memo_values, secret_hashes
 from .depends_on import UncheckableInput
 from .files import Listing
 from .folders import Folder
 from .value_strings import strings_in
-from .watching import Caller, Watch, is_watched, watches_of_file, watches_of_variable
+from .watching import (
+    Caller,
+    Watch,
+    is_watched,
+    record_network_use,
+    watches_of_file,
+    watches_of_variable,
+)
 
 STATE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 16  # after the compressed trace; see `trust`
 MAX_TRACE_BYTES: Final = MAX_VALUE_BYTES // 2  # compressed and signed
 MAX_UNCOMPRESSED_BYTES: Final = 16 * MAX_TRACE_BYTES
 MAX_ITEMS: Final = 2**22  # CBOR items in a trace; an input takes about seven
-MAX_CAVEATS: Final = 1000
-MAX_ADVISORIES: Final = 256
+MAX_LIBRARIES: Final = 256
 MAX_CACHED_TRACES: Final = 256  # traces that are kept in their parsed form
 MAX_CACHED_TRACE_BYTES: Final = 2048  # a larger packed trace is parsed anew each time
 SAMPLE_COUNT: Final = 64  # sections of a large result that are searched for a path
@@ -67,19 +72,32 @@ class Kind(StrEnum):
     TREE = "files below"  # their names; see `Folder.hash_names`
     LISTING = "list of"
     GLOBAL = "global"  # that a plugin reads; see `calls.plugins`
+    MEMO = "value in"  # a helper under `functools.cache`; see `memo_values`
     VARIABLE = "environment variable"
     SETTINGS = "environment variables"  # see `environment.named_settings`
     CHECKOUT = "location of the checkout or home directory, to which the result refers"
     DOUBLE = "presence of"  # a test double; see `doubles`
     UNTRACKED = "option untracked"  # a pattern of that option which excluded an input
     PICKLED = "version of"  # Python, or a library whose objects are in the result's pickle
-    LIBRARY = "library"  # this and the next are `advisories`
-    SECRET = "secret"
+    LIBRARY = "library"
+    ABSENT_MODULE = "absence of the module"  # the run looked for it, and did not find it
+    SECRET = "secret"  # an environment variable, or a credential that the key leaves out
+    SECRET_IN_FILE = "secret in the file"  # in a ``.env`` file, or a whole file such as ``.netrc``
+    GENERATOR = "state of the global generator of"  # see `calls.draws`
+    UNCHECKED = "input that an earlier release could not check"  # see `_FirstTrace`
 
 
 HASHED: Final = (Kind.FILE, Kind.OUTPUT)  # checked by a hash of their contents
 ON_DISK: Final = frozenset(
-    (*HASHED, Kind.SIZE_AND_TIME, Kind.PRESENCE, Kind.LINK, Kind.TREE, Kind.LISTING)
+    (
+        *HASHED,
+        Kind.SIZE_AND_TIME,
+        Kind.PRESENCE,
+        Kind.LINK,
+        Kind.TREE,
+        Kind.LISTING,
+        Kind.SECRET_IN_FILE,
+    )
 )
 
 
@@ -113,7 +131,7 @@ class Input:
         pattern: The glob of a `Listing`, the file types that matter in a `Folder`, the
             distributions of a library, or the owner of a secret.
         states: The truncated hashes with which the result is still valid.
-        version: A library's version, for messages.
+        version: A library's version, for messages, or the name of a secret within its file.
     """
 
     kind: Kind
@@ -129,16 +147,26 @@ class Input:
 
     @property
     def option(self) -> str:
-        """The string that selects this library or variable in the ``untracked`` option."""
-        prefix = "package" if self.kind is Kind.LIBRARY else "env"
-        return f"{prefix}:{os.fsdecode(self.name)}"
+        """The string that selects this input in the ``untracked`` option."""
+        name = os.fsdecode(self.name)
+        if self.kind is Kind.LIBRARY:
+            return f"package:{name}"
+        if self.kind is Kind.GENERATOR:
+            return f"seed:{name}"
+        if self.kind is Kind.SECRET:
+            return f"env:{name}"
+        if self.kind is Kind.SECRET_IN_FILE:
+            return f"env:{self.version}" if environment.is_dotenv(name) else os_path.basename(name)
+        return name
 
     @property
     def change(self) -> str:
         """The input's name for a message that it has changed, with both versions for a library."""
-        if not self.version:
-            return self.label
-        return f"{self.label} (from {self.version} to {self.present_version() or 'none'})"
+        if self.kind is Kind.SECRET_IN_FILE and environment.is_dotenv(os.fsdecode(self.name)):
+            return f"{self.label} ({self.version})"
+        if self.kind in (Kind.LIBRARY, Kind.PICKLED) and self.version:
+            return f"{self.label} (from {self.version} to {self.present_version() or 'none'})"
+        return self.label
 
     @property
     def label(self) -> str:
@@ -153,8 +181,8 @@ def version_input(kind: Kind, package: str) -> Input:
     """Describe the current version of a library, so that a later hit can tell if it has changed.
 
     Args:
-        kind: `Kind.PICKLED` if another version must cause a miss, or `Kind.LIBRARY` if it should
-            cause only a warning.
+        kind: `Kind.PICKLED` if the result cannot be loaded with another version, and otherwise
+            `Kind.LIBRARY`.
         package: The name by which the library is imported, or `PYTHON` for the interpreter itself.
     """
     version = library_version(package)
@@ -174,6 +202,14 @@ def version_input(kind: Kind, package: str) -> Input:
     )
 
 
+def secret_input(name: str, value: str) -> Input:
+    """Describe a secret by a hash. Without one, no later call can be sure that it is unchanged."""
+    writer = secret_hashes.user_id()
+    secret_hash = secret_hashes.hash_secret(name, value, writer)
+    states = () if secret_hash is None else (secret_hash,)
+    return Input(Kind.SECRET, Root.NONE, os.fsencode(name), pattern=writer, states=states)
+
+
 def double_inputs() -> tuple[Input, ...]:
     """Return an input for each mock or other test double that is in place."""
     inputs = []
@@ -184,30 +220,63 @@ def double_inputs() -> tuple[Input, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class Trace:
-    """The external inputs and the warnings of a function call, stored with its cached result.
+class Libraries:
+    """The versions of the libraries that a result depends on; see `keys.library_versions`.
 
     Attributes:
-        inputs: A change of any of these makes the result a miss.
-        caveats: The warnings that the call caused, which each cache hit repeats.
-        place: A hash of the host, checkout and working directory of the call, if it has inputs.
-        advisories: The libraries and secrets whose change causes a warning, but no miss.
+        used: The libraries that the call's code and arguments refer to.
+        requirement_hashes: A short hash of the name and version of each library that those require.
+            Each row of a batch has a trace, so spelling out the names would take too much room.
+            None if the requirements were not recorded.
     """
 
-    inputs: tuple[Input, ...] = ()
-    caveats: Annotated[tuple[Caveat, ...], Size(MAX_CAVEATS)] = ()
-    place: Annotated[bytes, Size(STATE_BYTES)] = b""
-    advisories: Annotated[tuple[Input, ...], Size(MAX_ADVISORIES)] = ()
+    used: Annotated[tuple[Input, ...], Size(MAX_LIBRARIES)] = ()
+    requirement_hashes: bytes | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless ``advisories`` holds only libraries and secrets.
+        """Raise ValueError unless ``used`` holds only libraries.
 
         Readers check these inputs without verifying a signature. Any other kind would let an
         untrusted writer make readers look at their files.
         """
-        for advisory in self.advisories:
-            if advisory.kind not in (Kind.LIBRARY, Kind.SECRET):
-                raise ValueError(f"expected a library version or a secret, not a {advisory.kind}")
+        for library in self.used:
+            if library.kind is not Kind.LIBRARY:
+                raise ValueError(f"expected the version of a library, not a {library.kind}")
+
+
+@dataclass(frozen=True, slots=True)
+class GeneratorChange:
+    """The state in which a run has left a global random generator; see `calls.draws`.
+
+    Attributes:
+        start: The hash of the state that the run found; None if the run has seeded the generator.
+    """
+
+    generator: str
+    start: Annotated[bytes, Size(STATE_BYTES)] | None
+    end: Annotated[bytes, Size(generators.MAX_STATE_BYTES)]
+
+
+@dataclass(frozen=True, slots=True)
+class Trace:
+    """What a run has depended on besides its key, stored with its cached result.
+
+    Attributes:
+        inputs: A change of any of these makes the result a miss.
+        libraries: So does a change of these. They are kept apart because they need no signature,
+            and only one check in each process.
+        generator_changes: What a hit has to do to the global random generators.
+        place: A hash of the host, checkout and working directory of the call, if it has inputs.
+        used_network: Whether the run has talked to a server, whose answer may change unseen.
+        ttl_s: The TTL that the result was stored with, from which a reader can tell its age.
+    """
+
+    inputs: tuple[Input, ...] = ()
+    libraries: Libraries = Libraries()
+    generator_changes: Annotated[tuple[GeneratorChange, ...], Size(3)] = ()
+    place: Annotated[bytes, Size(STATE_BYTES)] = b""
+    used_network: bool = False
+    ttl_s: float | None = None
 
     def pack(self) -> bytes:
         """Serialize and compress the trace. An empty trace gives empty bytes.
@@ -215,7 +284,7 @@ class Trace:
         Raises:
             SerializationError: The trace is too large to store.
         """
-        if not (self.inputs or self.caveats or self.advisories):
+        if self == _EMPTY_TRACE:
             return b""
 
         serialized = codec.dumps(codec.to_plain(self))
@@ -230,8 +299,44 @@ class Trace:
         return compressed
 
 
+_EMPTY_TRACE = Trace()
+
+
+@dataclass(frozen=True, slots=True)
+class _FirstCaveat:
+    """A warning in a `_FirstTrace`. Only its ``name``, an entry of ``untracked``, still matters."""
+
+    what: str
+    subject: str
+    remedy: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class _FirstTrace:
+    """A trace as version 0.1 stored it, which only warned about some of a result's inputs."""
+
+    inputs: tuple[Input, ...]
+    caveats: tuple[_FirstCaveat, ...]
+    place: Annotated[bytes, Size(STATE_BYTES)]
+    libraries_and_secrets: tuple[Input, ...]
+
+    def migrate(self) -> Trace:
+        """Return a trace that checks those inputs, and fails for the ones that it cannot check."""
+        libraries = [each for each in self.libraries_and_secrets if each.kind is Kind.LIBRARY]
+        secrets = [each for each in self.libraries_and_secrets if each.kind is Kind.SECRET]
+        unchecked = [
+            Input(Kind.UNCHECKED, Root.NONE, os.fsencode(caveat.name)) for caveat in self.caveats
+        ]
+        return Trace(
+            inputs=(*self.inputs, *secrets, *unchecked),
+            libraries=Libraries(tuple(libraries[:MAX_LIBRARIES])),
+            place=self.place,
+        )
+
+
 def unpack_trace(data: bytes) -> Trace | None:
-    """Parse the output of `Trace.pack`. Return None if it is malformed or from another release."""
+    """Parse the output of `Trace.pack`. Return None if it is malformed or from a later release."""
     if len(data) <= MAX_CACHED_TRACE_BYTES:
         return _parse_with_cache(data)
     return _parse(data)
@@ -240,7 +345,10 @@ def unpack_trace(data: bytes) -> Trace | None:
 def _parse(data: bytes) -> Trace | None:
     try:
         serialized = zlib.decompressobj().decompress(data, MAX_UNCOMPRESSED_BYTES)
-        return codec.from_plain(Trace, codec.loads(serialized, MAX_UNCOMPRESSED_BYTES, MAX_ITEMS))
+        plain = codec.loads(serialized, MAX_UNCOMPRESSED_BYTES, MAX_ITEMS)
+        if isinstance(plain, list | tuple) and len(plain) == len(fields(_FirstTrace)):
+            return codec.from_plain(_FirstTrace, plain).migrate()
+        return codec.from_plain(Trace, plain)
     except (ValueError, zlib.error):
         return None
 
@@ -263,14 +371,14 @@ class InputChecker(NamedTuple):
         untracked: The patterns in the function's ``untracked`` option.
         read_settings: Returns the environment variables that the function's code names.
         hash_global: Returns the hash of the variable ``module.name``.
-        hash_secret: Returns the current state of a secret, or None if that is unknown.
+        read_secrets: Returns the credentials in the call that its key leaves out, by name.
     """
 
     project: str
     untracked: Collection[str]
     read_settings: Callable[[], dict[str, str]]
     hash_global: Callable[[str], bytes | None] = lambda _: None
-    hash_secret: Callable[[Input], bytes | None] = lambda _: None
+    read_secrets: Callable[[], Mapping[str, str]] = dict
 
     # --- the location of the checkout -----------------------------------------------------------
 
@@ -320,10 +428,12 @@ class InputChecker(NamedTuple):
 
         The pattern may be written with or without the prefix ``env:``.
         """
+        return self.pattern_for_name(f"env:{name}", name)
+
+    def pattern_for_name(self, *names: str) -> str | None:
+        """Return the first pattern in ``untracked`` that matches any of these names, if any."""
         matching = [
-            pattern
-            for pattern in self.untracked
-            if fnmatchcase(f"env:{name}", pattern) or fnmatchcase(name, pattern)
+            pattern for pattern in self.untracked for name in names if fnmatchcase(name, pattern)
         ]
         return min(matching, default=None)
 
@@ -351,27 +461,39 @@ class InputChecker(NamedTuple):
         if not self.untracked:
             return False
 
-        if recorded.kind in ON_DISK:
-            return bool(self.pattern_for_path(os_path.abspath(self.path_of(recorded))))
-        if recorded.kind in (Kind.VARIABLE, Kind.SETTINGS, Kind.SECRET):
-            return bool(self.pattern_for_variable(os.fsdecode(recorded.name)))
-        if recorded.kind is Kind.LIBRARY:
-            return any(fnmatchcase(recorded.option, pattern) for pattern in self.untracked)
+        name = os.fsdecode(recorded.name)
+        if recorded.kind in ON_DISK and self.pattern_for_path(
+            os_path.abspath(self.path_of(recorded))
+        ):
+            return True
+
+        match recorded.kind:
+            case Kind.VARIABLE | Kind.SETTINGS:
+                return bool(self.pattern_for_variable(name))
+            case Kind.SECRET:
+                return bool(self.pattern_for_name(name, recorded.option, f"secret:{name}"))
+            case Kind.SECRET_IN_FILE:
+                return bool(self.pattern_for_name(recorded.option, f"secret:{recorded.version}"))
+            case Kind.LIBRARY:
+                # Users know a library both by the name that they import, and by the one for pip.
+                names = [name, *os.fsdecode(recorded.pattern).split()]
+                names += [each.replace("_", "-") for each in names]
+                return bool(self.pattern_for_name(*(f"package:{each}" for each in names)))
+            case Kind.GENERATOR | Kind.UNCHECKED:
+                return bool(self.pattern_for_name(recorded.option))
         return False
 
     # --- the current states of inputs -----------------------------------------------------------
 
-    def find_changed(self, inputs: Sequence[Input], *, if_unknown: bool = True) -> list[Input]:
-        """Return the inputs that have changed since a cached result was computed.
-
-        Args:
-            inputs: The files, variables and other inputs that were recorded with the result.
-            if_unknown: Whether to treat an input that cannot be checked as changed.
-        """
+    def find_changed(self, inputs: Sequence[Input]) -> list[Input]:
+        """Return the inputs that have changed since a result was computed, or cannot be checked."""
         changed = []
         for recorded, state in zip(inputs, self.read_states(inputs), strict=True):
-            has_changed = if_unknown if state is None else state not in recorded.states
-            if has_changed and not self.is_untracked(recorded):
+            # A reader that lacks a library could not compute the result with another version of it.
+            is_missing_library = state is None and recorded.kind is Kind.LIBRARY
+            if state in recorded.states or is_missing_library:
+                continue
+            if not self.is_untracked(recorded):
                 changed.append(recorded)
         return changed
 
@@ -414,6 +536,8 @@ class InputChecker(NamedTuple):
                 state = digest_of(self._listing_of(wanted).names())
             case Kind.GLOBAL:  # a global variable
                 state = self.hash_global(name)
+            case Kind.MEMO:
+                state = _find_memo_value(name, wanted.states)
             case Kind.VARIABLE:
                 state = environment.value_digest(os.environ.get(name))
             case Kind.SETTINGS:  # all environment variables that the code mentions
@@ -431,7 +555,17 @@ class InputChecker(NamedTuple):
                 version = wanted.present_version()
                 state = digest_of(version) if version else None
             case Kind.SECRET:
-                state = self.hash_secret(wanted)
+                value = self.read_secrets().get(name) or os.environ.get(name)
+                state = secret_hashes.hash_secret(name, value, writer=wanted.pattern)
+            case Kind.SECRET_IN_FILE:
+                value = secret_hashes.secrets_in_file(self.path_of(wanted)).get(wanted.version)
+                state = secret_hashes.hash_secret(wanted.version, value, writer=wanted.pattern)
+            case Kind.ABSENT_MODULE:
+                state = b"module" if is_installed_module(name) else files.ABSENT
+            case Kind.GENERATOR:
+                state = generators.current_digest(name)
+            case Kind.UNCHECKED:
+                state = None
             case _:
                 assert_never(wanted.kind)
         return state
@@ -449,7 +583,7 @@ class InputChecker(NamedTuple):
 
     # --- nested cached calls --------------------------------------------------------------------
 
-    def report_to_callers(self, inputs: Sequence[Input]) -> None:
+    def report_to_callers(self, trace: Trace) -> None:
         """Make the inputs of a nested cached call inputs of the cached functions that called it.
 
         A cache hit reads nothing itself, so those functions would not otherwise learn of them.
@@ -457,7 +591,13 @@ class InputChecker(NamedTuple):
         if not is_watched():
             return
 
-        for recorded in inputs:
+        if trace.used_network:
+            record_network_use()
+
+        for recorded in (*trace.inputs, *trace.libraries.used):
+            if self.is_untracked(recorded):
+                continue
+
             name = self.path_of(recorded)
             is_on_disk = recorded.kind in ON_DISK
             watches = watches_of_file(name) if is_on_disk else watches_of_variable(name)
@@ -475,6 +615,8 @@ class InputChecker(NamedTuple):
         match recorded.kind:
             case Kind.FILE | Kind.SIZE_AND_TIME:
                 watch.record_read(name, Caller.USER)
+            case Kind.SECRET_IN_FILE:
+                watch.record_read(name, Caller.LIBRARY)
             case Kind.OUTPUT:
                 watch.record_write(name, Caller.USER)
             case Kind.LINK:
@@ -487,20 +629,39 @@ class InputChecker(NamedTuple):
                 watch.record_listing(self._listing_of(recorded), Caller.USER)
             case Kind.GLOBAL:
                 watch.globals[name] = recorded.states
+            case Kind.MEMO:
+                watch.memo_values.add((name, recorded.states[0]))
             case Kind.VARIABLE:
                 watch.record_variable(name, os.environ.get(name), Caller.USER)
             case Kind.SETTINGS:
                 watch.has_iterated_environment = True
-            case Kind.DOUBLE | Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED:
+            case Kind.SECRET:
+                # To a caller, a name such as ``api_key`` may mean the key of another client.
+                if name in os.environ:
+                    watch.record_variable(name, os.environ[name], Caller.LIBRARY)
+            case Kind.LIBRARY:
+                watch.libraries.add(name)
+            case Kind.ABSENT_MODULE:
+                watch.imports.add(name)
+            case Kind.GENERATOR:
+                watch.generators.add(name)
+            case Kind.DOUBLE | Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED | Kind.UNCHECKED:
                 pass  # The outer function determines these for its own result.
-            case Kind.LIBRARY | Kind.SECRET:
-                pass  # These are passed on by `record_advisories`.
             case _:
                 assert_never(recorded.kind)
 
 
 # A checker for code that has neither a checkout nor options.
 DEFAULT_CHECKER: Final = InputChecker(project="", untracked=frozenset(), read_settings=dict)
+
+
+def _find_memo_value(helper_name: str, states: Sequence[bytes]) -> bytes | None:
+    """Return one of the hashes if a helper now holds a value that has it."""
+    with suppress(TypeError):
+        for digest in memo_values.hash_values(helper_name):
+            if digest[:STATE_BYTES] in states:
+                return digest
+    return None
 
 
 def _try_import(package: str) -> bool:
@@ -579,3 +740,9 @@ def _samples_of(buffers: Sequence[Piece]) -> Iterator[bytes]:
     for buffer in views_for_sampling(buffers, spacing):
         for start in range(0, len(buffer), spacing):
             yield buffer[start : start + SAMPLE_BYTES].tobytes()
+
+
+@lru_cache(MAX_CACHED_TRACES)
+def repack_with_ttl(data: bytes, ttl_s: float) -> bytes:
+    """Add the TTL of a result to its packed trace, which may be empty, and pack it again."""
+    return replace(unpack_trace(data) or Trace(), ttl_s=ttl_s).pack()

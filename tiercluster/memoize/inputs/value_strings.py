@@ -22,6 +22,7 @@ from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.bookkeeping import class_and_base_names
 from tiercluster.values.classes import attributes
 
+from . import databases
 from .files import MAX_FILES
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and paths that may be directories
@@ -127,7 +128,7 @@ def _members_of(value: Any) -> Iterable[Any]:
         return attributes(value).values()
     if _is_custom_collection(value):
         return _entries_of_custom_collection(value)
-    return ()
+    return databases.files_behind(value)
 
 
 def _keys_like_paths(mapping: dict[Any, Any]) -> list[str]:

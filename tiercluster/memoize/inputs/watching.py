@@ -18,7 +18,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from enum import IntEnum
 from functools import partial
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, ref
 
@@ -88,6 +88,9 @@ class Exclusions(Protocol):
     def excludes_variable(self, name: str, /) -> bool:
         """Return whether an environment variable is excluded."""
 
+    def excludes_name(self, name: str, /) -> bool:
+        """Return whether a hidden input, such as "program:sh", is declared."""
+
 
 class ReadListener(Protocol):
     """Is told about a read at the moment when it happens, so that it can inspect the stack."""
@@ -111,6 +114,9 @@ class Watch:
         read: The files whose earlier contents the run read, by path.
         written: The files that the run wrote without reading their earlier contents, by path.
         appended: The paths in ``written`` that were not truncated first.
+        reread: The paths in ``written`` that were read afterwards.
+        recalled: The paths in ``read`` that not this run has read, but a loader before it.
+        reads_by_code: The names of the files that were read during each function of the user's.
         rewritten: The paths in ``read`` that were written afterwards.
         missing: The names at which the run looked for a file or a directory, and found none.
         tested: The existing names that the user's code tested for, as with `os.path.exists`.
@@ -127,11 +133,15 @@ class Watch:
         original_values: The value of each environment variable before the run first set it.
         has_iterated_environment: Whether the run iterated over `os.environ`, as a copy does.
         command_words: The arguments of the programs that the run started, and their words.
+        programs: The names of those programs that are not declared, and whose code started each.
         has_workers: Whether worker processes existed during the run. Set after its end.
         unpickled: The module and name of each class or function that a pickle referred to.
         imports: The modules that Python began to import, or that `import_module` was asked for.
         globals: The valid hashes of each global that is checked at a hit, by ``module.name``.
-        advisories: The libraries and secrets of the cached results that the run used.
+        memo_values: The name of a helper and the hash of a value in it; see `memo_values`.
+        libraries: The libraries of the cached results that the run used.
+        generators: The global random generators that those results depend on.
+        used_network: Whether the run, or one of those results, has talked to a server.
         read_listener: Is told about each read from now on, if set.
         is_incomplete: Whether a collection was full, so that something went unrecorded.
         interruption: The event after which some inputs went unseen, if there was one.
@@ -147,6 +157,9 @@ class Watch:
         self.read: dict[str, FileRead] = {}
         self.written: dict[str, FileWrite] = {}
         self.appended: set[str] = set()
+        self.reread: set[str] = set()
+        self.recalled: set[str] = set()
+        self.reads_by_code: dict[CodeType, dict[str, Caller]] = {}
         self.rewritten: set[str] = set()
         self.missing: dict[str, Caller] = {}
         self.tested: set[str] = set()
@@ -166,11 +179,15 @@ class Watch:
         self._uncopied_variables: set[str] = set()
 
         self.command_words: set[str] = set()
+        self.programs: dict[str, Caller] = {}
         self.has_workers = False
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
         self.globals: dict[str, Sequence[bytes]] = {}
-        self.advisories: dict[Any, None] = {}
+        self.memo_values: set[tuple[str, bytes]] = set()
+        self.libraries: set[str] = set()
+        self.generators: set[str] = set()
+        self.used_network = False
 
         self.read_listener: ReadListener | None = None
         self.is_incomplete = False
@@ -186,6 +203,7 @@ class Watch:
         """Record that a file is opened for reading, along with its current status."""
         path = os_path.realpath(name)
         if path in self.written and path not in self.appended:
+            self.reread.add(path)
             return  # The run produced all of the contents itself, so they are not an input.
 
         earlier_read = self.read.get(path)
@@ -202,6 +220,21 @@ class Watch:
                 caller=caller,
                 is_database=is_database,
             )
+
+    def record_readers(self, name: str, caller: Caller, codes: Iterable[CodeType]) -> None:
+        """Record which functions were running when a file was read, since one may be a loader."""
+        name = self.absolute(self._normalize(name))
+        for code in codes:
+            reads = self.reads_by_code.setdefault(code, {})
+            if len(reads) < MAX_WATCHED:
+                reads[name] = caller
+
+    def record_earlier_read(self, name: str, caller: Caller) -> None:
+        """Record a file that a loader has read before this run, which has used the loaded value."""
+        path = os_path.realpath(name)
+        if path not in self.read and path not in self.written:
+            self.recalled.add(path)
+            self.record_read(name, caller)
 
     def record_write(self, name: str, caller: Caller, *, is_append: bool = False) -> None:
         """Record that a file is opened for writing."""
@@ -392,10 +425,18 @@ def record_files(names: Sequence[str]) -> None:
             watch.record_read(name, Caller.USER)
 
 
-def record_advisories(advisories: Sequence[Any]) -> None:
-    """Record a nested cached call's libraries and secrets for the cached functions around it."""
+def record_program(name: str, caller: Caller) -> None:
+    """Record a started program for the running cached functions, up to one that declares it."""
     for watch in active_watches():
-        watch.advisories.update(dict.fromkeys(advisories))
+        if watch.exclusions.excludes_name(f"program:{name}"):
+            return
+        watch.programs[name] = max(caller, watch.programs.get(name, caller))
+
+
+def record_network_use() -> None:
+    """Record that the running cached functions depend on the answer of a server."""
+    for watch in active_watches():
+        watch.used_network = True
 
 
 # --- work that is handed to other threads and greenlets -------------------------------------------

@@ -10,10 +10,12 @@ key_settings      the options that these share
 call              one call, with everything that its key is made of
 errors            why a call has no key, or why its result is not stored
 call_strings      the strings in a call that may name files
-stale_memos       warnings about outdated values that the program keeps in memory
+loaders           the files behind the values that the program keeps in memory
+stale_memos       whether such a value is outdated
+project_options   the options that a client gives to all its functions
 templates         the keys and tags that are written like "user:{id}"
 arguments         the arguments by parameter, without the ignored ones
 trust             signs and checks the inputs that are recorded with a result
 unsigned_traces   which of those inputs may be checked without a trusted signature
-advisories        libraries and secrets, whose change is only reported
+library_versions  the versions of the libraries that a call uses, and of those that they require
 """

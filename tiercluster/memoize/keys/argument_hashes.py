@@ -22,14 +22,13 @@ from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Description
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.reach.findings import LibraryUse
-from tiercluster.memoize.reach.messages import unnoticed_store
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.reach.uses import log_parameters
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import module_of
 
-from .arguments import Argument, ClassOf, seed_parameters
+from .arguments import Argument, ClassOf
 from .call import Call, HashedArguments
 from .errors import ChangedArgument, NoKey, listed
 from .key_settings import KeySettings
@@ -38,10 +37,6 @@ MAX_ARGUMENT_SYMBOLS: Final = 4096  # that a process keeps for reuse
 
 _CHANGED = (
     "modified its argument {}. A cache hit would skip that change, so the result is not stored"
-)
-_UNSEEDED = (
-    "seeds a random generator with {}, which is None, so every cache hit repeats the same random "
-    "numbers"
 )
 _NO_FINGERPRINT = Fingerprint(b"", b"")
 
@@ -68,7 +63,6 @@ class ArgumentHasher:
 
         undecorated = innermost(settings.function)
         self._log_parameters = log_parameters(undecorated)
-        self._seed_parameters = seed_parameters(undecorated) - settings.tracking.untracked
 
     def hash_arguments(
         self, call: Call, function_code: Reach | None
@@ -99,11 +93,6 @@ class ArgumentHasher:
 
             if type(argument.value) not in PRIMITIVES:
                 mutable_arguments.append((argument, fingerprint))
-                if description.has_store:  # the argument holds a database client or the like
-                    self._warn_of_data_store(argument.name)
-                    description.has_store = False  # reset it for the next argument
-            elif argument.value is None and function_code is not None:
-                self._warn_if_seed(argument.name)  # ``seed=None`` asks for a new random result
 
             # `invalidate` finds results by their prefix, which must therefore be stable. So it
             # omits defaults, which may be edited, and the internal caches of objects.
@@ -113,6 +102,7 @@ class ArgumentHasher:
         call.group = self.key_prefix(prefix_parts)
         call.hashed = [mutable_arguments]  # to detect later if the function mutates them
         call.paths = description.paths
+        call.modules = description.modules
         call.has_tensors = description.has_tensors
         if mutable_arguments and description.modules:
             classes = frozenset(description.library_classes)
@@ -171,7 +161,7 @@ class ArgumentHasher:
             return False
         if function_code is None:  # only the key's prefix is wanted, which omits defaults
             return True
-        return argument.name not in function_code.warnings.unhashable_defaults
+        return argument.name not in function_code.unhashed.defaults
 
     def _is_default(self, argument: Argument, fingerprint: Fingerprint) -> bool:
         """Return whether an argument is equal to the default of its parameter."""
@@ -206,16 +196,6 @@ class ArgumentHasher:
             f" ({first_line}). {remedy}. Pass ignore=[{argument.name!r}] only if the result does "
             "not depend on the argument",
         )
-
-    def _warn_if_seed(self, parameter: str) -> None:
-        if parameter in self._seed_parameters:
-            self._settings.caveats.add(
-                Caveat(_UNSEEDED, repr(parameter), "Pass a number as the seed", parameter)
-            )
-
-    def _warn_of_data_store(self, parameter: str) -> None:
-        if self._tracking.depends_on is None and parameter not in self._tracking.untracked:
-            self._settings.caveats.add(unnoticed_store(argument_symbol(parameter), parameter))
 
     def excluded_paths(self, call: Call) -> tuple[str, ...]:
         """Return the path arguments whose files are not inputs, due to ``ignore`` or ``hash_by``.
@@ -285,7 +265,8 @@ class ArgumentHasher:
             if argument.value is not argument.default:
                 yield _RehashedArgument(argument.name, before, after)
 
-        call.modules |= description.modules
+        call.modules = call.modules | description.modules
+        call.has_client |= description.has_client
 
     def _report_changed(self, advice_by_name: Mapping[str, str]) -> ChangedArgument:
         """Warn about each argument that the function has changed, and return the error to raise."""

@@ -6,18 +6,16 @@ import inspect
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from inspect import Parameter
-from itertools import pairwise
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from tiercluster.memoize.bugs import call_user_code
-from tiercluster.memoize.code.bytecode import Use, analyze, shifts_arguments
+from tiercluster.memoize.code.bytecode import shifts_arguments
 from tiercluster.memoize.code.origins import VARIADIC, signature_of
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.reach.variables import closure_of
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-_SEEDED_CALLS = ("default_rng", "RandomState", "Random", "SeedSequence", "seed")
 
 
 class ClassOf(NamedTuple):
@@ -253,25 +251,6 @@ def _bind_with_defaults(
     bound = call_user_code(signature.bind, *args, **kwargs)
     bound.apply_defaults()
     return bound.arguments
-
-
-def seed_parameters(function: Any) -> frozenset[str]:
-    """Return the local names that a function uses as seeds, as in ``default_rng(seed)``."""
-    if not isinstance(function, FunctionType):
-        return frozenset()
-
-    events = analyze(function.__code__).events
-    names_in_order = [event.action for event in events if isinstance(event.action, Use)]
-
-    # In the bytecode of a call, the first argument is loaded right after the function.
-    seeds = set()
-    for callee, argument in pairwise(names_in_order):
-        # ``path`` holds the attributes after a name: ("random", "seed") for ``np.random.seed``.
-        callee_name = callee.path[-1] if callee.path else callee.name
-        is_local_variable = not argument.is_global and not argument.path
-        if callee_name in _SEEDED_CALLS and is_local_variable:
-            seeds.add(argument.name)
-    return frozenset(seeds)
 
 
 def _has_shifting_wrapper(function: Callable[..., Any]) -> bool:

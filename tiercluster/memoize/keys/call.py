@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from copy import copy
 from types import MappingProxyType
 from typing import Any
 
 from tiercluster.common.clock import monotonic
-from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.hashing.changes import Fill, Fingerprint
+from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.symbols import Symbol, SymbolKind
@@ -40,13 +41,14 @@ class Call:
         has_tensors: Whether the arguments hold PyTorch tensors.
         item_classes: For the shared part of a batch, the classes of the items.
         libraries: What the arguments and the code use of libraries.
+        has_client: Whether the arguments hold an API client. Set after the run.
         reaches: The code and variables in the key: first the function's, then the parts of
             variables that arguments select, then those of classes and functions in the arguments.
         files: The hash of each file in the key, by path.
         absent: The paths in the key that do not exist.
         is_watched: Whether a run records the files and environment variables that it uses.
         reaches_after: The function's code and variables after the run, if those have changed.
-        modules: The modules that define the objects in the arguments. Set after the run.
+        modules: The modules that define the objects in the arguments.
         loads: What the run has loaded on first use into the arguments.
         run_times: If the function has run, the ``cost_s`` and ``busy_s`` for its record.
         check_s: The processor time spent on deriving the key and checking the recorded inputs.
@@ -66,6 +68,7 @@ class Call:
     has_tensors = False
     item_classes: Collection[type] = ()
     libraries: tuple[LibraryUse, ...] = ()
+    has_client = False
 
     reaches: Sequence[Reach] = ()
     files: Mapping[str, bytes] = MappingProxyType({})
@@ -73,7 +76,7 @@ class Call:
     is_watched = True
 
     reaches_after: Sequence[Reach] = ()
-    modules: frozenset[str] = frozenset()
+    modules: AbstractSet[str] = frozenset()
     loads: Sequence[Fill] = ()
     run_times: tuple[float, float | None] | None = None
 
@@ -119,9 +122,14 @@ class Call:
         return modules
 
     @property
-    def computed_imports(self) -> list[Caveat]:
-        """A warning for each place where the code imports a module by a computed name."""
-        return [warning for reach in self.reaches for warning in reach.warnings.computed_imports]
+    def computed_imports(self) -> list[HiddenInput]:
+        """Each place where the code imports a module by a computed name."""
+        return [place for reach in self.reaches for place in reach.unhashed.computed_imports]
+
+    @property
+    def library_modules(self) -> frozenset[str]:
+        """The modules, other than the user's, that the arguments and the code refer to."""
+        return frozenset(self.modules).union(*(reach.labels.modules for reach in self.reaches))
 
     @property
     def uses_tensors(self) -> bool:

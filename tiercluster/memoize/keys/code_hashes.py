@@ -13,16 +13,17 @@ from typing import Any, Final, NamedTuple
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.versions import version_of
-from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import is_user_code, module_name
 from tiercluster.memoize.hashing.changes import USE_CONSTANT
 from tiercluster.memoize.hashing.constants import release_unused
 from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import files
 from tiercluster.memoize.reach.descriptions import VariableDescription
 from tiercluster.memoize.reach.imports import import_ahead, is_loaded, split_at_loaded_module
 from tiercluster.memoize.reach.indexed_variables import IndexedVariables, SelectedInputs
+from tiercluster.memoize.reach.own_changes import Changes
 from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
 from tiercluster.memoize.reach.reach import Reach, reach_of
 from tiercluster.memoize.reach.tracking import INTROSPECTED, UnhashableVariable
@@ -31,12 +32,17 @@ from tiercluster.memoize.reach.variables import MISSING, closure_of
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 
 from .call import Call
-from .errors import ImportedLate, NoKey, advise_hash_by, listed, unhashable_variables_error
+from .errors import (
+    HasHiddenInputs,
+    ImportedLate,
+    NoKey,
+    advise_hash_by,
+    listed,
+    unhashable_variables_error,
+)
 from .key_settings import KeySettings
 
 MAX_REACHES: Final = 64  # reaches of the code in arguments and plugins that one function caches
-
-_NOT_IN_KEY = "finds {} through a pickle or by name, and will not notice edits to that code"
 
 
 # The code and variables that a key covers, and the hashes of the definitions that were added last.
@@ -70,14 +76,12 @@ class CodeHasher:
         """Find and hash the code and variables that the function refers to."""
         settings = self._settings
         # Only loaded modules can be hashed, so first run the imports that every call would run.
-        import_warnings = import_ahead(settings.function, settings.tracking.is_untracked)
-        settings.caveats.add(*import_warnings)
+        import_ahead(settings.function, settings.tracking.is_untracked)
 
         try:
             dependencies = reach_of(settings.function, settings.tracking, settings.checkout)
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
-        self._report_warnings(dependencies)
 
         # The function may have been edited, which outdates what was derived from its old code.
         settings.reload_parameters()
@@ -85,10 +89,6 @@ class CodeHasher:
 
         digest = digest_of([dependencies.digest, settings.option_digests])
         return CodeVersion(dependencies, version_of(digest))
-
-    def _report_warnings(self, reach: Reach) -> None:
-        warnings = self._settings.filter_warnings(reach.warnings.general)
-        self._settings.caveats.add(*warnings)
 
     def _no_key_error(self, error: UnhashableVariable) -> NoKey:
         reason = (
@@ -100,12 +100,15 @@ class CodeHasher:
         return NoKey(self._settings.name, reason, f" ({error}). {remedy}")
 
     def check_fully_hashed(self, code: Reach) -> None:
-        """Raise `NoKey` if the code reads a variable that holds something unhashable.
+        """Raise `NoKey` if the code reads something that its hash does not cover.
 
-        Two such values, like two connections to different databases, would get the same key.
+        Two calls would otherwise get the same key although they differ, for example in the database
+        that a connection leads to.
         """
         if code.partly_hashed:
             raise unhashable_variables_error(self._settings.name, code.partly_hashed)
+        if code.unhashed.hidden_inputs:
+            raise HasHiddenInputs(self._settings.name, code.unhashed.hidden_inputs)
 
     # --- what the arguments add -----------------------------------------------------------------
 
@@ -125,8 +128,6 @@ class CodeHasher:
 
         for part in selected.reaches:
             self.check_fully_hashed(part)
-            if part.warnings.general:
-                self._report_warnings(part)
         return selected
 
     def hash_definitions(
@@ -224,7 +225,6 @@ class CodeHasher:
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
 
-        self._report_warnings(dependencies)
         return dependencies
 
     # --- code outside the key, such as plugins --------------------------------------------------
@@ -263,10 +263,11 @@ class CodeHasher:
     def check_unchanged(self, call: Call) -> None:
         """Verify after a run that the code and variables in the cache key have not changed.
 
-        Changes that the function has made itself are accepted. In that case, the new state of its
-        code and variables is saved in ``call.reaches_after``.
+        Values that the function has loaded on first use are accepted. In that case, the new state
+        of its code and variables is saved in ``call.reaches_after``.
 
         Raises:
+            HasHiddenInputs: The function has changed a variable that it also reads.
             ImportedLate: The run has imported code that the key does not cover.
             SerializationError: Something other than the function has changed code or variables.
         """
@@ -275,21 +276,23 @@ class CodeHasher:
         if not outdated_code:
             return
 
-        changed_by_others = _accept_own_changes(outdated_code)
-        if changed_by_others:
-            raise _changed_during_run(call, changed_by_others)
+        changes = _accept_harmless_changes(outdated_code)
+        if changes.by_function:
+            raise HasHiddenInputs(self._settings.name, changes.by_function)
+        if changes.by_others:
+            raise _changed_during_run(call, changes.by_others)
 
-        # Hashing the function again produces the warnings about the changes that it has made.
+        # Hashing the function again shows which values it has loaded.
         function_code = self.current_version().reach
         if function_code.indexed_variables:  # it reads items such as ``RATES[country]``
             call.reaches_after = self.hash_selected_parts(call, function_code).reaches
         else:
             call.reaches_after = [function_code]
 
-    def warn_of_code_outside_key(
+    def find_code_outside_key(
         self, call: Call, definitions: Iterable[tuple[str, ...]]
-    ) -> Iterator[Caveat]:
-        """Yield a warning for each class or function that a run has used, but that the key lacks.
+    ) -> Iterator[HiddenInput]:
+        """Yield each of the user's classes and functions that a run has used, but the key lacks.
 
         A saved model, for example, holds only the names of the user's transformers, not their code.
 
@@ -313,7 +316,11 @@ class CodeHasher:
                 as_class in code.symbols or as_function in code.symbols for code in call.reaches
             )
             if not is_in_key and not self._settings.tracking.is_untracked(name, full_name):
-                yield Caveat(_NOT_IN_KEY, full_name, "List that code in depends_on=", name)
+                yield HiddenInput(
+                    f"it finds {full_name} through a pickle or by name, so tiercluster cannot "
+                    "check that code for edits",
+                    f"Pass depends_on=[{qualname}]",
+                )
 
 
 def _with_most_summaries(reaches: Sequence[Reach]) -> Reach | None:
@@ -322,15 +329,17 @@ def _with_most_summaries(reaches: Sequence[Reach]) -> Reach | None:
     return max(candidates, key=lambda code: len(code.summarized), default=None)
 
 
-def _accept_own_changes(outdated_code: Sequence[Reach]) -> list[Symbol]:
-    """Accept the changes that a function has made itself, and return what others have changed."""
-    changed_by_others: list[Symbol] = []
+def _accept_harmless_changes(outdated_code: Sequence[Reach]) -> Changes:
+    """Accept what a function has loaded on first use, and return all other changes."""
+    all_changes = Changes(by_function=[], by_others=[])
     for code in outdated_code:
         try:
-            changed_by_others += code.accept_own_changes()
+            changes = code.accept_harmless_changes()
         except UnhashableVariable as error:
-            return [Symbol(SymbolKind.VARIABLE, error.name)]
-    return changed_by_others
+            return Changes(by_function=[], by_others=[Symbol(SymbolKind.VARIABLE, error.name)])
+        all_changes.by_function.extend(changes.by_function)
+        all_changes.by_others.extend(changes.by_others)
+    return all_changes
 
 
 def _changed_during_run(call: Call, changed: Sequence[Symbol]) -> SerializationError:

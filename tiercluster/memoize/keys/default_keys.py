@@ -356,9 +356,11 @@ class DefaultKeys:
 
             call.version = shared.version
             call.reaches = shared.reaches
+            call.modules = shared.modules
             call.arguments = (argument, *other_arguments)
             if type(item) not in PRIMITIVES:
                 call.hashed = [[(argument, fingerprint)]]  # to detect if the function mutates it
+                call.modules = shared.modules | description.modules
 
             # If the item holds code, file paths or tensors, its key has to cover those too.
             if description.definitions or description.paths or description.has_tensors:
@@ -501,7 +503,11 @@ class DefaultKeys:
         named_variables = partial(self._environment_variables_named_by, call)
         untracked = self.settings.tracking.untracked
         return InputChecker(
-            self.settings.checkout, untracked, named_variables, self.code.hash_global
+            self.settings.checkout,
+            untracked,
+            named_variables,
+            self.code.hash_global,
+            lambda: call.secrets,
         )
 
     def _environment_variables_named_by(self, call: Call) -> dict[str, str]:

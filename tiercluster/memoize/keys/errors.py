@@ -10,6 +10,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.code.pythons import NEWEST_TESTED, RUNNING
 from tiercluster.memoize.hashing.states import is_standard
+from tiercluster.memoize.hidden_inputs import HiddenInput, describe_reasons, describe_remedies
 from tiercluster.memoize.reach.findings import HashedVariable
 from tiercluster.memoize.symbols import Symbol
 from tiercluster.values.classes import module_of, package_of
@@ -42,6 +43,14 @@ class UntestedPython(NoKey):
             f". The same applies to all functions without key=. Upgrade tiercluster, or use Python "
             f"{newest} or earlier",
         )
+
+
+class HasHiddenInputs(NoKey):
+    """A call has inputs that no hit could check, and that the user has not declared."""
+
+    def __init__(self, function: str, hidden_inputs: Sequence[HiddenInput]) -> None:
+        remedies = describe_remedies(hidden_inputs)
+        super().__init__(function, describe_reasons(hidden_inputs), f". {remedies}")
 
 
 class ChangedArgument(SerializationError):

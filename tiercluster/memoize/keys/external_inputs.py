@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from copy import copy
 from typing import Any
 
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import portable_path
 from tiercluster.memoize.hashing.fingerprints import Description
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.references import DataPath
+from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import files
 from tiercluster.memoize.inputs.depends_on import DependsOn
 from tiercluster.memoize.inputs.watching import Watch
@@ -22,13 +22,6 @@ from tiercluster.platforms.paths import os_path
 from .call import Call
 from .errors import NoKey, listed
 from .key_settings import KeySettings
-
-_MISSING_FILE = "depends on the file {}, which does not exist"
-_CALLEE_NEEDS_ARGUMENTS = Caveat(
-    "calls a cached function whose depends_on= varies with its arguments, and will not notice "
-    "changes to those dependencies",
-    remedy="List the same dependencies in this function's own depends_on=",
-)
 
 
 class ExternalInputs:
@@ -70,18 +63,13 @@ class ExternalInputs:
         return digests
 
     def _arguments_for(self, option: DependsOn, call: Call) -> Mapping[str, Any] | None:
-        """Return the arguments for the functions in ``depends_on``, if needed and known."""
-        if not option.arguments:
-            return None
+        """Return the arguments for the functions in ``depends_on``, if needed and known.
 
-        own_option = self._settings.tracking.depends_on
-        if option is own_option:
+        They are unknown if the option belongs to a cached function that this one calls. If that
+        call happens, it reports a hidden input.
+        """
+        if option.arguments and option is self._settings.tracking.depends_on:
             return self._settings.parameters.by_name(call.args, call.kwargs)
-
-        # The option belongs to a cached function that this one calls, with unknown arguments.
-        # Warn about that, unless the user has given this function a ``depends_on`` of its own.
-        if own_option is None:
-            self._settings.caveats.add(_CALLEE_NEEDS_ARGUMENTS)
         return None
 
     def reevaluate(self, call: Call) -> Call:
@@ -149,10 +137,19 @@ class ExternalInputs:
         for option in _depends_on_options(call):
             for path in option.paths():
                 paths[path] = True
-                if not os_path.exists(path):
-                    warning = Caveat(_MISSING_FILE, path, "Check that path in depends_on=")
-                    self._settings.caveats.add(warning)
         return paths
+
+
+def find_missing_dependencies(call: Call) -> Iterator[HiddenInput]:
+    """Yield the paths in ``depends_on`` that do not exist. After a typo, the real one is hidden."""
+    for option in _depends_on_options(call):
+        for path in option.paths():
+            if not os_path.exists(path):
+                yield HiddenInput(
+                    f"depends_on= lists {path}, which does not exist",
+                    "Correct the path, unless the file is optional",
+                    name=f"missing:{path}",
+                )
 
 
 def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:

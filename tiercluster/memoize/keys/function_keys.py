@@ -30,7 +30,6 @@ from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key, decode_text, encode_key, own_tag_of
 from tiercluster.values.serialization import checked_tags
 
-from .advisories import Advisories
 from .call import Call
 from .default_keys import DefaultKeys
 from .errors import NoKey
@@ -51,7 +50,6 @@ class FunctionKeys:
         prefix: The start of all its default keys, in all versions. `clear` deletes by it.
         caveats: Collects and shows the warnings about caching this function.
         scheme: Derives the keys.
-        advisories: Reports changes of the libraries and secrets that the function uses.
         home: The location of the function's script. It is empty for an imported module.
         template: The key template, if ``key`` is one.
         pattern: Matches the keys that the template can produce, if that tells them from others.
@@ -120,7 +118,6 @@ class FunctionKeys:
         else:
             self._use_custom_keys(key, version)
 
-        self.advisories = Advisories(self.name, self.scheme.input_checker)
         checked_tags(self._with_own_tag(self._tags))  # the added tag may exceed the limit
 
     def _use_custom_keys(self, key: str | Callable[..., Key], version: Version) -> None:
@@ -261,7 +258,9 @@ def _check_options(key: object, version: object, watch: object, tracking: Tracki
             "depends_on="
         )
 
-    has_tracking_options = any(tracking)  # each field is empty unless its option was given
+    has_tracking_options = any(
+        (tracking.ignored, tracking.hash_by, tracking.depends_on, tracking.untracked)
+    )
     if key is not None and has_tracking_options:
         raise ValueError(
             "key= replaces the default key, so it cannot be combined with ignore=, hash_by=, "

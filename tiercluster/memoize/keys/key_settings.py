@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from tiercluster.memoize.caveats import UNNOTICED, Caveat, Caveats
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.caveats import Caveats
 from tiercluster.memoize.code.origins import checkout_of
 from tiercluster.memoize.hashing.fingerprints import HashBy, Scope
 from tiercluster.memoize.inputs.depends_on import Dependency, DependsOn
-from tiercluster.memoize.reach.messages import UNSEEN_FIELDS
 from tiercluster.memoize.reach.tracking import Tracking
 
 from .arguments import Parameters, checked_names
@@ -24,6 +22,7 @@ def tracking_of(
     hash_by: HashBy | None,
     depends_on: Sequence[Dependency],
     untracked: Sequence[str],
+    version: int | str | None = None,
 ) -> Tracking:
     """Validate the options of `Client.cached` that select inputs, and return them as one record.
 
@@ -48,6 +47,7 @@ def tracking_of(
         hash_by=dict(hash_by),
         ignored=frozenset(ignore),
         depends_on=dependencies,
+        has_version=version is not None,
     )
 
 
@@ -95,12 +95,3 @@ class KeySettings:
     def reload_parameters(self) -> None:
         """Read the function's signature again, in case its code or defaults have been replaced."""
         self.parameters = Parameters(self.function, self.tracking.ignored)
-
-    def filter_warnings(self, warnings: Iterable[Caveat]) -> list[Caveat]:
-        """Return the warnings, without those that recommend an option the function already has."""
-        resolved = set()
-        if self.tracking.depends_on is not None:
-            resolved.add(UNNOTICED)
-        if self.option_digests.get(VERSION_LABEL) != digest_of(None):
-            resolved.add(UNSEEN_FIELDS)
-        return [warning for warning in warnings if warning.what not in resolved]

@@ -1,8 +1,8 @@
-"""Warns if a result may be computed from an outdated value that the program keeps in memory.
+"""Detects that a result may be computed from an outdated value that the program keeps in memory.
 
 Such a value sits in a *memo*: a helper under `functools.cache`, or a variable or attribute that is
-loaded on first use. It would be stored in the new result, and so outlive the process. We can only
-warn. Clearing the memo could break the program, since it may hold a singleton.
+loaded on first use. It would be stored in the new result, and so outlive the process. So the
+result is not stored. Clearing the memo could break the program, since it may hold a singleton.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
+from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs.files import MAX_FILES
 from tiercluster.memoize.inputs.traces import InputId, Kind
 from tiercluster.memoize.symbols import SymbolKind
@@ -34,8 +34,8 @@ def check_memos(
     call: Call,
     guessed: Mapping[InputId, bytes],
     seen: Mapping[InputId, bytes],
-) -> Iterator[Caveat]:
-    """Yield a warning for each in-memory cache that was filled before one of its inputs changed.
+) -> Iterator[HiddenInput]:
+    """Yield each in-memory cache that was filled before one of its inputs changed.
 
     An example is a helper under `functools.cache` that has read a file, which was then edited. Call
     this before a run, and again afterwards with the inputs that the run has revealed.
@@ -48,10 +48,6 @@ def check_memos(
         seen: The hashes of the inputs that the run has read itself.
     """
     for memo, code_digest in _memos_of(call):
-        # If a cache is already filled when we first see it, its inputs are unknown.
-        is_first_sight = _inputs_by_memo.get(memo) is None
-        has_unknown_inputs = is_first_sight and _is_filled_helper(memo)
-
         first_digests = _input_digests_of(memo)  # each input's hash when the cache was filled
 
         # What the run has just read did not come from the memo, so it cannot be outdated.
@@ -62,9 +58,7 @@ def check_memos(
         has_changed_input = _record_and_compare(first_digests, inputs)
 
         if has_changed_input:
-            yield _stale_memo_warning(memo, since="the code or its inputs changed")
-        elif has_unknown_inputs:
-            yield _stale_memo_warning(memo, since="the function's first call")
+            yield _describe_stale_memo(memo)
 
 
 def _is_filled_helper(memo: Any) -> bool:
@@ -142,20 +136,12 @@ def _record_and_compare(
     return has_changed
 
 
-def _stale_memo_warning(memo: Any, since: str) -> Caveat:
-    """Return the warning about an outdated in-memory cache, with advice on how to reset it."""
+def _describe_stale_memo(memo: Any) -> HiddenInput:
+    """Describe an outdated in-memory cache, with advice on how to reset it."""
     if type(memo) is LRU_CACHE_WRAPPER:
         name = getattr(memo, "__name__", "the helper")
-        reset = f"call {name}.cache_clear()"
+        remedy = f"Call {name}.cache_clear()"
     else:
         name = memo.name
-        reset = f"reset {name}"
-
-    # The name replaces the braces.
-    what = f"may store an outdated result, because {{}} still holds values from before {since}"
-    return Caveat(
-        what,
-        name,
-        f"If those values are outdated, {reset}, and then call clear() on the cached function",
-        name,
-    )
+        remedy = f"Reset {name}, or restart Python"
+    return HiddenInput(f"{name} still holds values from before its code or inputs changed", remedy)

@@ -12,72 +12,89 @@ from __future__ import annotations
 
 import hmac
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import NamedTuple
-from weakref import WeakValueDictionary, ref
+from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import cpu_time
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
+from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.libraries import PYTHON
+from tiercluster.memoize.hidden_inputs import untracked_option
+from tiercluster.memoize.inputs import generators
 from tiercluster.memoize.inputs.traces import (
     MAX_CACHED_TRACE_BYTES,
     ON_DISK,
     SIGNATURE_BYTES,
+    STATE_BYTES,
     Input,
     Kind,
     Trace,
     unpack_trace,
 )
+from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.steps import FileWork, Procedure
+from tiercluster.values.classes import current_scope
 from tiercluster.values.keys import encode_key
 from tiercluster.values.result_keys import parse_default_key, without_variant
+from tiercluster.values.serialization import Envelope
 from tiercluster.values.signed import VARIABLE
 
-from .advisories import MAX_REMEMBERED
 from .call import Call
 from .default_keys import DefaultKeys
+from .errors import listed
 from .function_keys import FunctionKeys
+from .library_versions import LibraryVersions
 from .unsigned_traces import InputAllowlist
 
+MAX_REMEMBERED_CALLS: Final = 256  # that have missed only because of a library or a secret
+
+_RECOMPUTES = "does not use its stored result, because of a change to the {}"
+# Changes of these are announced before the function runs, since users may not expect a miss.
+_ANNOUNCED = (Kind.LIBRARY, Kind.PICKLED, Kind.SECRET, Kind.SECRET_IN_FILE)
 _FALLBACK_KEY = secrets.token_bytes()  # the signing key if none can be kept on the disk
 
 
-class _Comparison(NamedTuple):
-    """Records that a result's library versions and secrets were compared with the current ones.
+class _Changes(NamedTuple):
+    """The inputs because of which a stored result cannot be used.
 
     Attributes:
-        call: If secrets were compared, the call during which the outcome is valid. A program may
-            switch to another secret between two calls.
+        are_forbidden: Whether they were not even checked, because the writer is not trusted.
     """
 
-    call: ref[Call] | None
-
-    @property
-    def is_permanent(self) -> bool:
-        return self.call is None
-
-    @property
-    def is_valid(self) -> bool:
-        return self.call is None or self.call() is not None
+    inputs: Sequence[Input]
+    are_forbidden: bool = False
 
 
 class Trust:
     """Signs and checks the traces of one function.
 
     The signature keeps other writers of the cache from making a reader probe arbitrary files.
+
+    Args:
+        api: The client's operations.
+        keys: The function's keys.
+        ttl_s: The TTL with which the function now stores its results.
+
+    Attributes:
+        libraries: Records and compares the versions of the function's libraries.
     """
 
-    def __init__(self, api: Api, keys: FunctionKeys) -> None:
+    def __init__(self, api: Api, keys: FunctionKeys, ttl_s: float | None = None) -> None:
         self._api = api
+        self._ttl_s = ttl_s
         self._keys = keys
         self._calls_by_key = WeakValueDictionary[bytes, Call]()
         # Most pickles of a function need the same library versions. The signature is verified only
         # the first time that these are checked.
         self._verified_versions: tuple[Input, ...] = ()
-        self._comparisons = Recent[tuple[Input, ...], _Comparison](MAX_REMEMBERED)
+
+        self.libraries = LibraryVersions(keys.scheme.input_checker)
+        # By the key of the call, without its variant. Empty once another variant has been accepted.
+        self._changes_to_announce = Recent[bytes, Sequence[Input]](MAX_REMEMBERED_CALLS)
 
     def needs_signature(self, data: bytes) -> bool:
         """Return whether `sign` ties this serialized trace to the key of one call.
@@ -93,70 +110,130 @@ class Trust:
             return data + bytes(SIGNATURE_BYTES)
         return signed_trace(self._signing_keys[0], encode_key(call.key), data)
 
+    def drop_outdated(self, entries: dict[int, Envelope], keys: Sequence[bytes]) -> Procedure[None]:
+        """Remove the results that are too old, or whose inputs have changed; see `TraceCheck`."""
+        if self._ttl_s is not None:
+            traces = {keys[index]: entry.metadata.trace for index, entry in entries.items()}
+            expired_keys = yield from self.find_expired(traces)
+            for index in [index for index in entries if keys[index] in expired_keys]:
+                del entries[index]
+
+        # The results in a batch mostly have the same inputs, which are then checked only once.
+        accepted = set[bytes]()
+        for index, entry in list(entries.items()):
+            trace = entry.metadata.trace
+            if not trace or trace[:-SIGNATURE_BYTES] in accepted:
+                continue
+            if (yield from self.accepts(keys[index], trace)):
+                accepted.add(trace[:-SIGNATURE_BYTES])
+            else:
+                del entries[index]
+
+    def find_expired(self, traces: Mapping[bytes, bytes]) -> Procedure[set[bytes]]:
+        """Return the keys of the results that are older than the function's present TTL.
+
+        Only a result that was stored with a longer TTL can be. Its age is that TTL minus what
+        remains of it, which takes another request, but no synchronized clocks.
+        """
+        if self._ttl_s is None:
+            return set()
+
+        stored_ttls = {}
+        for encoded_key, data in traces.items():
+            if not data and not self._keys.scheme.has_variants:
+                continue  # the user may have set this value under the custom key
+            trace = unpack_trace(data[:-SIGNATURE_BYTES]) if data else Trace()
+            if trace is not None and (trace.ttl_s is None or trace.ttl_s > self._ttl_s):
+                stored_ttls[encoded_key] = trace.ttl_s
+        if not stored_ttls:
+            return set()
+
+        peek = PeekOp(list(stored_ttls))
+        yield peek
+        return {
+            encoded_key
+            for encoded_key, remaining_s in zip(peek.keys, peek.ttls, strict=True)
+            if _is_older_than(self._ttl_s, stored_ttls[encoded_key], remaining_s)
+        }
+
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
         """Return whether a cached result is still valid, given the list of its inputs in ``data``.
 
-        If so, repeat the warnings from its computation, and report its inputs to the cached
-        functions that are running around this call.
+        If so, report its inputs to the cached functions that are running around this call.
         """
-        key_deriver = self._keys.scheme
-        recorded = unpack_trace(data[:-SIGNATURE_BYTES])  # `_check_inputs` verifies the signature
-        if recorded is None:
+        trace = unpack_trace(data[:-SIGNATURE_BYTES])  # `_find_changes` verifies the signature
+        if trace is None:
             return False  # the data is malformed
 
-        if recorded.inputs:
-            are_unchanged = yield from self._check_inputs(encoded_key, data, recorded)
-            if not are_unchanged:
-                # The same call may have further results, computed from other states of its inputs.
-                # Now that inputs are known to vary, have later lookups try those results too.
-                if key_deriver.has_variants:
-                    key_deriver.searches_all_variants = True
+        if not self._is_known_to_hold(trace):
+            changed = yield from self._find_changes_without_blocking(encoded_key, data, trace)
+            if changed:
+                self._note_refusal(encoded_key, changed)
                 return False
-            key_deriver.input_checker.report_to_callers(recorded.inputs)
 
-        self._repeat_warnings(recorded)
-        if recorded.advisories:  # library versions and secrets, whose change causes only a warning
-            self._warn_about_changes(encoded_key, recorded.advisories)
+        if self._changes_to_announce:
+            self._changes_to_announce.put(without_variant(encoded_key), ())
+        if trace.generator_changes:
+            _prepare_generator_changes(trace)
+        self._keys.scheme.input_checker.report_to_callers(trace)
         return True
 
-    def _repeat_warnings(self, trace: Trace) -> None:
-        """Show the warnings that were stored with a result, unless ``untracked=`` silences them."""
-        untracked = self._keys.scheme.input_checker.untracked
-        for caveat in trace.caveats:
-            if caveat.name not in untracked:
-                self._keys.caveats.add(caveat)
-
-    def _warn_about_changes(self, encoded_key: bytes, recorded: tuple[Input, ...]) -> None:
-        """Warn if library versions or secrets have changed since a cached result was computed."""
-        advisories = self._keys.advisories
-        advisories.report_to_callers(recorded)
-
-        last_comparison = self._comparisons.get(recorded)
-        if last_comparison is not None and last_comparison.is_valid:
-            return  # any warnings have been given already
-
-        # The current value of a secret may be in the call's arguments.
-        has_secrets = any(advisory.kind is Kind.SECRET for advisory in recorded)
-        call = self._find_call(encoded_key) if has_secrets else None
-
-        changed = advisories.find_changed(recorded, call)
-        warnings = [advisories.warning_for(advisory) for advisory in changed]
-        self._keys.caveats.add(*warnings)
-
-        # Library versions need no further comparison. Secrets do, once this call has ended.
-        valid_during = ref(call) if call else None
-        self._comparisons.put(recorded, _Comparison(valid_during))
-
-    def is_lasting(self, data: bytes) -> bool:
-        """Return whether a trace that was just accepted needs no check at further hits.
-
-        That is so if it lists only library versions, and those have been compared.
-        """
-        trace = _parse_if_without_inputs(data[:-SIGNATURE_BYTES])
-        if trace is None:
+    def _is_known_to_hold(self, trace: Trace) -> bool:
+        """Return whether a trace lists only unchanged libraries, so that its call is not needed."""
+        if trace.libraries.used and self.libraries.find_changed(trace.libraries):
             return False
-        comparison = self._comparisons.get(trace.advisories)
-        return comparison is not None and comparison.is_permanent
+        if not trace.inputs:
+            return True
+
+        is_safe_to_check = trace.inputs == self._verified_versions
+        return is_safe_to_check and not self._keys.scheme.input_checker.find_changed(trace.inputs)
+
+    def _find_changes_without_blocking(
+        self, encoded_key: bytes, data: bytes, trace: Trace
+    ) -> Procedure[Sequence[Input]]:
+        """Return the inputs of a stored result that have changed, or that are unsafe to check."""
+        call = self._find_call(encoded_key)
+        if call is None:  # without the call, we cannot tell what is safe to check
+            return (*trace.inputs, *trace.libraries.used)
+
+        find_changes = partial(self._find_changes, call, data, trace)
+        changes: _Changes
+        if any(recorded.kind in ON_DISK for recorded in trace.inputs):
+            # Hand the file reads to the caller, so that they do not block an event loop.
+            changes = yield FileWork(find_changes)
+        else:
+            changes = find_changes()
+
+        # An input of the kind PICKLED is the version of a library that the pickle needs.
+        lists_only_versions = all(recorded.kind is Kind.PICKLED for recorded in trace.inputs)
+        if lists_only_versions and not changes.inputs:
+            self._verified_versions = trace.inputs
+        return changes.inputs
+
+    def _note_refusal(self, encoded_key: bytes, changed: Sequence[Input]) -> None:
+        """Remember that a result was refused, for later lookups and for `announce_changes`."""
+        # The same call may have further results, computed from other states of its inputs. Now that
+        # inputs are known to vary, have later lookups try those results too.
+        if self._keys.scheme.has_variants:
+            self._keys.scheme.searches_all_variants = True
+
+        if all(recorded.kind in _ANNOUNCED for recorded in changed):
+            self._changes_to_announce.put(without_variant(encoded_key), changed)
+
+    def announce_changes(self, calls: Iterable[Call]) -> None:
+        """Warn if calls that are about to run have missed only because of a library or a secret.
+
+        The warning is logged at once, so that the user can stop a run that would cost money.
+        """
+        if not self._changes_to_announce:
+            return
+
+        for call in calls:
+            encoded_key = self._api.space.encode_key(call.key)
+            changed = self._changes_to_announce.get(without_variant(encoded_key))
+            if changed:
+                self._keys.caveats.add(_describe_changes(changed))
+        self._keys.caveats.log()
 
     def find_objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """Return why a cached result cannot be used: the inputs that are changed or uncheckable.
@@ -168,52 +245,29 @@ class Trust:
             data: The list of the result's inputs as it is stored, with its signature.
             trace: The same list, parsed.
         """
+        changes = self._find_changes(call, data, trace)
+        if changes.are_forbidden:
+            reason = (
+                "not checked, because the result was stored by someone who does not share "
+                f"your {VARIABLE}"
+            )
+            return [f"{recorded.label} ({reason})" for recorded in changes.inputs]
+
+        descriptions = [recorded.change for recorded in changes.inputs]
+        return list(dict.fromkeys(descriptions))  # without duplicates
+
+    def _find_changes(self, call: Call, data: bytes, trace: Trace) -> _Changes:
+        """Compare the inputs of a stored result with their current states. This may read files."""
         # An untrusted writer may have us check only what our own call refers to.
-        if not self._has_trusted_signature(call, data):
+        if trace.inputs and not self._has_trusted_signature(call, data):
             forbidden = self._find_forbidden_input(call, trace.inputs)
             if forbidden is not None:
-                reason = (
-                    "not checked, because the result was stored by someone who does not share "
-                    f"your {VARIABLE}"
-                )
-                return [f"{forbidden.label} ({reason})"]
+                return _Changes([forbidden], are_forbidden=True)
 
         started_at = cpu_time()
         changed = self._keys.scheme.input_checker_for(call).find_changed(trace.inputs)
         call.add_file_time(cpu_time() - started_at)
-
-        descriptions = [recorded.change for recorded in changed]
-        return list(dict.fromkeys(descriptions))  # without duplicates
-
-    def _check_inputs(self, encoded_key: bytes, data: bytes, trace: Trace) -> Procedure[bool]:
-        """Return whether the inputs that a cached result lists are verifiably unchanged.
-
-        The answer is also False if an untrusted writer has listed inputs that are unsafe to check.
-        ``data`` is the signed form of ``trace``.
-        """
-        # Most results list only the library versions that their pickle needs. If an earlier result
-        # had the same list, it is already known to be safe to check.
-        if trace.inputs == self._verified_versions:
-            return not self._keys.scheme.input_checker.find_changed(trace.inputs)
-
-        call = self._find_call(encoded_key)
-        if call is None:
-            return False  # without the call, we cannot tell what is safe to check
-
-        find_problems = partial(self.find_objections, call, data, trace)
-        if any(recorded.kind in ON_DISK for recorded in trace.inputs):
-            # Hand the file reads to the caller, so that they do not block an event loop.
-            changed_or_unsafe_inputs = yield FileWork(find_problems)
-        else:
-            changed_or_unsafe_inputs = find_problems()
-        if changed_or_unsafe_inputs:
-            return False
-
-        # An input of the kind PICKLED is the version of a library that the pickle needs.
-        lists_only_versions = all(recorded.kind is Kind.PICKLED for recorded in trace.inputs)
-        if lists_only_versions:
-            self._verified_versions = trace.inputs
-        return True
+        return _Changes([*changed, *self.libraries.find_changed_for(trace.libraries, call)])
 
     def _find_forbidden_input(self, call: Call, inputs: Sequence[Input]) -> Input | None:
         """Return the first input that is unsafe to check for an untrusted writer, or None.
@@ -287,6 +341,43 @@ class Trust:
             return (_FALLBACK_KEY,)
 
 
+def _is_older_than(limit_s: float, stored_ttl_s: float | None, remaining_s: float | None) -> bool:
+    """Return whether a result may be older than a limit, given its first and its remaining TTL."""
+    if remaining_s is None:
+        return True
+    if stored_ttl_s is None:  # version 0.1 did not record it
+        return remaining_s > limit_s
+    return stored_ttl_s - remaining_s > limit_s
+
+
+def _describe_changes(changed: Sequence[Input]) -> Caveat:
+    """Return the warning that a result is computed again for other libraries or secrets."""
+    # A library is listed twice if the result's pickle needs it, too.
+    pickled = [recorded for recorded in changed if recorded.kind is Kind.PICKLED]
+    changes = listed(list(dict.fromkeys(recorded.change for recorded in pickled or changed)))
+    if pickled:
+        remedy = "To keep results across upgrades, return plain data instead of a library's objects"
+    else:
+        option = untracked_option(recorded.option for recorded in changed)
+        remedy = f"If that change cannot affect the result, pass {option} to use the result again"
+    return Caveat(_RECOMPUTES, changes, remedy)
+
+
+def _prepare_generator_changes(trace: Trace) -> None:
+    """Note the states in which a hit must leave the global generators, if it turns out to be one.
+
+    The result may still fail to load. The function would then have to run from the present states.
+    """
+    scope = current_scope.get()
+    if scope is None:
+        return
+
+    for change in trace.generator_changes:
+        current_state = generators.current_digest(change.generator)[:STATE_BYTES]
+        if change.start in (None, current_state):
+            scope.generator_states[change.generator] = change.end
+
+
 def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
     """Append an HMAC that binds a serialized trace to the cache key of its result.
 
@@ -302,7 +393,7 @@ def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
 
 
 def _parse_if_without_inputs(packed: bytes) -> Trace | None:
-    """Parse a serialized trace that holds only what is needed for warnings.
+    """Parse a serialized trace that needs no signature.
 
     Return None if it lists inputs to check, or is too large to parse quickly.
     """

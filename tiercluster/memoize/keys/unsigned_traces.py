@@ -107,10 +107,17 @@ class InputAllowlist:
             case Kind.SETTINGS | Kind.CHECKOUT:
                 # The reader decides what these two stand for, so they are safe unless repeated.
                 return self._counts_by_kind[recorded.kind] == 1
-            case Kind.UNTRACKED | Kind.DOUBLE:
+            case Kind.UNTRACKED | Kind.DOUBLE | Kind.UNCHECKED | Kind.GENERATOR:
                 return True  # checking these reads no file or variable
-            case Kind.PICKLED | Kind.LIBRARY | Kind.SECRET | Kind.GLOBAL:
-                return False  # a hit would reveal the reader's libraries, secrets or globals
+            case Kind.SECRET:
+                return True  # the writer cannot compute the hash of a secret that can be guessed
+            case Kind.SECRET_IN_FILE:
+                return self._allows_file(recorded)
+            case Kind.ABSENT_MODULE:
+                name = os.fsdecode(recorded.name)
+                return name in self._mentioned.libraries or name in self._mentioned.code_strings
+            case Kind.PICKLED | Kind.LIBRARY | Kind.GLOBAL | Kind.MEMO:
+                return False  # a hit would reveal the reader's libraries or globals
             case _:
                 assert_never(recorded.kind)
 

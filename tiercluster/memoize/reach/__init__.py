@@ -7,7 +7,7 @@ findings           the parts of a `Reach`
 tracking           the decorator's options that decide what a reach includes
 walk/              the search from a function to everything that it refers to
 own_changes        variables that a cached function changes itself
-messages           the warnings about things that a reach cannot include
+messages           the hidden inputs: what the code reads, but a reach cannot include
 
 Values:
 

@@ -90,7 +90,7 @@ class _Declaration(UnguardedDescription):
             secrets=self.secrets,
             modules=self.modules,
             has_tensors=self.has_tensors,
-            has_store=self.has_store,
+            has_client=self.has_client,
         )
 
     def _describe_by_type(self, value: Any, levels: int) -> Any:

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import Route
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs.depends_on import DependsOn
 from tiercluster.memoize.inputs.value_strings import HeldString
 from tiercluster.memoize.symbols import Symbol
@@ -80,6 +80,7 @@ class HashedVariable(NamedTuple):
         summary: The cheap hash that is used if the variable belongs to a large package.
         contents: An outline of the value, from which lazy loading can be recognized later.
         omissions: The classes of the parts that the key needs but lacks, each with the reason.
+        is_library_state: Whether the variable belongs to a library, as a decorator's statistics do.
     """
 
     id: VariableId
@@ -92,6 +93,7 @@ class HashedVariable(NamedTuple):
     summary: Summary | None = None
     contents: Outlines = {}
     omissions: Mapping[type, str] = {}
+    is_library_state: bool = False
 
 
 class IndexedVariable(NamedTuple):
@@ -108,20 +110,18 @@ class IndexedVariable(NamedTuple):
 
 
 class OwnChange(NamedTuple):
-    """A change that a cached function has made to a variable that it also reads.
+    """A change by a cached function that a hit may skip: a lazy load, or a library's bookkeeping.
 
     Attributes:
         before: The variable before the change.
         digest_after: The variable's hash after the change.
         writers: The labels of the functions that may have made the change.
-        is_in_place: Whether the variable still holds the same object.
-        loads: What was loaded on first use; empty if the variable has changed in any other way.
+        loads: What was loaded on first use; empty if the variable is a library's state.
     """
 
     before: HashedVariable
     digest_after: bytes
     writers: frozenset[str]
-    is_in_place: bool
     loads: Sequence[LazyLoad]
 
 
@@ -308,19 +308,21 @@ class Writes:
 
 
 @dataclass(eq=False)
-class Warnings:
-    """The warnings about things that the code reads, and that could not be hashed.
+class Unhashed:
+    """The things that the code reads, and that could not be hashed.
 
     Attributes:
-        general: The warnings that always apply.
-        computed_imports: Imports by computed names. These apply only if the run is not watched.
-        unhashable_defaults: The cached function's parameters whose defaults cannot be hashed. Only
-            the calls that use such a default run uncached.
+        hidden_inputs: Those that the user has not declared, and that keep all calls from being
+            cached.
+        computed_imports: Imports by computed names. These are hidden only from a run that is not
+            watched, or that has worker processes.
+        defaults: The cached function's parameters whose defaults cannot be hashed. Only the calls
+            that use such a default run uncached.
     """
 
-    general: list[Caveat] = field(default_factory=list)
-    computed_imports: list[Caveat] = field(default_factory=list)
-    unhashable_defaults: set[str] = field(default_factory=set)
+    hidden_inputs: list[HiddenInput] = field(default_factory=list)
+    computed_imports: list[HiddenInput] = field(default_factory=list)
+    defaults: set[str] = field(default_factory=set)
 
 
 class Findings:
@@ -334,6 +336,7 @@ class Findings:
         dependencies: The ``depends_on`` options of the cached functions that were found.
         secrets: The credentials in the variables, by name. The hashes leave them out.
         has_tensors: Whether a variable holds a PyTorch tensor or module.
+        has_client: Whether a variable holds an API client.
         guards: Quick checks that fail once any of the code or variables has changed.
         guard_ranges: The position of each variable's checks among the ``guards``.
         extension_guards: The checks for what the origin's ``extension`` has added.
@@ -351,13 +354,14 @@ class Findings:
         self.dependencies: list[DependsOn] = []
         self.secrets: dict[str, str] = {}
         self.has_tensors = False
+        self.has_client = False
 
         self.definitions = Definitions()
         self.names = Names()
         self.files = FileHints()
         self.imports = PendingImports()
         self.writes = Writes()
-        self.warnings = Warnings()
+        self.unhashed = Unhashed()
 
         self.guards = Guards()
         self.guard_ranges: dict[Symbol, GuardRange] = {}

@@ -32,7 +32,6 @@ from importlib.util import find_spec, resolve_name
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
-from tiercluster.memoize.caveats import UNNOTICED, Caveat
 from tiercluster.memoize.code.bytecode import Access, Import, Use, analyze
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import (
@@ -168,20 +167,16 @@ def _user_modules_except_script() -> Iterator[ModuleType]:
 # --- importing ahead of the call ------------------------------------------------------------------
 
 
-def import_ahead(function: Any, is_untracked: Callable[..., bool]) -> list[Caveat]:
+def import_ahead(function: Any, is_untracked: Callable[..., bool]) -> None:
     """Import the user's modules that every call of a function imports, also through helpers.
 
     Args:
         function: The function whose key is about to be derived.
         is_untracked: Returns whether the ``untracked`` option excludes any of the given names.
-
-    Returns:
-        A warning for each import that has failed.
     """
     importer = _EarlyImporter(is_untracked)
     with suppress(_StopImporting):
         importer.search_callable(function, remaining_depth=MAX_CALL_DEPTH, is_always_called=True)
-    return importer.warnings
 
 
 def may_affect_later_imports(function: FunctionType) -> bool:
@@ -219,7 +214,6 @@ class _EarlyImporter:
     """Follows a function and its helpers in the order of execution, and runs their imports."""
 
     def __init__(self, is_untracked: Callable[..., bool]) -> None:
-        self.warnings: list[Caveat] = []
         self._is_untracked = is_untracked
         self._visited: set[tuple[FunctionType, bool]] = set()
         self._instructions_searched = 0
@@ -288,7 +282,7 @@ class _EarlyImporter:
         """Return the value that an import statement would bind, or None if it is unavailable.
 
         The import is executed only if every call would execute it, and only for a tracked module of
-        the user's. A failure becomes a warning. ``namespace`` holds the importing code's globals.
+        the user's. ``namespace`` holds the importing code's globals.
         """
         try:
             name = absolute_name(statement, namespace)
@@ -298,10 +292,8 @@ class _EarlyImporter:
             may_import = always_happens and not is_excluded
             if may_import and is_user_package(package):
                 __import__(name, fromlist=statement.path if statement.is_from else ())
-        except Exception as error:  # noqa: BLE001 - the user's module may raise anything
-            failure = f"a module that failed to import ({statement.module or '.'}: {error!r})"
-            self.warnings.append(Caveat(UNNOTICED, failure, "Fix the import"))
-            return None
+        except Exception:  # noqa: BLE001 - the user's module may raise anything
+            return None  # The run gets the same error, and its result is then not stored.
 
         # ``import a.b`` binds the package ``a``, whereas ``from a.b import c`` starts at ``a.b``.
         module = sys.modules.get(name if statement.is_from else package)

@@ -1,50 +1,48 @@
-"""The warnings about things that a cached function reads, but that its key cannot include."""
+"""Describes the hidden inputs that the analysis of a function's code can find."""
 
 from __future__ import annotations
 
-from typing import Final
-
-from tiercluster.memoize.caveats import UNNOTICED, Caveat
-
-OWN_CHANGE: Final = "changes {}, which it also reads"
-UNSEEN_FIELDS: Final = "will not notice changes to the fields of its {} classes"
+from tiercluster.memoize.hidden_inputs import HiddenInput
 
 
-def unnoticed_input(subject: str, name: str) -> Caveat:
-    """Return the general warning about something that the code reads and the key omits."""
-    return Caveat(UNNOTICED, subject, "List what the result depends on in depends_on=", name)
-
-
-def unnoticed_store(label: str, name: str) -> Caveat:
-    """Return the warning about a variable or argument that holds a client of a data store."""
-    remedy = "In depends_on=, list a function that returns the version of that data"
-    return Caveat(UNNOTICED, f"the data behind the {label}", remedy, name)
-
-
-def unnoticed_table(name: str) -> Caveat:
-    """Return the warning about a table that a query reads from DuckDB's default connection."""
-    remedy = "Keep the table's rows in a global DataFrame, or list their sources in depends_on="
-    return Caveat(UNNOTICED, f"the table {name}", remedy, name)
-
-
-def unnoticed_fields(framework: str) -> Caveat:
-    """Return the warning about fields that cannot be hashed, such as the columns of an ORM."""
-    remedy = "Pass version=, and increase it when a field changes"
-    return Caveat(UNSEEN_FIELDS, framework, remedy, framework)
-
-
-def changed_by_function(label: str, name: str, advice: str | None) -> Caveat:
-    """Return the warning about a variable that a cached function both reads and changes."""
-    remedy = "A cache hit skips that change, so make the change in the caller"
-    if advice is not None:
-        remedy += f". {advice}"
-    return Caveat(OWN_CHANGE, f"the {label}", remedy, name)
-
-
-def callee_has_custom_key(name: str) -> Caveat:
-    """Return the warning about calling a cached function whose key does not cover its code."""
-    what = (
-        "may store an outdated result, because it calls {}, which uses key= and so does not "
-        "notice edits to its code"
+def computed_lookup(module: str, expression: str) -> HiddenInput:
+    """Describe what the code finds by a computed name, as with `eval` or `import_module`."""
+    return HiddenInput(
+        f"the module {module} uses {expression}, and tiercluster cannot check what that finds",
+        "List whatever the function finds that way in depends_on=",
+        name=expression,
     )
-    return Caveat(what, name, "After such an edit, call clear() on both functions", name)
+
+
+def unreadable_attribute(label: str, variable: str) -> HiddenInput:
+    """Describe a part of a pool or a progress bar that can affect a result, but is not exposed."""
+    return HiddenInput(
+        f"tiercluster cannot check the {label}",
+        "If the result depends on it, list it in depends_on=",
+        name=variable,
+    )
+
+
+def duckdb_table(name: str) -> HiddenInput:
+    """Describe a table that a query reads from DuckDB's default connection."""
+    return HiddenInput(
+        f"it reads the table {name}, which is inside DuckDB, where tiercluster cannot check it",
+        "List the sources of the table's rows in depends_on=",
+        name=name,
+    )
+
+
+def library_fields(library: str) -> HiddenInput:
+    """Describe the fields of a class that cannot be hashed, such as the columns of an ORM."""
+    return HiddenInput(
+        f"tiercluster cannot check the fields of its {library} classes",
+        "Pass version=1, and increase it when a field changes",
+    )
+
+
+def changed_variable(label: str, advice: str) -> HiddenInput:
+    """Describe a variable that a cached function both reads and changes."""
+    return HiddenInput(
+        f"it changes the {label}, which it also reads, and a cache hit would skip that change",
+        f"Make the change in the caller. {advice}",
+    )

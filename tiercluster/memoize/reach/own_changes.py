@@ -1,22 +1,24 @@
-"""Keeps a cached function's key stable when the function changes a variable that it also reads.
+"""Judges the changes that a cached function has made to the variables that it also reads.
 
-A variable that the code changes itself, such as a memo or a model that is loaded on first use,
-keeps its earlier hash until something else changes it. Otherwise each call would change its own
-key, and a new process would never be in the state that a result was stored for.
+A hit skips such a change, so the result is normally not stored. Two kinds of change are harmless: a
+value that is loaded on first use, and a library's own bookkeeping. Such a variable keeps its
+earlier hash until something else changes it. Otherwise the first call would change its own key, and
+a new process would never be in the state that the later results were stored for.
 
-A change by any other code is an input, though: ``predict`` must see what a cached ``fit`` did to a
-model.
+A change by any other code is an input: ``predict`` must see what a cached ``fit`` did to a model.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.hashing.changes import accept_if_only_fills
+from tiercluster.memoize.hashing.changes import accept_if_only_fills, advice_for_change
+from tiercluster.memoize.hidden_inputs import HiddenInput, untracked_option
 from tiercluster.memoize.symbols import Symbol
 
+from . import messages
 from .findings import Findings, HashedVariable, OwnChange, VariableId
 from .lazy_loads import LazyLoad, find_lazy_loads
 
@@ -37,22 +39,31 @@ def variables_changed_by(reach: Findings) -> frozenset[VariableId]:
     )
 
 
-def accept_own_changes(before: Findings, after: Findings) -> list[Symbol]:
-    """Remember the changes that a function has made during its run, so that keys ignore them.
+class Changes(NamedTuple):
+    """The changes during a run that keep its result from being stored.
+
+    Attributes:
+        by_function: The variables that the function itself has changed.
+        by_others: The code and variables that something else has changed.
+    """
+
+    by_function: list[HiddenInput]
+    by_others: list[Symbol]
+
+
+def accept_harmless_changes(before: Findings, after: Findings) -> Changes:
+    """Remember the harmless changes of a run, so that keys ignore them, and return the others.
 
     Args:
         before: The hashes of the function's code and variables before the run.
         after: The same after the run.
-
-    Returns:
-        The names of the code and variables that something other than the function has changed.
     """
-    changed_by_others = []
+    changes = Changes(by_function=[], by_others=[])
     for symbol in _changed_symbols(before, after):
         old = before.variables.get(symbol)
         new = after.variables.get(symbol)
         if old is None or new is None:
-            changed_by_others.append(symbol)  # it is code, rather than a variable
+            changes.by_others.append(symbol)  # it is code, rather than a variable
             continue
 
         is_same_object = old.value_id == new.value_id
@@ -60,11 +71,11 @@ def accept_own_changes(before: Findings, after: Findings) -> list[Symbol]:
             continue  # a library has only filled its internal caches
 
         writers = _possible_writers(before, old.id.name, is_same_object=is_same_object)
-        if writers:
-            _remember_change(before, old, new, writers)
-        else:
-            changed_by_others.append(symbol)
-    return changed_by_others
+        if not writers:
+            changes.by_others.append(symbol)
+        elif not _remember_if_harmless(before, old, new, writers):
+            changes.by_function.append(messages.changed_variable(symbol, _advice_for(old, new)))
+    return changes
 
 
 def _changed_symbols(before: Findings, after: Findings) -> list[Symbol]:
@@ -83,31 +94,39 @@ def _possible_writers(code: Findings, name: str, *, is_same_object: bool) -> fro
     return frozenset(code.writes.assigners[name])
 
 
-def _remember_change(
+def _remember_if_harmless(
     code: Findings, old: HashedVariable, new: HashedVariable, writers: frozenset[str]
-) -> None:
-    """Record that a cached function has changed a variable from ``old`` to ``new``.
+) -> bool:
+    """Record a function's change of a variable if a hit may skip it, and return whether it may.
 
     ``code`` is everything that the function refers to, and ``writers`` names the functions in it
     that may have made the change.
     """
     earlier_change = _earlier_change(code, old.id)
     if earlier_change and earlier_change.digest_after == new.fingerprint.digest:
-        return  # this run has not changed the variable any further
+        return True  # this run has not changed the variable any further
 
     loads = find_lazy_loads(old.id.name, old.contents, new.contents, code.definitions.functions)
     if earlier_change:
         # The new record replaces the earlier one, so it has to describe both changes.
         loads = _combine_loads(earlier_change.loads, loads)
+    if not loads and not old.is_library_state:
+        return False
 
     change = OwnChange(
-        before=old,
-        digest_after=new.fingerprint.digest,
-        writers=writers,
-        is_in_place=old.value_id == new.value_id,
-        loads=loads,
+        before=old, digest_after=new.fingerprint.digest, writers=writers, loads=loads
     )
     _latest_changes.put(old.id, change)
+    return True
+
+
+def _advice_for(old: HashedVariable, new: HashedVariable) -> str:
+    """Return how to declare that a change does not matter, without ever hiding a model."""
+    holds_objects = bool(new.fingerprint.objects or new.fingerprint.kinds) or new.has_tensors
+    if holds_objects or not old.id.name:
+        return advice_for_change(old.fingerprint, new.fingerprint)
+    option = untracked_option([old.id.name])
+    return f"If the variable only counts calls or remembers their results, pass {option}"
 
 
 def _combine_loads(earlier: Sequence[LazyLoad], later: Sequence[LazyLoad]) -> list[LazyLoad]:

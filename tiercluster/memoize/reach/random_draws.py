@@ -1,25 +1,32 @@
-"""Finds where the user's code draws from a global random generator without seeding it.
+"""Finds what the user's code does with the global random generators.
 
-Only the user's code is examined. What a library draws rarely decides a result, like the initial
-weights that a checkpoint replaces, and is not reported.
+A run shows *that* a generator's state has changed. Only the code shows why: whether the function
+has seeded the generator itself, or has only drawn the length of a pause before a retry.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterator, Sequence
 from types import CodeType, FunctionType
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.memoize.code.bytecode import Use, statements_of
+from tiercluster.memoize.code.bytecode import Use, analyze, statements_of
+from tiercluster.memoize.code.origins import innermost, is_user_code
 
 from .string_references import RANDOM_MODULES, library_uses
+from .uses import static_attribute
+
+MAX_HELPER_DEPTH: Final = 3  # of calls in which a function's seeding is looked for
 
 _DRAWING_FUNCTION = lazy_pattern(
     r"(numpy\.)?random\.(?!seed|default_rng|[gs]et_?(state|bit_))[a-z_]+"
     r"|torch\.(rand(n|int|perm)?(_like)?|normal|bernoulli|multinomial|poisson)"
 )
-_SEEDING_FUNCTION = lazy_pattern(r"\.(\w+_)?seed(_\w+)?$|(random|torch)\.set_?(rng_)?state$")
+_SEEDS_OWN_GENERATOR = lazy_pattern(r"(numpy\.)?random\.seed|torch(\.random)?\.manual_seed")
+_SEEDS_ALL_GENERATORS = lazy_pattern(r"[\w.]+\.(set_seed|seed_everything)")
+# These do not draw, so they may come before the seeding.
+_PREPARATION = lazy_pattern(r"(os|sys|time|logging|pathlib|torch\.(cuda|backends))\b.*")
 
 
 class Draw(NamedTuple):
@@ -30,31 +37,90 @@ class Draw(NamedTuple):
 
 
 class RandomUse(NamedTuple):
-    """What some functions do with the global generators, which are named by their modules."""
+    """The draws that some functions make themselves.
+
+    Attributes:
+        draws: Those that may affect a result.
+        pausing_generators: The generators from which they draw the length of a pause.
+    """
 
     draws: list[Draw]
-    seeded_generators: set[str]
+    pausing_generators: set[str]
 
 
-def random_use_in(functions: Iterable[FunctionType]) -> RandomUse:
-    """Return the global generators that these functions draw from, and those that they seed."""
-    draws = []
-    seeded = set[str]()
+def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
+    """Return the global generators that these functions draw from, and for what purpose."""
+    names_in_pauses = {name for function in functions for name in _names_in_pauses(function)}
+
+    random_use = RandomUse(draws=[], pausing_generators=set())
     for function in functions:
         code = function.__code__
-        for use, library_object in library_uses(function):
-            full_name = ".".join([library_object, *use.path])  # such as "numpy.random.rand"
+        for use, full_name in _named_library_uses(function):
             generator = _generator_behind(full_name)
+            if generator is None or not _DRAWING_FUNCTION().fullmatch(full_name):
+                continue
 
-            if _SEEDING_FUNCTION().search(full_name):
-                # A function of another library, such as `transformers.set_seed`, seeds them all.
-                seeded.update([generator] if generator else RANDOM_MODULES)
-            elif generator and _DRAWING_FUNCTION().fullmatch(full_name):
-                is_harmless = _is_only_for_sleep(use, code) or _passes_own_generator(code)
-                if not is_harmless:
-                    draws.append(Draw(generator, code))
+            # The first is so for the helper in ``sleep(backoff(attempt))``.
+            if code.co_name in names_in_pauses or _is_only_for_sleep(use, code):
+                random_use.pausing_generators.add(generator)
+            else:
+                random_use.draws.append(Draw(generator, code))
+    return random_use
 
-    return RandomUse(draws, seeded)
+
+def generators_seeded_first(function: Any) -> set[str]:
+    """Return the generators that each run of a function seeds before it can draw from them.
+
+    The result of such a function does not depend on the state in which it finds those generators.
+    """
+    seeded = set[str]()
+    for full_name in _first_library_uses(innermost(function), MAX_HELPER_DEPTH):
+        if full_name is None:
+            break
+
+        generator = _generator_behind(full_name)
+        if generator is not None and _SEEDS_OWN_GENERATOR().fullmatch(full_name):
+            seeded.add(generator)
+        elif _SEEDS_ALL_GENERATORS().fullmatch(full_name):
+            seeded.update(RANDOM_MODULES)
+        elif not _PREPARATION().fullmatch(full_name):
+            break  # Any other function of a library may draw.
+    return seeded
+
+
+def _first_library_uses(function: Any, depth: int) -> Iterator[str | None]:
+    """Yield the library functions that each run uses, in order, also through the user's helpers.
+
+    None stands for a step that may draw unseen: a branch, or a method of some object.
+    """
+    if type(function) is not FunctionType or depth == 0:
+        yield None
+        return
+
+    library_names = dict(_named_library_uses(function))
+    for action, always_runs in analyze(function.__code__).events:
+        if not isinstance(action, Use):
+            continue
+
+        value = function.__globals__.get(action.name) if action.is_global else None
+        helper = static_attribute(value, action.path)
+        if action in library_names:
+            yield library_names[action] if always_runs else None
+        elif always_runs and _is_user_function(helper):
+            yield from _first_library_uses(innermost(helper), depth - 1)
+        elif callable(helper) or (action.path and not action.is_global):
+            yield None
+
+
+def _is_user_function(thing: Any) -> bool:
+    function = innermost(thing) if callable(thing) else None
+    return type(function) is FunctionType and is_user_code(function)
+
+
+def _named_library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
+    """Yield each use of a library in a function, with a name such as "numpy.random.rand"."""
+    for use, library_object in library_uses(function):
+        yield use, ".".join([library_object, *use.path])
 
 
 def _generator_behind(function_name: str) -> str | None:
@@ -74,10 +140,17 @@ def may_run(code: CodeType, mentioned_names: Collection[str]) -> bool:
     return name in mentioned_names or name.startswith(("__", "forward"))
 
 
-def _passes_own_generator(code: CodeType) -> bool:
-    """Return whether code passes ``generator=``, which keeps PyTorch from using the global one."""
-    # The keywords of each call are stored as a tuple among the constants.
-    return any(type(constant) is tuple and "generator" in constant for constant in code.co_consts)
+def _names_in_pauses(function: FunctionType) -> set[str]:
+    """Return the variables and helpers from which a function computes the length of a pause."""
+    if "sleep" not in analyze(function.__code__).names_read:
+        return set()
+
+    # Accept both ``sleep(backoff())`` and ``delay = backoff(); sleep(delay)``.
+    names = set[str]()
+    for statement in reversed(statements_of(function.__code__)):
+        if "sleep" in statement.names_read or statement.variable in names:
+            names |= statement.names_read
+    return names
 
 
 def _is_only_for_sleep(draw: Use, code: CodeType) -> bool:

@@ -43,15 +43,15 @@ from .findings import (
 from .imports import may_affect_later_imports
 from .lazy_loads import LazyLoad, may_load_attribute
 from .locations import LocationUse
-from .own_changes import accept_own_changes, variables_changed_by
+from .own_changes import Changes, accept_harmless_changes, variables_changed_by
 from .packages import PackageTooLarge
-from .random_draws import RandomUse, random_use_in
+from .random_draws import RandomUse, generators_seeded_first, random_use_in
 from .string_references import globals_named_in
 from .tracking import Tracking, UnhashableVariable
 from .walk.walk import Walk
 
 MAX_MERGING_WALKS: Final = 8  # after these, copies are hashed separately, which may cause a miss
-MAX_MEMO_WORK: Final = 4000  # for hashes that only serve a warning; see `Reach.memo_digests`
+MAX_MEMO_WORK: Final = 4000  # for the hashes in `Reach.memo_digests`
 
 
 def reach_of(
@@ -185,6 +185,11 @@ class Reach(Findings):
         return LocationUse(self)
 
     @cached_property
+    def seeded_generators(self) -> set[str]:
+        """The global generators that the root seeds itself, before it can draw from them."""
+        return generators_seeded_first(self.origin.root)
+
+    @cached_property
     def may_affect_imports(self) -> bool:
         """Whether an import before the call might give a different module than one during it."""
         return any(may_affect_later_imports(function) for function in self.definitions.functions)
@@ -240,19 +245,18 @@ class Reach(Findings):
 
     # --- after a run ----------------------------------------------------------------------------
 
-    def accept_own_changes(self) -> list[Symbol]:
-        """Remember the changes that a run has made to its own variables, so that keys ignore them.
+    def accept_harmless_changes(self) -> Changes:
+        """Remember what a run has loaded on first use, so that keys ignore it.
 
-        Call this if a variable has changed during a run, as when the function fills a global memo.
+        Call this if a variable has changed during a run.
 
         Returns:
-            The variables and functions that something else must have changed during the run. If
-            there are any, the run's result matches neither their old state nor their new one.
+            The other changes, because of which the run's result must not be stored.
         """
         after_run = _build(self.origin, reverted=frozenset())
         if after_run.digest == self.digest:
-            return []  # objects were at most replaced by equal ones
-        return accept_own_changes(before=self, after=after_run)
+            return Changes([], [])  # objects were at most replaced by equal ones
+        return accept_harmless_changes(before=self, after=after_run)
 
     def adds_only_constants(self, earlier: Sequence[Reach], old_modules: Collection[int]) -> bool:
         """Return whether the modules that a run has imported add only unchanging inputs.
@@ -310,8 +314,8 @@ class Reach(Findings):
     def _hash_memoized_helpers(self) -> dict[Any, bytes | None]:
         """Hash the code and inputs of each helper function that uses `functools.cache`.
 
-        These hashes only serve a warning, so the effort is limited. A helper gets None if it cannot
-        be hashed, or if the limit has been reached.
+        These hashes are in no key, so the effort is limited. A helper gets None if it cannot be
+        hashed, or if the limit has been reached.
         """
         helpers = self.definitions.memoized_helpers
         digests: dict[Any, bytes | None] = dict.fromkeys(helpers, None)
@@ -432,7 +436,7 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     """
     variable = lookup.variable.ref
     functions_that_change_it = lookup.function_reach.writes.writers.get(variable.name)
-    has_custom_hashing = bool(variable.context.tracking.hash_by)
+    has_custom_hashing = bool(variable.context.tracking.own_rules)
     if functions_that_change_it or has_custom_hashing:
         return None
 

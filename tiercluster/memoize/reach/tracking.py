@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from fnmatch import fnmatchcase
 from types import FunctionType
@@ -20,6 +20,20 @@ INTROSPECTED: Final = {
 }
 
 
+class ProjectRule(NamedTuple):
+    """A function in a client's ``hash_by``.
+
+    Unlike a decorator's rule, it is in a key only where it applies, so that adding one to a project
+    does not recompute all its results.
+    """
+
+    function: Callable[[Any], Any]
+    identity: object
+
+    def __call__(self, value: Any) -> object:
+        return self.identity, self.function(value)
+
+
 class Tracking(NamedTuple):
     """The options of a cached function that decide what its key includes.
 
@@ -28,6 +42,8 @@ class Tracking(NamedTuple):
         hash_by: For some classes, a function that returns the value to hash instead.
         ignored: The parameters whose arguments and defaults are left out.
         depends_on: The option of that name, if given.
+        has_version: Whether the function has the ``version`` option, which stands for the fields of
+            classes that cannot be hashed.
         introspected: The `INTROSPECTED` attributes that the cached function reads. This is set only
             for hashing the classes and functions in its arguments.
         function_name: The name of the cached function.
@@ -37,8 +53,14 @@ class Tracking(NamedTuple):
     hash_by: HashBy = {}
     ignored: frozenset[str] = frozenset()
     depends_on: DependsOn | None = None
+    has_version: bool = False
     introspected: frozenset[str] = frozenset()
     function_name: str = ""
+
+    @property
+    def own_rules(self) -> list[Callable[[Any], Any]]:
+        """The functions in ``hash_by`` that a decorator has given, rather than the client."""
+        return [rule for rule in self.hash_by.values() if type(rule) is not ProjectRule]
 
     def is_untracked(self, *names: str) -> bool:
         """Return whether any of the names matches a pattern in ``untracked``."""
@@ -69,9 +91,6 @@ class Tracked(StandsFor):
 
     def _become(self, new: Any) -> None:
         """Take on the code and the options of a reloaded definition."""
-        raise NotImplementedError
-
-    def _has_custom_key(self) -> bool:
         raise NotImplementedError
 
 

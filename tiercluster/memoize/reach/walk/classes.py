@@ -142,9 +142,11 @@ class ClassAnalyzer:
 
         if package is not None and package in field_libraries:
             # A field such as an ORM's column refers to all of the library's state, so it cannot be
-            # hashed. Warn the user instead.
-            if not is_private and package not in variable.context.tracking.untracked:
-                self._findings.warnings.general.append(messages.unnoticed_fields(package))
+            # hashed. The user has to give the function a version instead.
+            tracking = variable.context.tracking
+            is_declared = tracking.has_version or tracking.is_untracked(package)
+            if not is_private and not is_declared:
+                self._state.add_hidden_input(messages.library_fields(package), variable.context)
         elif type(member) in (int, float):
             # Leave the number out if it turns out to be a counter that the code only increments.
             self._state.defer_until_read(name, add_to_key, is_number=True)

@@ -19,7 +19,6 @@ from tiercluster.memoize.code.origins import (
 from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.code.writes import FILLERS
 from tiercluster.memoize.hashing.states import peek_attribute
-from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.string_references import imports_named_in
 from tiercluster.memoize.reach.tracking import INTROSPECTED, Context, IfUnhashable, Tracked
@@ -323,13 +322,9 @@ class FunctionAnalyzer:
         combined_options = callee_options._replace(
             untracked=callee_options.untracked | caller_options.untracked,
             hash_by={**callee_options.hash_by, **caller_options.hash_by},
+            has_version=callee_options.has_version or caller_options.has_version,
         )
         context = Context(caller_context.if_unhashable, combined_options)
-
-        if function._has_custom_key():
-            # A custom key ignores edits, so the caller may get and store an outdated result.
-            name = getattr(function, "__name__", label)
-            self.state.findings.warnings.general.append(messages.callee_has_custom_key(name))
 
         self.add_code_in_options(label, context, owner=function)
         self._add_attributes_if_read(label, function, context)
@@ -350,7 +345,7 @@ class FunctionAnalyzer:
 
         # Only the bytecode of a ``hash_by`` function is hashed. The variables that it reads need
         # not be, because they show in its result, which is part of each key.
-        rule_code = [getattr(rule, "__code__", rule) for rule in context.tracking.hash_by.values()]
+        rule_code = [getattr(rule, "__code__", rule) for rule in context.tracking.own_rules]
         dependency_code = depends_on.code if depends_on is not None else None
         if rule_code or dependency_code:
             self.variables.add_value(

@@ -53,7 +53,7 @@ class LocalImports:
         self._add_settings_if_imported_by_script(package, module, context)
 
         uses = _uses_of_imported_name(code, statement)
-        return self._add_library_inputs(function, name, module, uses, context)
+        return self._add_library_versions(function, name, module, uses, context)
 
     def _add_user_import(
         self,
@@ -85,7 +85,7 @@ class LocalImports:
         uses = _uses_of_imported_name(code, statement)
         return [self._references.add_module_attribute(module, use, context) for use in uses]
 
-    def _add_library_inputs(
+    def _add_library_versions(
         self, function: FunctionType, name: str, module: Any, uses: list[Use], context: Context
     ) -> list[str | None]:
         """Add the inputs that a function reads from a library, and return their labels.

@@ -67,17 +67,17 @@ class QueryStrings:
         if may_run_queries(identifiers):
             findings.names.query_runners.append(QueryRunner(namespace, identifiers))
 
-        self._warn_about_stored_tables(function, strings, identifiers, context)
+        self._record_stored_tables(function, strings, identifiers, context)
         return strings
 
-    def _warn_about_stored_tables(
+    def _record_stored_tables(
         self, function: FunctionType, strings: set[str], identifiers: set[str], context: Context
     ) -> None:
-        """Warn about queries of tables that live inside DuckDB, where they cannot be hashed."""
+        """Record the queried tables that live inside DuckDB, where they cannot be hashed."""
         for table in sorted(duckdb_tables_read_by(strings, identifiers)):
             is_python_variable = table in _local_names(function) or table in function.__globals__
-            if not is_python_variable and not context.tracking.is_untracked(table):
-                self._state.findings.warnings.general.append(messages.unnoticed_table(table))
+            if not is_python_variable:
+                self._state.add_hidden_input(messages.duckdb_table(table), context)
 
     def add_named_globals(self) -> None:
         """Add the globals that the collected strings refer to, as in "select * from sales".

@@ -147,18 +147,19 @@ class ReferenceResolver:
     ) -> None:
         """Deal with code that finds things by a computed name, as `eval` and `import_module` do.
 
-        The cache key cannot cover what such code finds, so the user gets a warning. Any other use
-        of a variable is ignored.
+        The cache key cannot cover what such code finds, so that is a hidden input. Any other use of
+        a variable is ignored.
         """
-        warnings = self._findings.warnings
+        unhashed = self._findings.unhashed
         expression = ".".join([use.name, *use.path[:1]])  # such as "importlib.import_module"
-        subject = f"what {module_name(namespace)} finds with {expression}"
 
         if is_computed_lookup(value, use):
-            warnings.general.append(messages.unnoticed_input(subject, use.name))
+            hidden = messages.computed_lookup(module_name(namespace), expression)
+            self._state.add_hidden_input(hidden, context)
         elif is_computed_import(value, use):
-            is_first_computed_import = not warnings.computed_imports
-            warnings.computed_imports.append(messages.unnoticed_input(subject, use.name))
+            is_first_computed_import = not unhashed.computed_imports
+            hidden = messages.computed_lookup(module_name(namespace), expression)
+            unhashed.computed_imports.append(hidden)
             if is_first_computed_import:
                 self._add_settings_from_script(context)
 
@@ -194,8 +195,8 @@ class ReferenceResolver:
 
         # A call such as ``tracker.add(cost)`` only updates counters, which can be left out. That
         # is not attempted if the user has said how to hash objects.
-        has_custom_hashing = bool(variable.context.tracking.hash_by)
-        if not has_custom_hashing:
+        tracking = variable.context.tracking
+        if not (tracking.own_rules or issubclass(type(value), tuple(tracking.hash_by))):
             counters = bookkeeping_attributes(value, use)
             if counters:
                 return self._add_tracker(variable, value, use, counters)
@@ -247,8 +248,8 @@ class ReferenceResolver:
 
             is_library_state = variable.context.if_unhashable is IfUnhashable.IGNORE
             if getter() is MISSING and not is_library_state:
-                warning = messages.unnoticed_input(f"the {symbol}", use.name)
-                self._findings.warnings.general.append(warning)
+                hidden = messages.unreadable_attribute(symbol, use.name)
+                self._state.add_hidden_input(hidden, variable.context)
 
     def _add_tracker(
         self, variable: VariableRef, tracker: Any, use: Use, counters: Collection[str]
@@ -303,9 +304,11 @@ class ReferenceResolver:
             self._guards.watch_contents(value)  # the user may fill it later
             return
 
+        # For ``openai.api_key``, that is OPENAI_API_KEY.
+        default_variable = f"{module_name(namespace).partition('.')[0]}_{name}".upper()
         is_secret_text = type(value) is str and is_secret(name, value)
-        if is_secret_text and value in os.environ.values():
-            self._findings.secrets[f"{module_name(namespace)}.{name}"] = value
+        if is_secret_text and value == os.environ.get(default_variable):
+            self._findings.secrets[default_variable] = value
             return
 
         is_code_or_module = callable(value) or bool(globals_in(value))

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hashing.fingerprints import HashBy
+from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.reach.findings import Findings
 from tiercluster.memoize.reach.packages import Budget, user_package_of
 from tiercluster.memoize.reach.tracking import Context
@@ -69,6 +70,12 @@ class WalkState:
 
     def is_in_large_package(self, definition: Any) -> bool:
         return user_package_of(definition) in self.origin.large_packages
+
+    def add_hidden_input(self, hidden: HiddenInput, context: Context) -> None:
+        """Record something that the code reads and the key cannot cover, unless it is declared."""
+        is_declared = hidden.name is not None and context.tracking.is_untracked(hidden.name)
+        if not is_declared:
+            self.findings.unhashed.hidden_inputs.append(hidden)
 
     def record_possible_write(self, name: str) -> None:
         """Record that the current definition may change a variable of this name."""

@@ -7,13 +7,12 @@ from functools import partial
 from typing import Any, Final
 
 from tiercluster.memoize.code.bytecode import Route
-from tiercluster.memoize.hashing.changes import Fingerprint, advice_for_change
+from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Scope
 from tiercluster.memoize.inputs.value_strings import held_strings
-from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.descriptions import VariableDescription
-from tiercluster.memoize.reach.findings import HashedVariable, OwnChange, VariableId, VariableRef
+from tiercluster.memoize.reach.findings import HashedVariable, VariableId, VariableRef
 from tiercluster.memoize.reach.guards import GuardRange
 from tiercluster.memoize.reach.lazy_loads import outline_value
 from tiercluster.memoize.reach.own_changes import latest_own_change
@@ -96,8 +95,9 @@ class VariableHasher:
         variable = hash_variable()
         findings.guard_ranges[symbol] = GuardRange(first_check, findings.guards.position())
 
-        # If the cached function itself has changed the variable, use the hash from before that.
-        variable = self._revert_own_change(symbol, variable, context)
+        if context.if_unhashable is IfUnhashable.IGNORE:
+            variable = variable._replace(is_library_state=True)
+        variable = self._revert_own_change(variable)
         findings.variables[symbol] = variable
         findings.symbols[symbol] = variable.fingerprint.digest
         findings.has_tensors |= variable.has_tensors
@@ -181,12 +181,9 @@ class VariableHasher:
         add_change_checks(self._findings.guards, hashed, options)
         self._collect_file_hints(variable_id.name, hashed)
         self._findings.secrets |= hasher.secrets
+        self._findings.has_client |= hasher.has_client
 
         omissions = self._omissions_that_matter(variable_id, hasher, context)
-        if hasher.has_store and not omissions and context.tracking.depends_on is None:
-            # The variable holds the client of a store, and the hash cannot cover the data in that.
-            warning = messages.unnoticed_store(symbol, variable_id.name)
-            self._findings.warnings.general.append(warning)
 
         has_mutable_contents = hasher.needs_rehashing or not hasher.guards.is_empty
         return HashedVariable(
@@ -253,18 +250,16 @@ class VariableHasher:
 
         is_default_argument = variable_id.owner == id(self._state.cached_function)
         if is_default_argument:
-            self._findings.warnings.unhashable_defaults.add(variable_id.name)
+            self._findings.unhashed.defaults.add(variable_id.name)
             return {}
         return description.omissions
 
     # --- variables that the cached function has changed -----------------------------------------
 
-    def _revert_own_change(
-        self, symbol: Symbol, variable: HashedVariable, context: Context
-    ) -> HashedVariable:
+    def _revert_own_change(self, variable: HashedVariable) -> HashedVariable:
         """Return a variable's hash from before the cached function changed it, if it has done so.
 
-        Otherwise a function that fills a global memo would change its own key with each call.
+        Otherwise a function that loads a model on first use would change its own key.
         """
         change = latest_own_change(variable.id)
         if change is None:
@@ -276,27 +271,5 @@ class VariableHasher:
         if variable.id not in self._reverted:
             return variable  # the change may be another cached function's, and so a real input
 
-        # A cache hit will skip this change. That is harmless for a value that is loaded on first
-        # use, and for a library's internal state. Any other change deserves a warning.
         self._findings.writes.loads += change.loads
-        is_lazy_load = bool(change.loads)
-        is_library_state = context.if_unhashable is IfUnhashable.IGNORE
-        if not is_lazy_load and not is_library_state:
-            self._warn_of_own_change(symbol, variable, change)
-
         return change.before._replace(value_id=variable.value_id, contents=variable.contents)
-
-    def _warn_of_own_change(
-        self, symbol: Symbol, variable: HashedVariable, change: OwnChange
-    ) -> None:
-        """Warn that a hit will not repeat a change, unless the variable already has a warning."""
-        warnings = self._findings.warnings.general
-        name = variable.id.name
-        has_warning = any(old.name == name and symbol in old.subject for old in warnings)
-        if has_warning:
-            return
-
-        advice = None
-        if change.is_in_place:
-            advice = advice_for_change(change.before.fingerprint, variable.fingerprint)
-        warnings.append(messages.changed_by_function(symbol, name, advice))

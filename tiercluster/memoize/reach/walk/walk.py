@@ -9,6 +9,7 @@ from typing import Any
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import globals_in, innermost
 from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
+from tiercluster.memoize.inputs import memo_values
 from tiercluster.memoize.reach.findings import ArgumentLookup, Extension, Findings, VariableId
 from tiercluster.memoize.reach.guards import GuardPosition, GuardRange
 from tiercluster.memoize.reach.packages import user_package_of
@@ -206,6 +207,7 @@ class Walk:
         """Record a function under `functools.cache`, whose cached values may become outdated."""
         if self._state.is_in_large_package(innermost(helper)):
             return
+        memo_values.register(helper, context.tracking.hash_by)
         self._findings.definitions.memoized_helpers[helper] = Tracking(
             untracked=context.tracking.untracked,
             hash_by=context.tracking.hash_by,

@@ -869,7 +869,7 @@ class Verbs:
         counter is absent and the request gives no initial value.
         """
         flags = COUNTER_FLAGS | (PERSISTENT if args.persist else 0)
-        if old_entry is not None:
+        if old_entry is not None and not is_claim(old_entry.value, old_entry.flags):
             has_integer_encoding = old_entry.flags & ENCODING == COUNTER_FLAGS
             if not has_integer_encoding or not _INTEGER.fullmatch(old_entry.value):
                 return (

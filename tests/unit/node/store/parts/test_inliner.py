@@ -10,13 +10,13 @@ import pytest
 from tests.harness.memory_parts import PIECE, Make, Nodes, is_read, value
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get
 from tiercluster.errors import DeadlineExceeded
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.node.common.cold_messages import ColdFailed, ColdMovePart
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.failover.disk_activity import MAX_SILENCE_S
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.reads import ReadCounts
 from tiercluster.node.store.parts import inliner
-from tiercluster.values.serialization import NO_METADATA
 
 VALUE = value(1, 3 * PIECE)
 
@@ -146,7 +146,8 @@ def test_a_recomputed_value_does_not_replace_a_file_on_its_only_and_sick_disk(
     make: Make, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     def fill(key: str) -> bool:
-        return bool(one.run(one.api.fill(key, 1, None, NO_METADATA)))
+        one.run(get_or_set(one.api, key, 1, ttl=None, lock=None))
+        return bool(one.run(one.api.or_recompute(one.api.get(key, None))) == 1)
 
     def give_up(step: Any) -> None:
         if is_read(step):
@@ -155,7 +156,6 @@ def test_a_recomputed_value_does_not_replace_a_file_on_its_only_and_sick_disk(
     one = make(nodes=1)
     one.api.values = one.api.values.with_limit(PIECE)
     one.set("k", VALUE)
-    one.set("small", 0, cost=60)
     one.wait(1)
     one.before = give_up
     with monkeypatch.context() as patch:
@@ -164,11 +164,8 @@ def test_a_recomputed_value_does_not_replace_a_file_on_its_only_and_sick_disk(
         one.wait(MAX_SILENCE_S + 0.2)
         assert not fill("k")
         assert fill("new")
-        assert fill("small") is (fault == "error")  # a silent disk cannot change its rows either
     if fault == "error":  # the hung read never ends
         assert one.get("k") == VALUE
-        one.before = lambda step: None
-        assert fill("k")
 
 
 @pytest.mark.parametrize(

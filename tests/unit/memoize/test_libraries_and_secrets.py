@@ -1,4 +1,4 @@
-"""An upgraded library or a rotated secret leaves a result a hit, and is reported once."""
+"""Another version of a library, or another account's secret, is a miss that says why."""
 
 from __future__ import annotations
 
@@ -11,10 +11,19 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
+from tiercluster.common import codec
 from tiercluster.memoize.code import libraries
 from tiercluster.memoize.hashing import secrets
-from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace, unpack_trace
-from tiercluster.memoize.keys import advisories
+from tiercluster.memoize.inputs import secret_hashes
+from tiercluster.memoize.inputs.traces import (
+    DEFAULT_CHECKER,
+    Input,
+    Kind,
+    Libraries,
+    Root,
+    Trace,
+    unpack_trace,
+)
 from tiercluster.memoize.reach import packages
 from tiercluster.operations.operations import GetOp
 
@@ -59,15 +68,47 @@ def trace_of(cache: Client, function: Any) -> bytes:
 
 
 @pytest.mark.parametrize("app", WAYS.values(), ids=WAYS)
-def test_an_upgrade_is_a_hit_with_one_warning(project: Project, caplog: Log, app: str) -> None:
+def test_an_upgrade_is_a_miss_that_keeps_the_old_result(
+    project: Project, caplog: Log, monkeypatch: Patch, app: str
+) -> None:
     assert [installed(project, 1, app).f() for _ in range(2)] == [1, 1]
     assert not caplog.messages
     upgraded = installed(project, 2, app).f
-    assert [upgraded(), upgraded()] == [1, 1]
-    [warning] = caplog.messages
-    assert UPGRADE in warning
-    assert ".clear()" in warning
-    assert 'untracked=["package:NAME"]' in warning
+    assert [upgraded(), upgraded()] == [2, 2]
+    assert caplog.messages
+    assert all(UPGRADE in text and "['package:scoring']" in text for text in caplog.messages)
+
+    monkeypatch.setenv("TIERCLUSTER_CACHED", "only")
+    assert installed(project, 1, app).f() == 1
+
+
+def test_the_reason_comes_before_the_computation(project: Project, caplog: Log) -> None:
+    app = (
+        "import scoring\n@cache.cached(untracked=['report'])\n"
+        "def f(): return report() or scoring.score()"
+    )
+    seen = []
+    for version in (1, 2):
+        module = installed(project, version, app)
+        module.report = lambda: seen.append(len(caplog.messages))
+        module.f()
+    assert seen == [0, 1]
+
+
+def test_an_upgrade_of_what_a_library_requires_is_a_miss(project: Project) -> None:
+    def load(version: int) -> Any:
+        files = {
+            "scoring.py": "import kernels\ndef score(): return kernels.N",
+            "scoring-1.0.dist-info/RECORD": "scoring.py,,\n",
+            "scoring-1.0.dist-info/METADATA": "Name: scoring\nRequires-Dist: kernels>=1\n",
+            "kernels.py": f"N = {version}",
+            f"kernels-{version}.0.dist-info/RECORD": "kernels.py,,\n",
+        }
+        return project.load(f"from caches import cache\n{PLAIN}", files).f
+
+    assert load(1)() == 1
+    assert "kernels" in str(load(2).explain())
+    assert load(2)() == 2
 
 
 def test_the_libraries_of_a_large_package_count(
@@ -75,41 +116,37 @@ def test_the_libraries_of_a_large_package_count(
 ) -> None:
     monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
     app = "import helpers\n@cache.cached\ndef f(): return helpers.help_out()"
-    assert [installed(project, version, app).f() for version in (1, 2)] == [1, 1]
+    assert [installed(project, version, app).f() for version in (1, 2)] == [1, 2]
     assert UPGRADE in caplog.text
 
 
 def test_explain_names_the_upgrade_until_the_result_is_recomputed(project: Project) -> None:
     installed(project, 1, PLAIN).f()
     upgraded = installed(project, 2, PLAIN).f
-    assert (upgraded.explain().reason, upgraded.explain().changed) == ("hit", (UPGRADE,))
+    assert (upgraded.explain().reason, upgraded.explain().changed) == ("changed", (UPGRADE,))
     assert UPGRADE in str(upgraded.explain())
-    upgraded.clear()
     assert (upgraded(), upgraded.explain().changed) == (2, ())
 
 
-def test_a_batch_reports_the_upgrade_of_its_older_items(project: Project, caplog: Log) -> None:
+def test_a_batch_does_not_mix_two_versions(project: Project, caplog: Log) -> None:
     app = "import scoring\n@cache.batched\ndef f(items): return [scoring.score() for _ in items]"
     installed(project, 1, app).f([2, 3])
     upgraded = installed(project, 2, app).f
-    assert upgraded([1, 2, 3]) == [2, 1, 1]
+    assert upgraded([1, 2, 3]) == [2, 2, 2]
     assert caplog.text.count(UPGRADE) == 1
-    assert UPGRADE in str(upgraded.explain([1, 2, 3]))
 
 
 def test_a_hit_neither_imports_nor_searches(project: Project, monkeypatch: Patch) -> None:
     installed(project, 1, LAZY).f()
     monkeypatch.delattr(libraries, "_find_distributions")
-    assert installed(project, 2, LAZY).f() == 1
+    assert installed(project, 1, LAZY).f() == 1
     assert "scoring" not in sys.modules
 
 
-def test_a_result_is_no_newer_than_the_hit_that_it_has_used(project: Project) -> None:
-    installed(project, 1, NESTED).f()
-    upgraded = installed(project, 2, NESTED)
-    upgraded.outer()
-    upgraded.f.clear()
-    assert upgraded.outer.explain().changed == (UPGRADE,)
+def test_a_result_has_the_libraries_of_the_hit_that_it_has_used(project: Project) -> None:
+    app = installed(project, 1, NESTED)
+    assert (app.f(), app.outer()) == (1, 1)
+    assert installed(project, 2, NESTED).outer.explain().changed == (UPGRADE,)
 
 
 def test_untracked_accepts_an_upgrade_and_keeps_the_result(project: Project, caplog: Log) -> None:
@@ -128,13 +165,6 @@ def test_an_upgrade_under_a_running_program_shows_both_versions(project: Project
     assert str(libraries.library_version("scoring")) == "1.0/2.0"
 
 
-def test_the_advisories_have_a_limit(project: Project, cache: Client, monkeypatch: Patch) -> None:
-    monkeypatch.setattr(advisories, "MAX_ADVISORIES", 0)
-    function = installed(project, 1, PLAIN).f
-    function()
-    assert not trace_of(cache, function)
-
-
 # --- secrets --------------------------------------------------------------------------------------
 
 ASKS = (
@@ -143,14 +173,14 @@ ASKS = (
 )
 
 
-def test_a_rotated_secret_is_a_hit_with_one_warning(
+def test_another_secret_is_a_miss_with_one_warning(
     project: Project, cache: Client, caplog: Log, monkeypatch: Patch
 ) -> None:
     monkeypatch.setenv("SHOP_API_KEY", "hunter2")
     function = project.load(ASKS).f
     assert ([function(), function()], caplog.text) == ([7, 7], "")
     monkeypatch.setenv("SHOP_API_KEY", "hunter22")
-    assert [function(), function()] == [7, 7]
+    assert [function(), function()] == [8, 8]
     [warning] = caplog.messages
     assert "the secret SHOP_API_KEY" in warning
     assert b"hunter" not in warning.encode() + zlib.decompress(trace_of(cache, function))
@@ -174,35 +204,29 @@ def in_batch(): return Shop(API_KEY).ask_all([1])[0]
 
 
 @pytest.mark.parametrize("name", ["in_global", "in_argument", "in_batch"])
-def test_a_secret_that_the_key_leaves_out_is_reported_too(
+def test_a_secret_that_the_key_leaves_out_counts_too(
     project: Project, caplog: Log, monkeypatch: Patch, name: str
 ) -> None:
     for secret, warnings in (("hunter2", 0), ("hunter2", 0), ("hunter22", 1)):
         monkeypatch.setattr(secrets, "_firsts", {})  # as in a new process
         monkeypatch.setenv("SHOP_API_KEY", secret)
-        assert getattr(project.load(SHOP), name)() == 7
+        assert getattr(project.load(SHOP), name)() == len(secret)
         assert caplog.text.count("the secret SHOP_API_KEY") == warnings
 
 
 @pytest.mark.parametrize("key", [b"the key of a colleague", b""])
 def test_only_its_owner_can_compare_a_guessable_secret(
-    project: Project, cache: Client, caplog: Log, monkeypatch: Patch, key: bytes
+    project: Project, monkeypatch: Patch, key: bytes
 ) -> None:
     monkeypatch.setenv("SHOP_API_KEY", "hunter2")
     function = project.load(ASKS).f
     function()
-    [advisory] = (unpack_trace(trace_of(cache, function)) or Trace()).advisories
-    monkeypatch.setattr(advisories, "_private_key", lambda: key)
-    monkeypatch.setenv("SHOP_API_KEY", "hunter22")
-    assert (function(), caplog.text) == (7, "")
-    monkeypatch.setenv("SHOP_API_KEY", "hunter2")
-    function.refresh()
-    again = (unpack_trace(trace_of(cache, function)) or Trace()).advisories
-    assert advisory.states not in [other.states for other in again]
+    monkeypatch.setattr(secret_hashes, "_private_key", lambda: key)
+    assert function.explain().changed == ("secret SHOP_API_KEY",)
 
 
 @pytest.mark.parametrize("key", [b"the key of a colleague", b""])
-def test_a_colleague_is_told_once_of_another_random_secret(
+def test_a_colleague_hits_only_with_the_same_random_secret(
     project: Project, caplog: Log, monkeypatch: Patch, key: bytes
 ) -> None:
     token = "3f9a0c1d2e4b5a69788796a5"[: secrets.MIN_RANDOM_CHARS]
@@ -211,15 +235,26 @@ def test_a_colleague_is_told_once_of_another_random_secret(
     monkeypatch.setenv("SHOP_API_KEY", token)
     function = project.load(ASKS).f
     function()
-    monkeypatch.setattr(advisories, "_private_key", lambda: key)
+    monkeypatch.setattr(secret_hashes, "_private_key", lambda: key)
     assert (function(), caplog.text) == (len(token), "")
     monkeypatch.setenv("SHOP_API_KEY", f"{token}0")
-    assert [function(), function()] == [len(token)] * 2
-    assert caplog.text.count("a different value of the secret SHOP_API_KEY") == 1
+    assert [function(), function()] == [len(token) + 1] * 2
+    assert caplog.text.count("a change to the secret SHOP_API_KEY") == 1
 
 
 @pytest.mark.parametrize("kind", [Kind.FILE, Kind.PICKLED])
-def test_a_forged_trace_cannot_pass_another_input_off_as_an_advisory(kind: Kind) -> None:
-    forged = Trace()
-    object.__setattr__(forged, "advisories", (Input(kind, Root.NONE, b"this"),))
-    assert unpack_trace(forged.pack()) is None
+def test_a_forged_trace_cannot_pass_another_input_off_as_a_library(kind: Kind) -> None:
+    forged = Libraries()
+    object.__setattr__(forged, "used", (Input(kind, Root.NONE, b"this"),))
+    assert unpack_trace(Trace(libraries=forged).pack()) is None
+
+
+def test_the_libraries_and_warnings_in_a_trace_of_the_first_release_are_checked() -> None:
+    library = Input(Kind.LIBRARY, Root.NONE, b"scoring", states=(bytes(8),), version="1.0")
+    caveat = ["will not notice", "", "", "eval"]
+    first_format = [[], [caveat], b"", [codec.to_plain(library)]]
+
+    trace = unpack_trace(zlib.compress(codec.dumps(first_format)))
+    assert trace is not None
+    assert trace.libraries.used == (library,)
+    assert DEFAULT_CHECKER.find_changed(trace.inputs) == [Input(Kind.UNCHECKED, Root.NONE, b"eval")]

@@ -1,13 +1,12 @@
-"""A value that was computed after a miss never replaces a usable persistent one."""
+"""`get_or_set` stores its value only if nobody has written or deleted the key meanwhile."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.harness.memory_node import Memory
-from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.operations.operations import FillOp, GetOp, Operation
-from tiercluster.values.serialization import NO_METADATA
 
 KEY = b"\0k"
 
@@ -30,7 +29,7 @@ BEFORE = {
 
 
 @pytest.mark.parametrize("before", BEFORE)
-def test_the_second_of_two_racing_callers_leaves_a_persistent_entry_alone(
+def test_the_second_of_two_racing_callers_leaves_the_entry_alone(
     memory: Memory, before: str
 ) -> None:
     BEFORE[before](memory)
@@ -47,32 +46,39 @@ def test_the_second_of_two_racing_callers_leaves_a_persistent_entry_alone(
     assert entries == [memory.entries[KEY]]
 
 
-def test_a_later_result_replaces_one_that_is_not_persistent(memory: Memory) -> None:
-    """The earlier caller may have read its source before a change, and missed the key's delete."""
-
+@pytest.mark.parametrize("before", BEFORE)
+@pytest.mark.parametrize("lock", [None, True])
+@pytest.mark.parametrize("persist", [False, True])
+def test_a_delete_during_the_computation_wins(
+    memory: Memory, before: str, lock: bool | None, persist: bool
+) -> None:
     def compute() -> str:
-        memory.run(get_or_set(memory.api, "k", "outdated", None, None))
-        return "current"
+        memory.run(memory.api.delete("k", None))
+        return "outdated"
+
+    BEFORE[before](memory)
+    assert memory.run(get_or_set(memory.api, "k", compute, None, lock, (), persist)) == "outdated"
+    assert memory.run(get_or_set(memory.api, "k", "current", None, lock)) == "current"
+
+
+def test_a_write_during_the_computation_wins(memory: Memory) -> None:
+    def compute() -> str:
+        memory.run(memory.api.set("k", "newer", None))
+        return "outdated"
 
     memory.run(get_or_set(memory.api, "k", compute, None, None))
-    assert memory.run(memory.api.get("k", None)) == "current"
-
-
-def test_a_retry_keeps_any_usable_value(memory: Memory) -> None:
-    memory.run(memory.api.set("k", "newer", None))
-    memory.run(memory.api.fill("k", "retried", None, NO_METADATA, is_retry=True))
     assert memory.run(memory.api.get("k", None)) == "newer"
 
 
-def test_a_value_that_was_invalidated_during_the_computation_is_replaced(memory: Memory) -> None:
-    def compute() -> str:
-        store_invalidated(memory)
-        return "new"
-
-    memory.run(get_or_set(memory.api, "k", compute, None, None))
-    assert memory.run(memory.api.get("k", None)) == "new"
+def test_a_computation_that_raises_leaves_nothing_behind(memory: Memory) -> None:
+    with pytest.raises(ZeroDivisionError):
+        memory.run(get_or_set(memory.api, "k", lambda: 1 / 0, None, None))
+    assert memory.run(memory.api.add("k", "value", None, (), None))
 
 
 def test_a_plain_miss_takes_one_read_and_one_write(memory: Memory) -> None:
     memory.run(get_or_set(memory.api, "k", "value", None, None))
-    assert [type(step) for step in memory.steps if isinstance(step, Operation)] == [GetOp, FillOp]
+    assert [type(step) for step in memory.steps if isinstance(step, Operation)] == [
+        GetOp,
+        FillOp,
+    ]

@@ -1,0 +1,76 @@
+"""The files behind a loader, an engine or a view are inputs of every result that uses them."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.harness.projects import Project
+from tiercluster.platforms.paths import HOME_VARIABLE
+
+from .programs import program
+
+# Like a model hub's client, it finds its files by itself.
+HUB = {
+    "hub.py": """
+import os
+def load():
+    with open(os.path.expanduser("~/.cache/hub/weights")) as file:
+        return [file.read()]
+""",
+    "hub-1.dist-info/RECORD": "hub.py,,\n",
+}
+LOADERS = {
+    "cache": "@functools.cache\ndef model(): return hub.load()",
+    "lru_cache": "@functools.lru_cache(2)\ndef model(): return hub.load()",
+    "global": "M = None\ndef model():\n global M\n if M is None: M = hub.load()\n return M",
+    "none": "def model(): return hub.load()",
+}
+
+
+@pytest.fixture
+def weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv(HOME_VARIABLE, str(tmp_path / "home"))
+    path = tmp_path / "home/.cache/hub/weights"
+    path.parent.mkdir(parents=True)
+    return path
+
+
+@pytest.mark.parametrize("is_loaded_before", [False, True])
+@pytest.mark.parametrize("loader", LOADERS)
+def test_no_result_of_an_old_model_is_used(
+    project: Project, weights: Path, loader: str, is_loaded_before: bool
+) -> None:
+    for revision, runs in (("old", [1, 2]), ("old", []), ("newer", [1, 2])):
+        weights.write_text(revision)
+        app = project.load(program(f"import hub\n{LOADERS[loader]}", "return model()[0]"), HUB)
+        if is_loaded_before:
+            app.model()
+        assert ([app.f(1), app.f(2)], app.RUNS) == ([revision] * 2, runs)
+
+
+def test_a_file_that_an_argument_names_belongs_to_that_call_alone(
+    project: Project, tmp_path: Path
+) -> None:
+    first, second = tmp_path / "a.txt", tmp_path / "b.txt"
+    first.write_text("a"), second.write_text("b")
+    loader = "@functools.cache\ndef load(name): return pathlib.Path(name).read_text()"
+    app = project.load(program(loader, "return load(x) + load(x)"))
+    app.f(str(first)), app.f(str(second))
+    first.write_text("changed")
+    assert app.f.explain(str(second)).reason == "hit"
+
+
+def test_the_file_behind_a_connection_counts(project: Project, tmp_path: Path) -> None:
+    path = tmp_path / "shop.db"
+    options = "hash_by={sqlite3.Connection: lambda connection: 'shop'}"
+    for amount in (1, 22):
+        with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+            connection.executescript(f"drop table if exists t; create table t as select {amount}")
+            app = project.load(program("import sqlite3", "return x.execute(Q).fetchone()", options))
+            app.Q = "select * from t"
+            assert app.f(connection) == (amount,)
+            assert app.f.explain(connection).reason == "hit"

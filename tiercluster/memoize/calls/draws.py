@@ -1,0 +1,129 @@
+"""Makes a global random generator an input and an output of the runs that draw from it.
+
+    the run has...                        a hit requires...         and afterwards...
+    drawn from a seeded generator         the same state            sets the state that the run left
+    drawn from an unseeded generator      an unseeded generator     does nothing
+    seeded the generator, and then drawn  nothing                   sets the state that the run left
+    only drawn jitter for a retry         nothing                   sets that state, if it has found
+                                                                    the state that the run found
+
+Jitter is repeated in that last way so that later calls find the states that they were stored for.
+See docs/design/inputs.md#random-generators.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+from tiercluster.memoize.hidden_inputs import HiddenInput
+from tiercluster.memoize.inputs import generators
+from tiercluster.memoize.inputs.generators import UNSEEDED, Snapshot
+from tiercluster.memoize.inputs.traces import STATE_BYTES, GeneratorChange, Input, Kind, Root
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.reach.random_draws import may_run
+
+# These draw their pauses from Python's generator, as API clients do when they retry a request.
+RETRY_LIBRARIES: Final = frozenset(("tenacity", "backoff", "stamina", "retry", "retrying"))
+
+
+class Draws(NamedTuple):
+    """What a run's use of the global generators adds to its result.
+
+    Attributes:
+        inputs: The states that a hit requires.
+        changes: The states that a hit leaves behind.
+        hidden_inputs: The uses that no hit could repeat.
+    """
+
+    inputs: list[Input]
+    changes: list[GeneratorChange]
+    hidden_inputs: list[HiddenInput]
+
+
+class DrawDetector:
+    """Compares the global generators before and after one run. Create it right before the run."""
+
+    def __init__(self) -> None:
+        self._before = generators.take_snapshots()
+        self._after: dict[str, Snapshot] = {}
+
+    def stop(self) -> None:
+        """Note the states in which the run has left the generators."""
+        self._after = generators.take_snapshots()
+
+    def describe(
+        self, call: Call, *, used_by_hits: Collection[str], used_network: bool, is_batch: bool
+    ) -> Draws:
+        """Return what the run's result depends on, and what a hit has to repeat.
+
+        Args:
+            call: The call, after its run.
+            used_by_hits: The generators that the cached results which the run got depend on. If
+                such a generator is unseeded, its state does not show the draw.
+            used_network: Whether the run has talked to a server.
+            is_batch: Whether the result is stored by item.
+        """
+        draws = Draws(inputs=[], changes=[], hidden_inputs=[])
+        seeded_by_function = call.reaches[0].seeded_generators
+
+        for name, after in self._after.items():
+            before = self._before.get(name)  # None if the run has imported the module
+            is_unchanged = before is not None and before.state == after.state
+            if is_unchanged and name not in used_by_hits and name not in seeded_by_function:
+                continue
+
+            start = None
+            if name not in seeded_by_function:
+                start = (UNSEEDED if before is None else before.digest())[:STATE_BYTES]
+
+            is_jitter = name not in used_by_hits and _is_only_jitter(call, name, used_network)
+            if start is not None and not is_jitter:
+                draws.inputs.append(
+                    Input(Kind.GENERATOR, Root.NONE, os.fsencode(name), b"", (start,))
+                )
+
+                # Each item's numbers depend on its place in the batch, which its key does not tell.
+                was_seeded = start != UNSEEDED[:STATE_BYTES]
+                if was_seeded and (is_batch or not after.pack()):
+                    draws.hidden_inputs.append(_describe_unrepeatable_draw(name))
+
+            if after.is_seeded() and not is_batch:
+                draws.changes.append(GeneratorChange(name, start, after.pack()))
+        return draws
+
+
+def _is_only_jitter(call: Call, generator: str, used_network: bool) -> bool:
+    """Return whether a run's draws from a generator have only set the lengths of pauses."""
+    if _has_own_draws(call, generator):
+        return False
+    if any(generator in code.random_use.pausing_generators for code in call.reaches):
+        return True
+
+    packages = {module.partition(".")[0] for module in call.library_modules}
+    may_have_retried = used_network or not RETRY_LIBRARIES.isdisjoint(packages)
+    return generator == "random" and may_have_retried
+
+
+def _has_own_draws(call: Call, generator: str) -> bool:
+    """Return whether the user's code draws from a generator, other than for a pause."""
+    # The key covers all methods of a class, but a method that is never mentioned does not run.
+    mentioned_names = {name for code in call.reaches for name in code.names.possible_attributes}
+    mentioned_names.add(getattr(call.reaches[0].origin.root, "__name__", ""))
+
+    return any(
+        draw.generator == generator and may_run(draw.code, mentioned_names)
+        for code in call.reaches
+        for draw in code.random_use.draws
+    )
+
+
+def _describe_unrepeatable_draw(generator: str) -> HiddenInput:
+    return HiddenInput(
+        f"it draws from the seeded global generator of {generator}, and a cache hit could not "
+        "repeat those draws",
+        "Create a generator from a seed in the arguments, or make sure that the draws cannot "
+        "affect the result",
+        name=f"seed:{generator}",
+    )

@@ -1,0 +1,147 @@
+"""Implements `Client.get_or_set`: read a key, and on a miss, compute and store its value.
+
+As for a cached function, the key is claimed first, so that a write or a delete during the
+computation wins (`claims`), and the value expires with the results that it uses (`inheritance`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Any
+
+from tiercluster.calls.api import Api
+from tiercluster.common.units import Duration
+from tiercluster.memoize import switches
+from tiercluster.operations.steps import Just, Procedure
+from tiercluster.values.keys import Key
+from tiercluster.values.serialization import TTL, Default, Metadata, checked_persist, checked_tags
+
+from . import claims
+from .claims import Claim, Entry, State
+from .inheritance import Heir, Source, SourceApi, add_inherited, current_heir
+from .single_flight import (
+    LockState,
+    Outcome,
+    SingleFlightLock,
+    Status,
+    first_read_deadline,
+    load_missing,
+    single_flight_lock,
+    with_lookup_counted,
+)
+
+
+def get_or_set(
+    api: Api,
+    key: Key,
+    compute: Any,
+    ttl: TTL | Default,
+    lock: bool | Duration | None,
+    tags: Iterable[Key] = (),
+    persist: bool | None = None,
+) -> Procedure[Any]:
+    """Return the value of a key; on a miss, compute and store it.
+
+    `Client.get_or_set` documents the arguments.
+
+    Raises:
+        ValueError: The ``lock`` is invalid.
+    """
+    loader = ValueLoader(api, key, compute, ttl, checked_tags(tags), checked_persist(persist))
+    return (yield from api.circuit_breaker.guard(loader.get_or_load(single_flight_lock(lock))))
+
+
+class ValueLoader:
+    """The `Loader` of `get_or_set`, for a function without arguments or a ready value."""
+
+    def __init__(
+        self,
+        api: Api,
+        key: Key,
+        value_or_function: Any,
+        ttl: TTL | Default,
+        tags: Sequence[Key],
+        persist: bool | None,
+    ) -> None:
+        self._source = Source(api, "get_or_set", api.ttl_of(ttl))
+        self._caller = current_heir()
+        self.api = api if self._caller is None else SourceApi(api, self._source)
+
+        self._claim = Claim(self.api, key)
+        self.encoded_key = self._claim.encoded_key
+        self._value_or_function = value_or_function
+        self._tags = tags
+        self._persist = persist
+
+    @property
+    def was_superseded(self) -> bool:
+        """Whether our value was refused, because the key was written or deleted meanwhile."""
+        return self._claim.state is State.REJECTED
+
+    def get_or_load(self, lock: SingleFlightLock | None) -> Procedure[Any]:
+        """Return the cached value, or else one that this or another caller has computed."""
+        deadline = first_read_deadline(self.api)
+        if self._caller is not None:
+            yield from self._caller.read_tokens(self._source, [self._tags], calls=None)
+
+        # Without a lock, the read that misses also claims the key.
+        cached = yield from self.api.cached(self.encoded_key, None if lock else self._claim.fetch)
+        if cached is not None:
+            self.api.lookups.count(is_hit=True)
+            return cached.value
+
+        outcome = yield from claims.withdraw_on_error([self._claim], self._load(lock, deadline))
+        yield from claims.withdraw([self._claim])
+        return outcome.value
+
+    def _load(self, lock: SingleFlightLock | None, deadline: float) -> Procedure[Outcome]:
+        if callable(self._value_or_function):
+            switches.check_run_allowed(repr(self._claim.key), "no value could be read for this key")
+        return (yield from with_lookup_counted(self.api, load_missing(self, lock, deadline)))
+
+    def read(self) -> Procedure[Just | None]:
+        return self.api.cached(self.encoded_key)
+
+    def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
+        """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
+        metadata = yield from self._prepare(lock_state)
+
+        heir = Heir(self._source, is_declared=None)
+        value, cost_s = self._value_or_function, 0.0
+        if callable(value):
+            value, cost_s = yield from heir.run(lock_state.compute_timed(value))
+        if metadata is None:
+            return Outcome(value, Status.UNPREPARED)
+
+        tokens = yield from heir.settle(len(metadata.tokens))
+        if not heir.is_complete:
+            return Outcome(value, Status.UNPREPARED)
+
+        metadata = add_inherited(tokens, metadata._replace(cost_s=cost_s))
+        store_once = partial(self._store, value, metadata, heir.limit_ttl(self._source.ttl_s))
+        store = lock_state.store_with_retries(self.api, store_once, cost_s)
+        status = yield from self.api.best_effort(store, fallback=Status.NOT_STORED)
+        return Outcome(value, status)
+
+    def can_prepare(self) -> Procedure[bool]:
+        metadata = yield from self._prepare(LockState())
+        return metadata is not None
+
+    def _prepare(self, lock_state: LockState) -> Procedure[Metadata | None]:
+        """Claim the key and read the tags. None means that an invalidation could go unnoticed."""
+        yield from claims.take(self.api, [self._claim], is_exclusive=lock_state.is_exclusive)
+        if not self._claim.is_taken:
+            return None
+        lock_state.keys_to_keep_alive.append(self.encoded_key)
+
+        base = Metadata(is_optional=True, persist=self._persist)
+        metadata = yield from lock_state.read_tag_tokens(self.api, [self._tags], base)
+        return None if metadata is None else metadata[0]
+
+    def _store(self, value: Any, metadata: Metadata, ttl_s: float | None) -> Procedure[Status]:
+        data, flags = self.api.values.encode(value, self.encoded_key)
+        data, flags = yield from self.api.prepare_entry(data, flags, metadata)
+        entry = Entry(self._claim, data, flags, record=None)
+        yield from claims.store(self.api, [entry], ttl_s, metadata.cost_s)
+        return Status.STORED if self._claim.state is State.STORED else Status.SUPERSEDED

@@ -1,0 +1,357 @@
+"""Passes the expiry, tags and invalidation of a cached result on to the results that use it.
+
+Each run has a `Heir`. A cached function that is called during the run is a `Source`, and reports:
+
+    before its lookup --> the tokens of its tags, and of its `CallTags`
+    on a hit -----------> the tokens that the result was stored with, and its remaining TTL
+    after a run --------> what that run has inherited, and its own TTL
+
+The outer result is stored with all those tokens, and expires with the first result that it used.
+Files and variables take another way (`watching`). See docs/design/calls.md#inheritance.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from math import inf
+from typing import Final, TypeVar
+from weakref import WeakKeyDictionary
+
+from tiercluster.calls.api import Api
+from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import fork_lock
+from tiercluster.errors import TierclusterError
+from tiercluster.memoize.catalog.call_tags import CallTags
+from tiercluster.memoize.hidden_inputs import HiddenInput
+from tiercluster.memoize.inputs.watching import Watch, innermost_watch
+from tiercluster.operations.operations import GetOp
+from tiercluster.operations.steps import Just, Procedure, with_one_timeout
+from tiercluster.values.keys import Key, fallback_tag_id
+from tiercluster.values.serialization import MAX_TAGS, Envelope, Metadata, Tokens, tag_ids
+
+T = TypeVar("T")
+_FindExpired = Callable[[Mapping[bytes, bytes]], Procedure[set[bytes]]]
+
+MAX_SINGLE_CALLS: Final = 8  # of one function in one run, that get a token of their own
+
+_OPTIONAL = Metadata(is_optional=True)
+_REMEDY = "Give this function a ttl= or tags= that fit its data"
+
+_current = ContextVar["Heir | None"]("tiercluster_heir", default=None)
+_heir_of_watch = WeakKeyDictionary[Watch, "Heir"]()
+
+
+class Source:
+    """A cached function, or `get_or_set`, as the runs that call it see it.
+
+    Args:
+        api: Its client's operations.
+        name: Its name in warnings and declarations.
+        ttl_s: For how long a new result is fresh.
+        stale_s: For how much longer a result is stored.
+        call_tags: None if its results cannot be invalidated through the function.
+    """
+
+    def __init__(
+        self,
+        api: Api,
+        name: str,
+        ttl_s: float | None,
+        stale_s: float = 0.0,
+        call_tags: CallTags | None = None,
+    ) -> None:
+        self.api = api
+        self.name = name
+        self.ttl_s = ttl_s
+        self.stale_s = stale_s
+        self.call_tags = call_tags
+
+    def shares_tags_with(self, other: Source) -> bool:
+        """Return whether both are in the same namespace of the same cache."""
+        ours, theirs = self.api, other.api
+        return ours.space.name == theirs.space.name and (
+            ours.store is theirs.store
+            or ours.store.identity_for_keys() == theirs.store.identity_for_keys()
+        )
+
+
+class Heir:
+    """Collects what one run inherits from the cached results that it uses, in any thread.
+
+    Args:
+        source: The function that runs.
+        is_declared: Tells whether that function has a name in its ``untracked`` option. None if it
+            has a key of the user's, and so inherits what it can without refusing the rest.
+
+    Attributes:
+        hidden_inputs: What the run has used, but its result cannot inherit.
+        is_complete: False if some tokens could not be read.
+    """
+
+    def __init__(self, source: Source, is_declared: Callable[[str], bool] | None) -> None:
+        self._source = source
+        self._has_default_key = is_declared is not None
+        self._is_declared = is_declared or (lambda name: False)
+        self._is_running = False
+
+        self._tokens: dict[bytes, bytes] = {}  # the first that was seen for each tag
+        self._single_calls: dict[CallTags, set[bytes]] = {}
+        self._all_sources: dict[str, None] = {}  # the names of those that gave tokens, in order
+        self._tagged_sources: dict[str, None] = {}  # those that gave tokens of the user's tags
+        self._expires_at = inf
+        self._first_to_expire = ""
+
+        self.hidden_inputs: list[HiddenInput] = []
+        self.is_complete = True
+
+    # --- during the run ---------------------------------------------------------------------------
+
+    def run(self, procedure: Procedure[T]) -> Procedure[T]:
+        """Collect during a procedure, and then pass everything on to the enclosing run."""
+        outer = current_heir()
+        token = _current.set(self)
+        self._is_running = True
+        try:
+            return (yield from procedure)
+        finally:
+            self._is_running = False
+            with suppress(ValueError):  # an abandoned task is closed in another context
+                _current.reset(token)
+
+            if outer is not None:
+                outer.add_tokens(self._source, self._tokens.items(), self.is_complete)
+                outer.add_expiry(self._source, self._expires_at - monotonic())
+                outer.add_expiry(self._source, self._source.ttl_s)
+
+    def read_tokens(
+        self, source: Source, tags: Iterable[Sequence[Key]], calls: Sequence[Key] | None
+    ) -> Procedure[None]:
+        """Read the tokens of calls that are about to look up or compute their results.
+
+        Args:
+            source: The function that is called.
+            tags: The user's tags of each call.
+            calls: The custom key or `Call.group` of each call; None if they have none.
+        """
+        if not self.is_complete or not self._takes_tokens_of(source):
+            return
+
+        ids = [tag_id for call_tags in tags for tag_id in tag_ids(call_tags)]
+        if source.call_tags is not None:
+            ids += self._choose_call_tags(source.call_tags, calls)
+
+        unread_ids = [tag_id for tag_id in dict.fromkeys(ids) if not self._has_token(tag_id)]
+        if unread_ids and not self._has_too_many_tags():
+            tokens = yield from self._read(unread_ids[: 2 * MAX_TAGS])  # more would not be stored
+            self.add_tokens(source, tokens or (), is_complete=tokens is not None)
+
+    def add_tokens(
+        self, source: Source, tokens: Iterable[tuple[bytes, bytes]], is_complete: bool = True
+    ) -> None:
+        """Make the run's result invalid once any of these tokens is gone."""
+        tokens = list(tokens)
+        if (tokens or not is_complete) and self._takes_tokens_of(source):
+            self.is_complete &= is_complete
+            self._all_sources[source.name] = None
+            for tag_id, token in tokens:
+                self._tokens.setdefault(tag_id, token)
+                if CallTags.containing(tag_id) is None:
+                    self._tagged_sources[source.name] = None
+
+    def add_expiry(self, source: Source, ttl_s: float | None) -> None:
+        """Make the run's result expire in ``ttl_s`` from now at the latest."""
+        if ttl_s is None or ttl_s == inf or self._is_declared(f"expiry:{source.name}"):
+            return
+        with fork_lock():
+            expires_at = monotonic() + ttl_s
+            if expires_at < self._expires_at:
+                self._expires_at, self._first_to_expire = expires_at, source.name
+
+    def add_hidden_input(self, hidden: HiddenInput) -> None:
+        is_declared = hidden.name is not None and self._is_declared(hidden.name)
+        if self._has_default_key and not is_declared and hidden not in self.hidden_inputs:
+            self.hidden_inputs.append(hidden)
+
+    def _takes_tokens_of(self, source: Source) -> bool:
+        name = f"expiry:{source.name}"
+        if self._is_declared(name):
+            return False
+        if source.shares_tags_with(self._source):
+            return True
+
+        reason = f"it calls {source.name}, which is in another cache or namespace"
+        remedy = "Use the same client for both functions, or give this one a ttl= that fits"
+        self.add_hidden_input(HiddenInput(reason, remedy, name))
+        return False
+
+    def _choose_call_tags(self, call_tags: CallTags, calls: Sequence[Key] | None) -> list[bytes]:
+        """Return a tag for each call while there are few, and else one for all calls."""
+        if calls is None or len(calls) > MAX_SINGLE_CALLS or self._has_token(call_tags.any):
+            return [call_tags.any]
+
+        ids = [call_tags.of(arguments) for arguments in calls]
+        all_ids = self._single_calls.setdefault(call_tags, set())
+        all_ids.update(ids)
+        return [call_tags.any] if len(all_ids) > MAX_SINGLE_CALLS else [call_tags.whole, *ids]
+
+    def _has_token(self, tag_id: bytes) -> bool:
+        return tag_id in self._tokens or fallback_tag_id(tag_id) in self._tokens
+
+    def _has_too_many_tags(self) -> bool:
+        """Return whether the result cannot be stored anyway, so that reading tokens is futile."""
+        if len(self._tokens) <= MAX_TAGS:
+            return False
+        groups = {CallTags.containing(tag_id) or tag_id for tag_id in list(self._tokens)}
+        return len(groups) > MAX_TAGS
+
+    def _read(self, ids: Sequence[bytes]) -> Procedure[Tokens | None]:
+        api = self._source.api
+        read = with_one_timeout(api.tags.add_tokens_by_id(ids, _OPTIONAL, persist=False))
+        metadata = yield from api.best_effort(
+            api.circuit_breaker.guard(read), fallback=None, subject=self._source.name
+        )
+        return None if metadata is None else metadata.tokens
+
+    # --- after the run ----------------------------------------------------------------------------
+
+    def settle(self, own_tag_count: int) -> Procedure[Tokens]:
+        """Return the tokens to store with the result, besides that many of its own.
+
+        Afterwards, `hidden_inputs` and `is_complete` tell whether the result may be stored.
+        """
+        room = MAX_TAGS - own_tag_count
+        if len(self._tokens) > room and self.is_complete and not self._has_too_many_tags():
+            yield from self._merge_call_tokens()
+
+        if len(self._tokens) > room and self.is_complete:
+            for name in self._tagged_sources or self._all_sources:
+                reason = f"the results that it uses have more than {MAX_TAGS} tags"
+                self.add_hidden_input(HiddenInput(reason, _REMEDY, f"expiry:{name}"))
+        if self._expires_at + self._source.stale_s <= monotonic():
+            reason = f"a result of {self._first_to_expire} has expired during its run"
+            remedy = "If that happens often, lengthen the ttl= of that function"
+            self.add_hidden_input(HiddenInput(reason, remedy, f"expiry:{self._first_to_expire}"))
+        return tuple(self._tokens.items())[:room]
+
+    def limit_ttl(self, ttl_s: float | None) -> float | None:
+        """Return the TTL with which to store the result now, given the function's own."""
+        inherited_s = self._expires_at + self._source.stale_s - monotonic()
+        if inherited_s == inf:
+            return ttl_s
+        inherited_s = max(inherited_s, 0.0)
+        return inherited_s if ttl_s is None else min(ttl_s, inherited_s)
+
+    def _merge_call_tokens(self) -> Procedure[None]:
+        """Replace all tokens of each called function by that of `CallTags.any`."""
+        old_tokens = {
+            tag_id: token for tag_id, token in self._tokens.items() if CallTags.containing(tag_id)
+        }
+        functions = filter(None, map(CallTags.containing, old_tokens))
+        new_tokens = yield from self._read(list({call_tags.any for call_tags in functions}))
+        if new_tokens is None:
+            self.is_complete = False
+            return
+
+        # The new tokens say nothing about invalidations before now, so check for those.
+        self.is_complete = False
+        with suppress(TierclusterError):
+            self.is_complete = yield from self._source.api.tags.are_current(old_tokens)
+
+        for tag_id in old_tokens:
+            del self._tokens[tag_id]
+        self._tokens.update(new_tokens)
+
+
+def current_heir() -> Heir | None:
+    """Return the heir of the innermost run that this thread or task works for, if any."""
+    heir = _current.get()
+    if heir is None or not heir._is_running:
+        watch = innermost_watch()
+        heir = None if watch is None else _heir_of_watch.get(watch)
+    return heir
+
+
+def follow_into_threads(watch: Watch) -> None:
+    """Let the current heir also collect in the threads and greenlets that ``watch`` sees."""
+    heir = _current.get()
+    if heir is not None:
+        _heir_of_watch[watch] = heir
+
+
+def add_inherited(inherited: Tokens, metadata: Metadata) -> Metadata:
+    """Add inherited tokens to a result's own, which were read earlier and so take precedence."""
+    if not inherited:
+        return metadata
+    tokens = dict(inherited) | dict(metadata.tokens)
+    return metadata._replace(tokens=tuple(tokens.items()), has_persistent_tokens=False)
+
+
+class SourceApi(Api):
+    """An `Api` whose hits report their tokens and remaining TTL to the run that uses them.
+
+    Args:
+        api: The `Api` to copy.
+        source: The function whose results are read.
+        find_expired: `Trust.find_expired`, if it must also check the results without any metadata.
+    """
+
+    def __init__(self, api: Api, source: Source, find_expired: _FindExpired | None = None) -> None:
+        vars(self).update(vars(api))
+        self._source = source
+        self._find_expired = find_expired
+
+    def fetch(self, operation: GetOp) -> Procedure[dict[int, Metadata]]:
+        heir = current_heir()
+        if heir is None and self._find_expired is None:
+            return super().fetch(operation)
+        return self._fetch_for(heir, operation)
+
+    def load(self, entry: Envelope, read: GetOp, index: int) -> Procedure[Just | None]:
+        loaded = yield from super().load(entry, read, index)
+        heir = current_heir()
+        if heir is not None:
+            self._report(heir, read, [index], {index: entry.metadata})
+        return loaded
+
+    def _fetch_for(self, heir: Heir | None, read: GetOp) -> Procedure[dict[int, Metadata]]:
+        read.meta |= heir is not None  # to learn the TTLs
+        try:
+            metadata = yield from super().fetch(read)
+            if len(metadata) < len(read.keys):
+                yield from self._drop_expired_without_metadata(read, metadata)
+        except TierclusterError:
+            read.datas = [None] * len(read.keys)  # a batch would use what has arrived, unchecked
+            raise
+
+        if heir is not None:
+            self._report(heir, read, range(len(read.keys)), metadata)
+        return metadata
+
+    def _drop_expired_without_metadata(
+        self, read: GetOp, checked: Container[int]
+    ) -> Procedure[None]:
+        """Turn results into misses that were stored before their function had a TTL."""
+        unchecked = {
+            read.keys[index]: index
+            for index, data in enumerate(read.datas)
+            if data is not None and index not in checked
+        }
+        if unchecked and self._find_expired is not None:
+            expired_keys = yield from self._find_expired(dict.fromkeys(unchecked, b""))
+            for encoded_key in expired_keys:
+                read.datas[unchecked[encoded_key]] = None
+
+    def _report(
+        self, heir: Heir, read: GetOp, indexes: Iterable[int], metadata: Mapping[int, Metadata]
+    ) -> None:
+        source = self._source
+        for index in indexes:
+            found = read.found(index)
+            if found is None:
+                continue
+            if index in metadata:
+                heir.add_tokens(source, metadata[index].tokens)
+            if found.ttl is not None:
+                heir.add_expiry(source, found.ttl - source.stale_s)

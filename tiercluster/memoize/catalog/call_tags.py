@@ -1,0 +1,96 @@
+"""The tags by which a result depends on the cached functions that its run has called.
+
+They work like the user's tags: each has a token, and deleting that invalidates all results that
+were stored with it. A function has three kinds:
+
+    tag               deleted by                  a caller's result has it if the run made
+    `CallTags.whole`  clear                       a few calls
+    `CallTags.of`     invalidate or refresh of    that call, among a few
+                      these arguments
+    `CallTags.any`    all of these                many calls
+
+Their ids begin alike, so that a reader can group the tokens in a stored result by function.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple, Self, TypeVar
+
+from xxhash import xxh3_64_digest
+
+from tiercluster.calls.api import Api
+from tiercluster.errors import TierclusterError
+from tiercluster.operations.steps import Procedure
+from tiercluster.values.keys import Key, encode_key
+
+T = TypeVar("T")
+
+_MAX_IDS_PER_DELETE: Final = 256
+_MARK: Final = b"\xfftc"
+_STEM_BYTES: Final = 8  # the mark, and a hash of the function's name
+
+
+class CallTags(NamedTuple):
+    """Builds the 16-byte ids of one function's tags. Each begins with ``stem``."""
+
+    stem: bytes
+
+    @classmethod
+    def of_function(cls, key_prefix: str) -> Self:
+        """Return the tags of the function whose default keys have this prefix."""
+        return cls((_MARK + xxh3_64_digest(encode_key(key_prefix)))[:_STEM_BYTES])
+
+    @classmethod
+    def containing(cls, tag_id: bytes) -> Self | None:
+        """Return the tags of the function that has this one; None for a tag of the user's."""
+        return cls(tag_id[:_STEM_BYTES]) if tag_id.startswith(_MARK) else None
+
+    @property
+    def whole(self) -> bytes:
+        return self.stem + b"whole..."
+
+    @property
+    def any(self) -> bytes:
+        return self.stem + b"any....."
+
+    def of(self, arguments: Key) -> bytes:
+        """Return the id for one call, given its custom key or its `Call.group`."""
+        return self.stem + xxh3_64_digest(encode_key(arguments))
+
+    def invalidate_after(
+        self, api: Api, delete: Procedure[T], calls: Sequence[Key] | None
+    ) -> Procedure[T]:
+        """Delete the results of some calls, and then `invalidate` those that have used them."""
+        try:
+            result = yield from delete
+        except TierclusterError as error:
+            self._leave_pending(api, error, calls)
+            raise
+        yield from self.invalidate(api, calls)
+        return result
+
+    def invalidate(self, api: Api, calls: Sequence[Key] | None) -> Procedure[None]:
+        """Invalidate the results that have used these calls; with None, any call.
+
+        The calls' own results must be gone already, or a run could pair one with a new token.
+        """
+        ids = self._ids_of(calls)
+        try:
+            for start in range(0, len(ids), _MAX_IDS_PER_DELETE):
+                yield from api.tags.invalidate_ids(ids[start : start + _MAX_IDS_PER_DELETE])
+
+            # A run that swaps its tokens for this one reads it first, and then checks the others.
+            # With the opposite order here, that run cannot miss both deletes.
+            yield from api.tags.invalidate_ids([self.any])
+        except TierclusterError as error:
+            self._leave_pending(api, error, calls)
+            raise
+
+    def _ids_of(self, calls: Sequence[Key] | None) -> list[bytes]:
+        return [self.whole] if calls is None else [self.of(arguments) for arguments in calls]
+
+    def _leave_pending(
+        self, api: Api, error: TierclusterError, calls: Sequence[Key] | None
+    ) -> None:
+        api.unconfirmed.add_pending(error, api.tags.token_keys([*self._ids_of(calls), self.any]))

@@ -1,0 +1,87 @@
+"""Finds the files behind a database engine, a connection or a view, which no string names."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from tiercluster.platforms.paths import os_path
+
+_FILE_BACKENDS = ("sqlite", "duckdb")
+_DUCKDB_SUFFIXES = (".duckdb", ".ddb", ".db")
+_QUOTED = re.compile(r"'([^']+)'|\"([^\"]+)\"")
+
+
+def files_behind(value: Any) -> list[str]:
+    """Return the files of an SQLite or DuckDB database that a value is a handle for, if any."""
+    package = str(type(value).__module__).partition(".")[0].lstrip("_")
+    # A closed connection raises, and so does one that belongs to another thread.
+    with suppress(Exception):
+        if package in ("sqlalchemy", "sqlmodel"):
+            return _file_of_engine(value)
+        if package == "sqlite3" and type(value).__name__ == "Connection":
+            return [row[2] for row in _query_sqlite(value, "PRAGMA database_list") if row[2]]
+        if package == "duckdb" and type(value).__name__ == "DuckDBPyConnection":
+            return _query_duckdb(value, "SELECT path FROM duckdb_databases()")
+    return []
+
+
+def _file_of_engine(value: Any) -> list[str]:
+    """Return the file of an engine, or of a session, session factory or connection that has one."""
+    state = vars(value)
+    bind = state.get("bind") or state.get("kw", {}).get("bind") or value
+    for holder in ("sync_engine", "engine"):
+        bind = vars(bind).get(holder, bind)
+
+    url = vars(bind).get("url")
+    if url is None or not url.database or url.get_backend_name() not in _FILE_BACKENDS:
+        return []
+    return [url.database.removeprefix("file:")]
+
+
+def _query_sqlite(connection: Any, query: str) -> list[Any]:
+    cursor = connection.cursor()
+    cursor.row_factory = None
+    rows: list[Any] = cursor.execute(query).fetchall()
+    return rows
+
+
+def _query_duckdb(connection: Any, query: str) -> list[str]:
+    with connection.cursor() as cursor:  # the connection itself may have a pending result
+        return [text for (text,) in cursor.execute(query).fetchall() if text]
+
+
+def names_in_views(file_names: Iterable[str]) -> Iterator[str]:
+    """Yield the quoted names in the views of the DuckDB databases among some files."""
+    for name in file_names:
+        if name.endswith(_DUCKDB_SUFFIXES) and os_path.isfile(name):
+            for view in _read_views(name):
+                yield from (single or double for single, double in _QUOTED.findall(view))
+
+
+def _read_views(name: str) -> list[str]:
+    duckdb = sys.modules.get("duckdb")
+    if duckdb is None:
+        return []
+
+    # For a file of SQLite, DuckDB would download an extension. If this process has the database
+    # open already, only the settings of that connection work.
+    attempts: list[dict[str, Any]] = [
+        {"read_only": True, "config": {"autoinstall_known_extensions": False}},
+        {"read_only": True},
+        {},
+    ]
+    for settings in attempts:
+        try:
+            with duckdb.connect(name, **settings) as connection:
+                return _query_duckdb(
+                    connection, "SELECT sql FROM duckdb_views() WHERE NOT internal"
+                )
+        except duckdb.ConnectionException:
+            continue
+        except duckdb.Error:
+            break
+    return []

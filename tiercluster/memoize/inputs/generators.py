@@ -1,0 +1,135 @@
+"""Reads and restores the global random generators of Python, NumPy and PyTorch.
+
+A generator is named by its module: "random", "numpy.random" or "torch". Until the program has
+seeded a generator, one draw is as good as another, so all its unseeded states count as one.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+from typing import Any, Final, NamedTuple
+
+from tiercluster.memoize.code.bytecode import digest_of
+
+from . import seeds
+
+MAX_STATE_BYTES: Final = 2**13
+UNSEEDED: Final = digest_of("unseeded")
+# Without a seed from the program, PyTorch takes 64 random bits, which are almost never below this.
+MAX_TORCH_SEED: Final = 2**48
+
+# A Mersenne Twister's words and position, and a normal number that it may have kept for later.
+_TWISTER = struct.Struct(f"<{seeds.WORDS + 1}I?d")
+_TWISTER_TAIL = struct.Struct("<I?d")
+
+
+class Snapshot:
+    """The state of one global generator at some moment. Equal snapshots mean that nothing drew.
+
+    Args:
+        state: The state, in any form that can be compared.
+        pack: Returns the state as the bytes that `restore` takes.
+        is_seeded: Returns whether the state comes from a seed.
+    """
+
+    def __init__(
+        self, state: object, pack: Callable[[], bytes], is_seeded: Callable[[], bool]
+    ) -> None:
+        self.state = state
+        self.pack = pack
+        self.is_seeded = is_seeded
+
+    def digest(self) -> bytes:
+        """Return the hash that a result which starts from this state depends on."""
+        return digest_of(self.pack()) if self.is_seeded() else UNSEEDED
+
+
+def take_snapshots() -> dict[str, Snapshot]:
+    """Return a snapshot of each generator whose module is loaded, by name."""
+    snapshots = {name: take_snapshot(name) for name in _GENERATORS if name in sys.modules}
+    return {name: snapshot for name, snapshot in snapshots.items() if snapshot is not None}
+
+
+def take_snapshot(name: str) -> Snapshot | None:
+    """Return a snapshot of a generator; None if its module is not loaded, or only half."""
+    with suppress(KeyError, AttributeError, TypeError):
+        return _GENERATORS[name].take_snapshot(sys.modules[name])
+    return None
+
+
+def current_digest(name: str) -> bytes:
+    """Return the `Snapshot.digest` of a generator as it is now."""
+    snapshot = take_snapshot(name)
+    return UNSEEDED if snapshot is None else snapshot.digest()
+
+
+def restore(name: str, packed: bytes) -> None:
+    """Put a generator into a seeded state from `Snapshot.pack`. An invalid state is ignored."""
+    with suppress(KeyError, ImportError, struct.error, ValueError, RuntimeError):
+        _GENERATORS[name].restore(import_module(name), packed)
+
+
+def _snapshot_python(random: Any) -> Snapshot:
+    state = random.getstate()
+    _version, words_and_position, normal = state
+    return Snapshot(
+        state,
+        pack=lambda: _TWISTER.pack(*words_and_position, normal is not None, normal or 0.0),
+        is_seeded=lambda: seeds.is_seeded(state),
+    )
+
+
+def _restore_python(random: Any, packed: bytes) -> None:
+    *words_and_position, has_normal, normal = _TWISTER.unpack(packed)
+    random.setstate((3, tuple(words_and_position), normal if has_normal else None))
+
+
+def _snapshot_numpy(random: Any) -> Snapshot:
+    state = random.get_state(legacy=False)
+    if state["bit_generator"] != "MT19937":
+        # The program has installed another algorithm, whose state we can compare but not restore.
+        return Snapshot(repr(state), pack=lambda: b"", is_seeded=lambda: True)
+
+    tail = _TWISTER_TAIL.pack(state["state"]["pos"], state["has_gauss"], state["gauss"])
+    packed = state["state"]["key"].astype("<u4", copy=False).tobytes() + tail
+    is_seeded = random.get_bit_generator().seed_seq is None  # `seed` discards the sequence
+    return Snapshot(packed, pack=lambda: packed, is_seeded=lambda: is_seeded)
+
+
+def _restore_numpy(random: Any, packed: bytes) -> None:
+    *words, position, has_normal, normal = _TWISTER.unpack(packed)
+    if position > seeds.WORDS:  # NumPy does not check this, and would read other memory.
+        raise ValueError(f"no generator has the position {position}")
+
+    random.seed(0)  # `set_state` alone would not mark the generator as seeded.
+    random.set_state(("MT19937", words, position, has_normal, normal))
+
+
+def _snapshot_torch(torch: Any) -> Snapshot:
+    state = torch.default_generator.get_state()
+    # `Tensor.numpy` would need NumPy, and `Tensor.tolist` would make a list of 5,000 numbers.
+    packed = import_module("ctypes").string_at(state.data_ptr(), state.numel())
+    is_seeded = torch.default_generator.initial_seed() < MAX_TORCH_SEED
+    return Snapshot(packed, pack=lambda: packed, is_seeded=lambda: is_seeded)
+
+
+def _restore_torch(torch: Any, packed: bytes) -> None:
+    torch.default_generator.set_state(torch.frombuffer(bytearray(packed), dtype=torch.uint8))
+
+
+class _Generator(NamedTuple):
+    """The two operations on a generator. Each takes the generator's module."""
+
+    take_snapshot: Callable[[Any], Snapshot]
+    restore: Callable[[Any, bytes], None]
+
+
+_GENERATORS = {
+    "random": _Generator(_snapshot_python, _restore_python),
+    "numpy.random": _Generator(_snapshot_numpy, _restore_numpy),
+    "torch": _Generator(_snapshot_torch, _restore_torch),
+}

@@ -1,0 +1,143 @@
+"""Hands the inputs of a *loader* on to the later runs that use its value.
+
+A loader is a helper under `functools.cache`, or a function that fills a variable on first use. It
+reads its files only once, but each result that is computed with the loaded value depends on them.
+
+    it ran during a cached call --> its files are remembered, and added to later runs
+    it ran outside of any --------> the value that it holds is the input (`memo_values`)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from types import FunctionType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from tiercluster.memoize.code.origins import innermost
+from tiercluster.memoize.hidden_inputs import HiddenInput
+from tiercluster.memoize.inputs import memo_values
+from tiercluster.memoize.inputs.value_strings import strings_in
+from tiercluster.memoize.inputs.watching import MAX_WATCHED, Caller, Watch
+from tiercluster.memoize.reach.lazy_loads import may_load_attribute
+
+from .call import Call
+
+
+@dataclass
+class _History:
+    """What is known about how a loader's values came about.
+
+    Attributes:
+        files: The files that it has read, and whose code opened each.
+        seen_misses: For a helper, how often it had run when the last cached call ended.
+        has_unseen_values: Whether a helper has also run outside of cached calls.
+    """
+
+    files: dict[str, Caller] = field(default_factory=dict)
+    seen_misses: int = 0
+    has_unseen_values: bool = False
+
+
+_histories = WeakKeyDictionary[Any, _History]()
+
+
+class Loaders:
+    """The loaders that one run may use. Create this right before the run."""
+
+    def __init__(self, call: Call, watch: Watch) -> None:
+        self._watch = watch
+        self._hits_before: dict[Any, int] = {}
+
+        for helper in _helpers_of(call):
+            info = helper.cache_info()
+            history = _histories.setdefault(helper, _History())
+            if info.currsize == 0 or info.misses < history.seen_misses:  # it has been cleared
+                history = _histories[helper] = _History()
+            if info.currsize and info.misses != history.seen_misses:
+                history.has_unseen_values = True
+            self._hits_before[helper] = info.hits
+
+    def record(
+        self, call: Call, arguments: Sequence[Any], filled_before: Container[Any]
+    ) -> list[HiddenInput]:
+        """Remember what the loaders have read in this run, and add what they had read before.
+
+        Args:
+            call: The call, after its run.
+            arguments: Its arguments. A file that they name is an input of any call that names it,
+                and of no other.
+            filled_before: The helpers in the run's plugins that held values when it began.
+
+        Returns:
+            The loaded values that should be inputs, but cannot be hashed.
+        """
+        for load, functions in _lazy_loads_of(call):
+            if load not in _histories:
+                _histories[load] = _History()
+                self._remember(load, functions, arguments)
+            self._recall(load)
+
+        hidden_inputs: list[HiddenInput] = []
+        for helper in _helpers_of(call):
+            info = helper.cache_info()
+            history = _histories.setdefault(
+                helper, _History(has_unseen_values=helper in filled_before)
+            )
+            if info.hits > self._hits_before.get(helper, 0):
+                self._recall(helper)
+                if history.has_unseen_values:
+                    hidden_inputs += self._record_values(helper)
+
+            self._remember(helper, [innermost(helper)], arguments)
+            history.seen_misses = info.misses
+        return hidden_inputs
+
+    def _remember(self, memo: Any, functions: Iterable[Any], arguments: Sequence[Any]) -> None:
+        reads: dict[str, Caller] = {}
+        for function in functions:
+            if type(function) is FunctionType:
+                reads |= self._watch.reads_by_code.get(function.__code__, {})
+        if not reads:
+            return
+
+        files = _histories[memo].files
+        named = {self._watch.absolute(text) for value in arguments for text in strings_in(value)}
+        for name, caller in reads.items():
+            if name not in named and len(files) < MAX_WATCHED:
+                files[name] = caller
+
+    def _recall(self, memo: Any) -> None:
+        for name, caller in list(_histories[memo].files.items()):
+            self._watch.record_earlier_read(name, caller)
+
+    def _record_values(self, helper: Any) -> Iterator[HiddenInput]:
+        name = memo_values.name_of(helper)
+        short_name = name.rpartition(".")[2]
+        if self._watch.exclusions.excludes_name(f"loaded:{short_name}"):
+            return
+        try:
+            self._watch.memo_values.update((name, each) for each in memo_values.hash_values(name))
+        except TypeError:
+            yield HiddenInput(
+                f"{short_name} has loaded its value outside of any cached call, and that value "
+                "cannot be hashed",
+                f"List the files that {short_name} reads in depends_on=",
+                name=f"loaded:{short_name}",
+            )
+
+
+def _helpers_of(call: Call) -> list[Any]:
+    return [helper for code in call.reaches for helper in code.definitions.memoized_helpers]
+
+
+def _lazy_loads_of(call: Call) -> Iterator[tuple[Any, Iterable[FunctionType]]]:
+    """Yield what a call's code and arguments have loaded on first use, with the loaders."""
+    for code in (*call.reaches, *call.reaches_after):
+        for load in code.writes.loads:
+            yield load, load.loaders
+
+    functions = [function for code in call.reaches for function in code.definitions.functions]
+    for attribute in call.loads:
+        yield attribute, [each for each in functions if may_load_attribute(each, attribute.name)]
