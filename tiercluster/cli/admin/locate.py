@@ -11,7 +11,7 @@ from tiercluster.calls.api import Description
 from tiercluster.cli.clients import open_client
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import deadline_flag, json_flag, namespace_flag, reach_cluster
-from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.rendering import print_json, print_table, styled
 from tiercluster.client.cluster import fetch_slot_status
 from tiercluster.client.setup import BaseClient, api_of, runner_of
 from tiercluster.cluster.protocol.node_status import SlotStatus
@@ -70,7 +70,7 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     if as_json:
         print_json(_placement_document(key, placement) | _slot_document(slot, slot_statuses))
         return
-    click.echo(_summarize_location(key, item, placement))
+    click.echo(styled(_summarize_location(key, item, placement)).plain)
     if item is not None:
         parts = ", split into parts across the cluster's disks" if item.is_large else ""
         is_compressed = item.stored_bytes != item.size_bytes

@@ -55,6 +55,11 @@ def test_locate_prints_the_document_of_the_contract(run: Run, served: ServedClus
     }
 
 
+def test_locate_escapes_the_key(run: Run) -> None:
+    said = run("locate", "a\x1b[2Jb").out
+    assert (r"a\x1b[2Jb" in said, "\x1b" in said) == (True, False)
+
+
 def test_locate_shows_the_state_of_the_slot_on_each_holder(run: Run, served: ServedCluster) -> None:
     served["n3"].core.engine.store.completeness.postpone([SLOT], until=inf)
     rows = [line.split(maxsplit=1) for line in run("locate", KEY).out.splitlines()]
