@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 import zipfile
 from collections.abc import Iterator
@@ -68,6 +69,25 @@ def test_values_are_compressed_on_disk_and_come_back(
         assert reader.get("parts") == reader.get("parts") == VALUES["parts"]
     [copy] = tmp_path.rglob("*-*-3*")
     assert copy.read_bytes().startswith(VALUES["parts"])  # so that it can be mapped
+
+
+@pytest.mark.parametrize("options", [{"untracked": ["VALUES"]}, {"key": "fit:{name}"}], ids=str)
+def test_listings_show_both_sizes(cache: Client, options: dict[str, Any]) -> None:
+    cached_fit = cache.cached(fit, **options)
+    for name in VALUES:
+        cached_fit(name)
+
+    results = cached_fit.results()
+    assert sorted(result.size_bytes for result in results) == pytest.approx(
+        [len(value) for value in VALUES.values()], abs=1000
+    )
+    assert all(0 < result.compressed_bytes < result.size_bytes / 2 for result in results)
+
+    [stats] = functions = cache.functions()
+    assert stats.compressed_bytes == pytest.approx(
+        sum(result.compressed_bytes for result in results), abs=1000
+    )
+    assert re.search(r"33\.\d MiB \(1\d\.\d MiB compressed\)", str(functions))
 
 
 def test_the_event_loop_neither_compresses_nor_decompresses(

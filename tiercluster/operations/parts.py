@@ -27,7 +27,7 @@ from tiercluster.values.keys import (
 from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import COMPRESSED, ENVELOPE, inner_size, is_manifest, unseal
 
-from .compression import HEADER_BYTES, Header, read_header
+from .compression import Header, read_header
 
 PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
 PART_PIECES = 32  # the most 1 MiB pieces in one part, except in a local cache
@@ -166,6 +166,10 @@ class Sizes(NamedTuple):
     value_bytes: int
     stored_bytes: int
 
+    @property
+    def saved_bytes(self) -> int:
+        return self.value_bytes - self.stored_bytes
+
 
 def value_sizes(head: bytes, entry_bytes: int) -> Sizes:
     """Return the sizes of a stored value, or zeros if they are unknown.
@@ -183,15 +187,13 @@ def value_sizes(head: bytes, entry_bytes: int) -> Sizes:
     if manifest is not None:
         return Sizes(manifest.value_bytes, manifest.size_bytes)
 
-    stored_bytes = inner_size(head, entry_bytes)
-    if head[0] == COMPRESSED and len(head) > HEADER_BYTES:
-        return Sizes(read_header(head[-HEADER_BYTES:]).size_bytes, stored_bytes)
+    try:
+        stored_bytes = inner_size(head, entry_bytes)
+        if head[0] == COMPRESSED:
+            return Sizes(read_header(unseal(head).data).size_bytes, stored_bytes)
+    except (IndexError, SerializationError):  # The head is cut off.
+        return Sizes(0, 0)
     return Sizes(stored_bytes, stored_bytes)
-
-
-def value_size(head: bytes, entry_bytes: int) -> int:
-    """Return the size of a stored value before compression; see `value_sizes`."""
-    return value_sizes(head, entry_bytes).value_bytes
 
 
 def read_part(data: bytes) -> Part:

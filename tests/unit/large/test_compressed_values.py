@@ -14,6 +14,7 @@ from tests.harness.samples import mixed, noise, prose
 from tiercluster.calls.api import Description
 from tiercluster.calls.files import open_file
 from tiercluster.cluster import cluster_store
+from tiercluster.cluster.large import compressed
 from tiercluster.errors import SerializationError, Unavailable, ValueTooLarge
 from tiercluster.node.settings import MiB
 from tiercluster.operations import compression
@@ -195,6 +196,12 @@ def test_a_large_value_must_have_the_size_that_it_declares(nodes: Nodes, declare
         nodes.get("k")
 
 
+def test_a_head_that_is_cut_off_has_unknown_sizes() -> None:
+    head = in_envelope(Header(RAW, 100).pack(), COMPRESSED, NO_METADATA)
+    assert value_sizes(head, len(head) + 20) == (100, 29)
+    assert {value_sizes(head[:size], size) for size in range(len(head))} == {(0, 0)}
+
+
 def test_a_manifest_cannot_declare_more_frames_than_its_files_could_hold() -> None:
     manifest = Manifest(RAW, 900, MiB, bytes(16), original_bytes=100 * compression.FRAME_BYTES)
     assert read_manifest(manifest.pack()) == manifest
@@ -206,6 +213,7 @@ def test_a_value_that_would_not_fit_into_memory_is_refused_before_its_download(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert nodes.set("k", bytes(5 * MiB))
+    monkeypatch.setattr(compressed, "RESERVE_BYTES", MiB)
     limit = headroom.RESERVE_BYTES + MiB
     monkeypatch.setattr(headroom, "read_memory_limit", lambda: MemoryLimit(limit, 0, limit))
     with pytest.raises(SerializationError, match="memory limit"):

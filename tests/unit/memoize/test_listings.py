@@ -62,7 +62,7 @@ def test_what_has_gone_does_not_count(
     cache: Client, monkeypatch: pytest.MonkeyPatch, key: Any, has_sizes: bool
 ) -> None:
     if not has_sizes:
-        monkeypatch.setattr(catalog, "value_size", lambda *_: 0)
+        monkeypatch.setattr(catalog, "value_sizes", lambda *_: catalog.Sizes(0, 0))
     cached = cache.cached(key=key, tags=["t{size_bytes}"])(zeros)
     results = list(map(cached, range(COUNT)))
     cached.invalidate(0)

@@ -25,7 +25,7 @@ from tiercluster.operations.operations import Operation
 from tiercluster.operations.parts import Manifest, bytes_of, pieces
 from tiercluster.operations.steps import CpuWork, Procedure
 from tiercluster.platforms.memory import discard_pages
-from tiercluster.values.headroom import ShortOfMemory, require_memory
+from tiercluster.values.headroom import RESERVE_BYTES, ShortOfMemory, require_memory
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 
@@ -115,7 +115,8 @@ class DecompressingDownload(Download):
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """Return the whole value, or raise SerializationError if it would not fit into memory."""
         try:
-            require_memory(self.manifest.value_bytes)
+            if self.manifest.value_bytes > RESERVE_BYTES:  # The check takes about a millisecond.
+                require_memory(self.manifest.value_bytes)
         except ShortOfMemory as error:
             raise SerializationError(f"the stored value cannot be loaded: {error}") from None
         return (yield from super().whole(is_writable))

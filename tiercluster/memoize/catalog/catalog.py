@@ -41,7 +41,7 @@ from tiercluster.operations.operations import (
     StoreOp,
     Use,
 )
-from tiercluster.operations.parts import manifest_in, value_size
+from tiercluster.operations.parts import Sizes, manifest_in, value_sizes
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import (
@@ -94,7 +94,7 @@ from .records import (
     build_version_record,
     parse_entry,
 )
-from .reports import CachedResult, escape_unprintable
+from .reports import CachedResult, compressed_size, escape_unprintable
 from .versions import current_versions
 
 T = TypeVar("T")
@@ -157,14 +157,23 @@ class StoredResult(NamedTuple):
 
     Attributes:
         size_bytes: The size of the value; 0 if the store cannot tell.
+        saved_bytes: How much smaller compression has made the value.
         header: The start of the entry, with its metadata; empty if it has none.
         is_invalidated: Whether one of its tags was invalidated, or its header is damaged.
     """
 
     encoded_key: bytes
     size_bytes: int
+    saved_bytes: int
     header: bytes
     is_invalidated: bool
+
+
+class StoredRecord(NamedTuple):
+    """The record of a result that exists, and how much smaller compression has made the result."""
+
+    record: Record
+    saved_bytes: int
 
 
 class HitCounters(NamedTuple):
@@ -533,7 +542,7 @@ class Catalog:
 
         # A record outlives its result, so not all records describe a stored result.
         all_records: list[Record] = []
-        stored_records: list[Record] = []
+        stored_records: list[StoredRecord] = []
         for batch in in_batches(record_keys):
             records = yield from read_records(batch)
             all_records += records
@@ -546,7 +555,7 @@ class Catalog:
             )
 
         current = current_versions(all_records, current_version)
-        stored_records.sort(key=lambda record: record.stored_at, reverse=True)
+        stored_records.sort(key=lambda stored: stored.record.stored_at, reverse=True)
         return [
             CachedResult(
                 key=decode_text(record.key),
@@ -556,13 +565,14 @@ class Catalog:
                 cost_s=record.cost_s,
                 is_current=record.version in current,
                 used_network_without_ttl=record.used_network_without_ttl,
+                compressed_bytes=compressed_size(record.size_bytes, saved_bytes),
             )
-            for record in stored_records
+            for record, saved_bytes in stored_records
         ]
 
     def _describe_unlisted_rows(
-        self, all_records: Sequence[Record], stored_records: Sequence[Record], on_keys: OnKeys
-    ) -> Procedure[list[Record]]:
+        self, all_records: Sequence[Record], stored_records: Sequence[StoredRecord], on_keys: OnKeys
+    ) -> Procedure[list[StoredRecord]]:
         """Make up a record for each stored row that has none, from the newest of its version.
 
         Args:
@@ -573,7 +583,7 @@ class Catalog:
         oldest_first = sorted(all_records, key=lambda record: record.stored_at)
         newest_by_version = {record.version: record for record in oldest_first}
 
-        recorded_keys = {self._api.space.encode_key(record.key) for record in stored_records}
+        recorded_keys = {self._api.space.encode_key(record.key) for record, _ in stored_records}
         all_keys = yield from scans.all_keys(self._api, self._result_prefix + "{")
         unrecorded_keys = [key for key in all_keys if key not in recorded_keys]
 
@@ -591,7 +601,7 @@ class Catalog:
                     size_bytes=row.size_bytes or newest.size_bytes,
                     cost_s=_cost_in(row.header) or newest.cost_s,
                 )
-                descriptions.append(description)
+                descriptions.append(StoredRecord(description, row.saved_bytes))
             on_keys(len(batch))
         return descriptions
 
@@ -875,16 +885,20 @@ def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
 # --- checking results ---------------------------------------------------------------------------
 
 
-def filter_stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
+def filter_stored(api: Api, records: Sequence[Record]) -> Procedure[list[StoredRecord]]:
     """Return the records whose results still exist and have valid tags. No value is read."""
     if not records:
         return []
     result_keys = [api.space.encode_key(record.key) for record in records]
-    _, has_result = yield from peek_results(api, result_keys)
-    existing = list(compress(records, has_result))
+    peek, has_result = yield from peek_results(api, result_keys)
+    existing = list(compress(zip(records, peek.heads, peek.sizes, strict=True), has_result))
 
-    invalidated = yield from find_invalidated(api, (record.tokens for record in existing))
-    return [record for record in existing if record.tokens not in invalidated]
+    invalidated = yield from find_invalidated(api, (record.tokens for record, _, _ in existing))
+    return [
+        StoredRecord(record, value_sizes(header, entry_bytes).saved_bytes)
+        for record, header, entry_bytes in existing
+        if record.tokens not in invalidated
+    ]
 
 
 def peek_stored_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[list[StoredResult]]:
@@ -898,8 +912,10 @@ def peek_stored_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[li
     entries = zip(encoded_keys, peek.heads, peek.sizes, strict=True)
     for key, header, entry_bytes in compress(entries, has_result):
         is_invalidated = header in invalidated
-        size_bytes = 0 if is_invalidated else value_size(header, entry_bytes)
-        results.append(StoredResult(key, size_bytes, header, is_invalidated))
+        sizes = Sizes(0, 0) if is_invalidated else value_sizes(header, entry_bytes)
+        results.append(
+            StoredResult(key, sizes.value_bytes, sizes.saved_bytes, header, is_invalidated)
+        )
     return results
 
 

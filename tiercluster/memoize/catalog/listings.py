@@ -27,10 +27,18 @@ from tiercluster.values.keys import CATALOG, decode_text, encode_text, scope_pre
 from tiercluster.values.result_keys import ResultKey
 
 from . import catalog
-from .catalog import Catalog, Uncached, api_for, in_batches, read_entries, read_records
+from .catalog import (
+    Catalog,
+    StoredRecord,
+    Uncached,
+    api_for,
+    in_batches,
+    read_entries,
+    read_records,
+)
 from .entry_keys import UNCACHED_REASON, function_prefix_of
 from .records import NO_VERSION, Record, unverified_stored_at
-from .reports import FunctionStats, without_hash
+from .reports import FunctionStats, compressed_size, without_hash
 from .versions import current_versions
 
 MAX_LISTED_FUNCTIONS: Final = 50  # in `Listing.limited_stats`; each takes a few round trips
@@ -60,6 +68,7 @@ class ListedFunction:
         self._batched_versions: set[str] = set()  # those of them whose results are rows
         self._result_count = 0
         self._bytes_by_version = Counter[str]()
+        self._saved_bytes = 0  # by compression
 
     @property
     def namespace(self) -> str:
@@ -161,6 +170,7 @@ class ListedFunction:
                 if version in self._batched_versions and not row.is_invalidated:
                     self._result_count += 1
                     self._bytes_by_version[version] += row.size_bytes or self.typical_bytes
+                    self._saved_bytes += row.saved_bytes
 
         self.has_uncounted_rows = scanned_count == max_keys
 
@@ -203,6 +213,7 @@ class ListedFunction:
             saved_s=counters.saved_s,
             uncached=uncached_reason,
             used_network_without_ttl=newest is not None and newest.used_network_without_ttl,
+            compressed_bytes=compressed_size(self._bytes_by_version.total(), self._saved_bytes),
         )
 
     def _group_record_keys_by_version(self, sorted_keys: Sequence[bytes]) -> dict[str, list[bytes]]:
@@ -275,20 +286,22 @@ class ListedFunction:
             if result.size_bytes:
                 self._result_count += 1
                 self._bytes_by_version[version] += result.size_bytes
+                self._saved_bytes += result.saved_bytes
             else:
                 record_key = self._records_prefix + result.encoded_key.removeprefix(prefix)
                 keys_of_unknown_size.append(record_key)
 
         # Where the store does not know a result's size, its record does.
         records = yield from self._read_records(keys_of_unknown_size)
-        self._add_to_totals(records)
+        self._add_to_totals([StoredRecord(record, saved_bytes=0) for record in records])
 
-    def _add_to_totals(self, records: Sequence[Record]) -> None:
-        for record in records:
+    def _add_to_totals(self, stored_records: Sequence[StoredRecord]) -> None:
+        for record, saved_bytes in stored_records:
             if record.version in self._batched_versions:  # `count_rows` finds its result
                 continue
             self._result_count += 1
             self._bytes_by_version[record.version] += record.size_bytes
+            self._saved_bytes += saved_bytes
 
 
 # Is called with a function, and some of the keys of its catalog entries in sorted order.

@@ -81,6 +81,7 @@ class CachedResult:
         is_current: False if it was computed by other code, or with other globals.
         used_network_without_ttl: True if the function has talked to a server, and the result never
             expires. A change on that server then goes unnoticed.
+        compressed_bytes: Its size in a cluster that keeps it compressed; otherwise None.
     """
 
     key: str
@@ -90,6 +91,7 @@ class CachedResult:
     cost_s: float
     is_current: bool
     used_network_without_ttl: bool = False
+    compressed_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,8 @@ class FunctionStats:
         uncached: If a call has run without the cache since the newest result was stored, the
             reason. Otherwise empty.
         used_network_without_ttl: True if its newest result has used the network, and never expires.
+        compressed_bytes: The size of its results in a cluster that keeps any of them compressed;
+            otherwise None.
     """
 
     namespace: str
@@ -120,6 +124,7 @@ class FunctionStats:
     saved_s: float
     uncached: str = ""
     used_network_without_ttl: bool = False
+    compressed_bytes: int | None = None
 
 
 R = TypeVar("R", bound=CachedResult | FunctionStats)
@@ -150,7 +155,7 @@ def _format_result(result: CachedResult) -> tuple[str, ...]:
         arguments += f" ({NETWORK_NOTE})"
     return (
         arguments,
-        short_size(result.size_bytes),
+        _format_sizes(result),
         short_time(result.age_s),
         format_duration(result.cost_s),
         "current" if result.is_current else "earlier",
@@ -167,11 +172,22 @@ def _format_function(stats: FunctionStats, name: str) -> tuple[str, ...]:
     return (
         escape_unprintable(name),
         f"{stats.results:,}",
-        short_size(stats.size_bytes),
+        _format_sizes(stats),
         short_size(stats.earlier_bytes) if stats.earlier_bytes else "-",
         f"{stats.hits:,}",
         format_duration(stats.saved_s),
     )
+
+
+def _format_sizes(row: CachedResult | FunctionStats) -> str:
+    if row.compressed_bytes is None:
+        return short_size(row.size_bytes)
+    return f"{short_size(row.size_bytes)} ({short_size(row.compressed_bytes)} compressed)"
+
+
+def compressed_size(size_bytes: int, saved_bytes: int) -> int | None:
+    """Return a row's ``compressed_bytes``, given how much compression has saved."""
+    return size_bytes - saved_bytes if saved_bytes else None
 
 
 def escape_unprintable(text: str) -> str:
