@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import hashlib
 import itertools
 import math
 import random
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from blake3 import blake3
 
 from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
@@ -44,7 +44,6 @@ MAX_BATCH = 10_000
 DEFAULT_DURATION_S = 10.0
 PERCENTILES = (50, 90, 99, 99.9)
 GZIP_MAGIC = b"\x1f\x8b"
-_DIGEST_BYTES = 32
 _LINE_BYTES = MAX_KEY_BYTES + len(b"\r\n")
 
 
@@ -361,12 +360,12 @@ def _is_expected_value(key: str, value: Any) -> bool:
 def value_of(key: str, size: int) -> bytes:
     """Derive a value of ``size`` bytes from the key alone, so that any reader can verify it.
 
-    Half of the bytes are padding, so that a compressed tier has something to gain, as with real
-    values.
+    Half of the bytes are padding, so that compression has something to gain, as with real values.
+    The other half never repeats, or a large value would shrink to almost nothing.
     """
-    fresh = hashlib.blake2b(key.encode(errors="surrogateescape"), digest_size=_DIGEST_BYTES)
-    unit = fresh.digest() + b"tiercluster bench value padding "
-    return (unit * (size // len(unit) + 1))[:size]
+    noise_bytes = (size + 1) // 2
+    noise = blake3(key.encode(errors="surrogateescape")).digest(length=noise_bytes)
+    return noise + bytes(size - noise_bytes)
 
 
 def trace_keys(file: Path) -> Iterator[str]:

@@ -65,6 +65,10 @@ def test_a_value_follows_from_its_key(key: str, size: int) -> None:
     assert len(value_of(key, size)) == size
 
 
+def test_a_large_value_shrinks_only_to_half() -> None:
+    assert len(gzip.compress(value_of("a", 100_000))) == pytest.approx(50_000, rel=0.02)
+
+
 def test_values_of_different_keys_differ() -> None:
     assert value_of("a", 100) != value_of("b", 100)
 
