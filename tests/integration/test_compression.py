@@ -14,9 +14,12 @@ from typing import Any
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.samples import mixed, prose
 from tiercluster import AsyncClient, Client, export_archive, import_archive, local
 from tiercluster.client.archives import container
+from tiercluster.cluster.large.channels import Channel
+from tiercluster.cluster.protocol import round_trip
 from tiercluster.operations import compression
 
 MIB = 2**20
@@ -88,6 +91,45 @@ def test_listings_show_both_sizes(cache: Client, options: dict[str, Any]) -> Non
         sum(result.compressed_bytes for result in results), abs=1000
     )
     assert re.search(r"33\.\d MiB \(1\d\.\d MiB compressed\)", str(functions))
+
+
+def test_a_part_is_on_its_way_before_the_end_of_the_value_is_compressed(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_begun = threading.Event()
+    pack_frame, send_written = compression.pack_frame, Channel.send_written
+
+    def pack_the_end_last(data: memoryview, **options: Any) -> bytes:
+        is_end = len(data) < compression.FRAME_BYTES
+        assert not is_end or has_begun.wait(WAIT_TIMEOUT_S)
+        return pack_frame(data, **options)
+
+    def note_and_send(channel: Channel, data: memoryview) -> None:
+        has_begun.set()
+        send_written(channel, data)
+
+    monkeypatch.setattr(round_trip, "LAN_S", WAIT_TIMEOUT_S)  # a busy node is not a distant one
+    monkeypatch.setattr(compression, "pack_frame", pack_the_end_last)
+    monkeypatch.setattr(Channel, "send_written", note_and_send)
+    value = VALUES["parts"][: 9 * MIB + 1]
+    assert cache.set("k", value)
+    assert cache.get("k") == value
+
+
+@pytest.mark.parametrize("broken", ["send_written", "await_stored"])
+def test_a_part_is_sent_again_if_its_channel_breaks_while_it_grows(
+    cache: Client, monkeypatch: pytest.MonkeyPatch, broken: str
+) -> None:
+    original = getattr(Channel, broken)
+
+    def break_once(channel: Channel, *args: Any) -> None:
+        original(channel, *args)
+        monkeypatch.undo()
+        raise ConnectionResetError
+
+    monkeypatch.setattr(Channel, broken, break_once)
+    assert cache.set("k", VALUES["parts"])
+    assert (getattr(Channel, broken), cache.get("k")) == (original, VALUES["parts"])
 
 
 def test_the_event_loop_neither_compresses_nor_decompresses(

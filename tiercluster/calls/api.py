@@ -32,7 +32,7 @@ from tiercluster.errors import (
     with_cause,
 )
 from tiercluster.operations import compression
-from tiercluster.operations.compressor import compress
+from tiercluster.operations.compressor import compress_if_worthwhile
 from tiercluster.operations.decompressor import decompress
 from tiercluster.operations.interface import NotKept, PartGone
 from tiercluster.operations.operations import (
@@ -105,7 +105,7 @@ TAG_TRIES = 4  # attempts to read or create tag tokens while others invalidate t
 ADD_TRIES = 3  # attempts to add a key while others write and delete it
 READ_TRIES = 4  # attempts to read a large value while others overwrite it
 # A CAS uploads a value of up to this many pieces without checking its version first.
-MAX_UNCHECKED_PIECES = 4
+MAX_UNCHECKED_PIECES = 16
 SAMPLE_BYTES = 4096  # of a value, to see whether it compresses well
 NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
@@ -258,25 +258,39 @@ class Api:
         persist = self.persists(given.persist, given.cost_s)
         return self.tags.add_tokens(tags, given, persist=persist)
 
-    def compress(self, data: bytes | Large, flags: int) -> Procedure[tuple[bytes | Large, int]]:
-        """Compress a serialized value that fits an entry, if the store wants that and it pays.
+    def compress(
+        self, data: bytes | Large, flags: int, metadata: Metadata = NO_METADATA
+    ) -> Procedure[tuple[bytes | Large, int]]:
+        """Compress a serialized value that may become an entry, if the store wants that.
 
-        Any other value is returned as it is. The store compresses a larger value while sending it.
+        Any other value is returned as it is. The store compresses a file while it sends the file.
         """
         if isinstance(data, bytes) and len(data) <= self._plain_bytes:
             return data, flags
 
         value = data if isinstance(data, Large) else Large((data,), flags, may_be_entry=True)
-        if not self.store.wants_compression or not value.may_be_entry or value.flags == COMPRESSED:
-            return data, flags
-        if compression.estimate_stored_bytes(value.buffers) is None:
+        if not self.store.wants_compression or value.flags == COMPRESSED:
             return data, flags
 
-        buffers = yield from compress(value.buffers, value.flags)
-        compressed = value._replace(buffers=buffers, flags=COMPRESSED)
-        if compressed.size_bytes >= compression.MAX_STORED_SHARE * value.size_bytes:
-            return data, flags  # The samples were not typical.
-        return compressed, ENVELOPE
+        if not value.may_be_entry or self._will_be_file(value, metadata):
+            return data, flags
+
+        compressed = yield from compress_if_worthwhile(value)
+        return (data, flags) if compressed is value else (compressed, ENVELOPE)
+
+    def _will_be_file(self, value: Large, metadata: Metadata) -> bool:
+        """Return whether an uncompressed value is likely to need a file even after compression."""
+        size_bytes = value.size_bytes
+        persists = self.persists(metadata.persist, metadata.cost_s)
+        if size_bytes <= self.store.file_bytes:
+            return False
+        if not self.store.prefers_file(size_bytes, persists=persists, is_bulk=False):
+            return False
+        if not persists or size_bytes > self.store.inline_bytes:
+            return True
+
+        stored_bytes = compression.estimate_stored_bytes(value.buffers)
+        return stored_bytes is None or stored_bytes > self.store.file_bytes
 
     def build_entry(
         self, data: bytes | Large, flags: int, metadata: Metadata, *, is_bulk: bool = False
@@ -335,7 +349,7 @@ class Api:
         If the value must survive a crash, this first makes the validity tokens of its tags durable
         too. Losing a token would invalidate the value.
         """
-        data, flags = yield from self.compress(data, flags)
+        data, flags = yield from self.compress(data, flags, metadata)
         data, flags = self.build_entry(data, flags, metadata)
         yield from self.persist_tokens(flags, metadata)
         return data, flags
@@ -794,7 +808,7 @@ class Api:
         # Compress before the first request, with which the call's timeout begins.
         compressed_values = []
         for data, flags in values:
-            compressed_values.append((yield from self.compress(data, flags)))
+            compressed_values.append((yield from self.compress(data, flags, base_metadata)))
 
         try:
             metadata = yield from self.add_tag_tokens(tags, base_metadata)
@@ -1136,8 +1150,8 @@ class Api:
         """
         dead_version = None  # the version of an entry that reads as a miss, for an ADD to replace
 
-        # Read the key first, to avoid an upload that is sure to be refused. For a compare-and-set
-        # of a few MiB, that read would take about as long as the upload.
+        # Read the key first, to avoid an upload that is sure to be refused. A compare-and-set is
+        # seldom refused, so that pays only if its upload is long.
         is_quick_cas = mode is Mode.CAS and value.size_bytes <= bytes_of(MAX_UNCHECKED_PIECES)
         if not is_quick_cas:
             read = GetOp((encoded_key,), meta=True)

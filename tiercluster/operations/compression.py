@@ -36,7 +36,7 @@ HEADER_BYTES: Final = COMPRESSION_HEADER.size
 LEVEL: Final = 1
 MIN_VALUE_BYTES: Final = 32 * 2**10  # a smaller value crosses a network in a few packets anyway
 MAX_STORED_SHARE: Final = 7 / 8  # data that stays larger than this is not worth decompressing
-MAX_THREADS: Final = 4  # for one value
+MAX_HELPERS: Final = 4  # threads for one value
 MIN_THREAD_BYTES: Final = 2**17  # less is done sooner than it is handed to another thread
 
 MIN_SAMPLE_BYTES: Final = 4096
@@ -218,9 +218,13 @@ def _stored_share(sample: Buffer) -> float:
     return min(len(_contexts.compressor.compress(sample)) / len(sample), 1.0)
 
 
-def thread_count(size_bytes: int) -> int:
-    """Return how many threads should compress or decompress this many original bytes."""
-    return max(min(size_bytes // FRAME_BYTES, MAX_THREADS, _cores()), 1)
+def helper_count(size_bytes: int) -> int:
+    """Return how many threads to start for this many original bytes.
+
+    The caller works too, but is not counted: a new thread often has to share its core for a while.
+    """
+    frame_count = size_bytes // FRAME_BYTES
+    return min(frame_count // 2, MAX_HELPERS, _cores())
 
 
 _cores = cache(usable_cores)

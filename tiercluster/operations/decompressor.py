@@ -55,7 +55,7 @@ def _fill(frames: memoryview, into: memoryview) -> Procedure[None]:
     if len(into) < compression.MIN_THREAD_BYTES:
         decompressor.finish()
     else:
-        decompressor.start(helper_count=compression.thread_count(len(into)) - 1)
+        decompressor.start(compression.helper_count(len(into)))
         yield CpuWork(decompressor.finish)
 
 

@@ -11,8 +11,8 @@ piece is read or mapped, so a file that a power cut has torn is found to be dama
 that has just verified the same pages, still in memory and unchanged, does not do it again.
 
 A mapped page that the kernel cannot supply ends the process with SIGBUS. So a file has all its
-blocks before it is mapped, is never truncated, and leaves only by being unlinked, which keeps its
-mappings valid. Everything here raises OSError.
+blocks before it is mapped, is never truncated once it is complete, and leaves only by being
+unlinked, which keeps its mappings valid. Everything here raises OSError.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of, touch
 from tiercluster.common.files import write_all
 from tiercluster.common.recent import Recent
 from tiercluster.platforms.files import allocate
-from tiercluster.platforms.memory import map_file
+from tiercluster.platforms.memory import map_file, uncleared
 from tiercluster.platforms.portable import system
 from tiercluster.values.pieces import Piece, view_of
 
@@ -79,12 +79,13 @@ class PartFile:
 
         Where the system supports it, a full disk is thereby noticed before any byte has been sent.
         """
-        size_bytes = file_bytes(self._part)
-        allocate(self.descriptor, 0, size_bytes)
+        allocate(self.descriptor, 0, file_bytes(self._part))
+        self._write_trailer()
 
+    def _write_trailer(self) -> None:
         description = self._part.pack()
         trailer = description + len(description).to_bytes(LENGTH_BYTES, "big")
-        write_all(self.descriptor, trailer, size_bytes - len(trailer))
+        write_all(self.descriptor, trailer, file_bytes(self._part) - len(trailer))
 
     def write(self, start: int, buffers: Iterable[Piece]) -> None:
         """Write the buffers at offset ``start``, and store a checksum for each piece of 1 MiB.
@@ -105,6 +106,32 @@ class PartFile:
             _write_views(self.descriptor, views, start)
             write_all(self.descriptor, b"".join(checksums), self._checksum_offset(start))
             start += len(batch) * piece_bytes
+
+    def end_early(self, start: int, last_piece: memoryview) -> Part:
+        """Turn a file that is written up to ``start`` into the complete file of a shorter part.
+
+        Args:
+            start: The offset of the piece in which the part ends.
+            last_piece: The bytes from there on, which may be none.
+
+        Returns:
+            The description of the shorter part.
+        """
+        part = self._part._replace(size_bytes=start + len(last_piece))
+        shorter = PartFile(part, self.descriptor)
+
+        # A checksum covers the part's size, so those of the earlier pieces are computed again.
+        piece = memoryview(uncleared(bytearray, min(start, self._piece_offsets.step)))
+        checksums = []
+        for offset in pieces(0, start):
+            self.read(offset, piece)
+            checksums.append(shorter._compute_checksum(offset, [piece]))
+
+        write_all(self.descriptor, b"".join(checksums), part.size_bytes)
+        shorter.write(start, (last_piece,))
+        shorter._write_trailer()
+        os.ftruncate(self.descriptor, file_bytes(part))
+        return part
 
     def seal(self) -> None:
         """Make the file read-only: a write in place would change its readers' arrays."""

@@ -15,12 +15,21 @@ from tiercluster.calls.api import Description
 from tiercluster.calls.files import open_file
 from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large import compressed
+from tiercluster.cluster.protocol.messages import Evicts, MovePart, PartState, Status, Via
 from tiercluster.errors import SerializationError, Unavailable, ValueTooLarge
 from tiercluster.node.settings import MiB
 from tiercluster.operations import compression
 from tiercluster.operations.compression import Header
 from tiercluster.operations.operations import GetOp, Mode, Operation, PeekOp, StoreOp
-from tiercluster.operations.parts import Manifest, manifest_in, read_manifest, value_sizes
+from tiercluster.operations.part_files import file_bytes
+from tiercluster.operations.parts import (
+    Manifest,
+    Part,
+    manifest_in,
+    read_manifest,
+    value_id,
+    value_sizes,
+)
 from tiercluster.operations.steps import CpuWork
 from tiercluster.platforms.cgroups import MemoryLimit
 from tiercluster.values import headroom
@@ -88,11 +97,12 @@ WRITES: dict[str, Callable[[Nodes, bytes], object]] = {
 def test_every_write_compresses_and_reports_both_sizes(nodes: Nodes, write: str, size: int) -> None:
     data = mixed(1, size)
     WRITES[write](nodes, data)
-    sent_bytes = sum(part.size_bytes for part in nodes.sent_parts())
+    sent_parts = [part for part in nodes.sent_parts() if nodes.having(part)]
     assert nodes.get("k") == data
 
     description = described(nodes)
     assert (description.size_bytes, description.stored_bytes < 0.6 * size) == (size, True)
+    sent_bytes = sum(part.size_bytes for part in sent_parts)
     assert sent_bytes == (description.stored_bytes if description.is_large else 0)
 
     nodes.run(one_step(peek := PeekOp((nodes.api.space.encode_key("k"),), with_heads=True)))
@@ -138,14 +148,47 @@ def test_a_seek_fetches_little_and_a_sequential_read_fetches_nothing_twice(nodes
 
 def test_sending_begins_before_the_whole_value_is_compressed(nodes: Nodes) -> None:
     assert nodes.set("k", prose(1, 150 * PIECE))
-    first_write = next(index for index, step in enumerate(nodes.steps) if is_write(step))
+    writes = [step for step in nodes.steps if is_write(step) and step.fields.via == Via.RELAY]
+    first_write = nodes.steps.index(writes[0])
     assert any(isinstance(step, CpuWork) for step in nodes.steps[first_write:])
 
 
 def test_a_short_upload_needs_no_lease_entry(nodes: Nodes) -> None:
-    assert nodes.set("k", prose(1, 25 * PIECE))
+    assert nodes.set("k", mixed(1, 20 * PIECE))
     assert len(nodes.sent_parts()) > 1
     assert [step.mode for step in nodes.steps if isinstance(step, StoreOp)] == [Mode.SET]
+
+
+def test_a_part_that_was_announced_larger_is_replaced_only_by_its_writer(make: Make) -> None:
+    node = make(replicas=1, nodes=1)
+    key = node.api.space.encode_key("k")
+    growing = Part(value_id(key, bytes(16)), 0, 0, 3 * PIECE, key)
+    exact = growing._replace(size_bytes=PIECE)
+
+    def reserve(part: Part, **options: Any) -> Any:
+        fields = MovePart(part.pack(), 0, 0, Via.RELAY, True, Evicts.ALWAYS, **options)
+        reply = node.cluster["n1"].ask(fields)
+        return reply.fields.state if reply.status is Status.OK else reply.status
+
+    assert reserve(growing) == PartState.READY
+    assert reserve(exact, is_copy=True) == PartState.BUSY
+    assert reserve(exact) == PartState.READY
+    assert reserve(growing) is Status.BAD_REQUEST  # a request that was delayed
+    assert list(node.table().held_parts) == [exact]
+
+
+def test_a_part_that_ends_early_frees_its_room_and_keeps_its_computing_time(make: Make) -> None:
+    node = make(replicas=1, nodes=1)
+    table, part = node.table(), Part(bytes(16), 0, 0, 4 * PIECE, b"\0k")
+    value = table.value_for(part, cost=60 / part.size_bytes)
+    held_part = table.reserve(value, part, node.now)
+    table.shorten(held_part, PIECE)
+
+    shorter = part._replace(size_bytes=PIECE)
+    assert (table.held_parts, table.room_bytes) == ({shorter: held_part}, file_bytes(shorter))
+    assert value.cost * PIECE == pytest.approx(60)
+    table.remove(held_part)
+    assert table.room_bytes == 0
 
 
 def test_a_download_continues_on_another_member(nodes: Nodes) -> None:
@@ -163,7 +206,7 @@ def test_a_download_continues_on_another_member(nodes: Nodes) -> None:
 def test_a_lost_copy_is_repaired_with_the_compressed_bytes(nodes: Nodes) -> None:
     data = prose(1, 30 * PIECE)
     assert nodes.set("k", data)
-    part = nodes.sent_parts()[0]
+    part = next(part for part in nodes.sent_parts() if nodes.having(part))
     first, second = nodes.having(part)
     nodes.lose(part, first)
     nodes.wait(3 * SOON_S)

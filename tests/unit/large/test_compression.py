@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tracemalloc
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from typing import Any
 from unittest.mock import Mock
@@ -78,14 +79,20 @@ def test_a_value_is_compressed_in_rounds_and_decompressed_as_it_arrives(
 ) -> None:
     random, data = Random(seed), mixed(seed, 100 * FRAME + 1)
     source, parts = Compressor(), []
-    source.feed([data])
-    while source.has_input:
+    source.feed([data], is_last=True)
+    while source.has_input or source.ready_bytes:
         source.start_round(helper_count=3, wanted_bytes=5 * FRAME)
+        with ThreadPoolExecutor(2) as pool:
+            copies = list(pool.map(b"".join, [source.follow(), source.follow()]))
         source.finish_round()
         assert source.ready_bytes < 20 * FRAME  # a few frames more than were asked for
-        while source.ready_bytes >= 5 * FRAME:
-            parts += source.take(5 * FRAME)
-    frames = b"".join([*parts, *source.take_rest()])[: -Header(RAW, len(data)).index_bytes]
+        parts.append(b"".join(source.take(5 * FRAME)))
+        assert copies == [parts[-1]] * 2
+    assert {len(part) for part in parts[:-1]} == {5 * FRAME}
+
+    header = Header(RAW, len(data))
+    assert DecompressedSlices(b"".join([header.pack(), *parts]))[:] == data
+    frames = b"".join(parts)[: -header.index_bytes]
 
     arriving, into = memoryview(bytearray(len(frames))), memoryview(bytearray(len(data)))
     sink = Decompressor(arriving, into)

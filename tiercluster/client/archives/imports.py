@@ -572,10 +572,11 @@ class Importer:
         small_bytes = 0
         for item in items:
             try:
-                data, flags = yield from api.compress(*self._load_value(api, item))
+                data, flags = self._load_value(api, item)
             except Damaged:
                 self._refuse(item, Outcome.UNTRUSTED, DAMAGED)
                 continue
+            data, flags = yield from api.compress(data, flags, item.metadata)
             data, item.flags = api.build_entry(data, flags, item.metadata, is_bulk=True)
             item.record = _make_catalog_record(api, item)
 

@@ -4,12 +4,13 @@
     caller --MAGIC, number--> direct port     the shard passes the socket to its cold process
     caller <--TLS, if the node has keys-->    the caller checks the certificate's fingerprint
     caller --secret-->  <--MAGIC--            the channel is open
-    a write:  --the bytes-->  <--MAGIC-- once all are in the file
+    a write:  --a length and that many bytes, repeatedly-->  <--MAGIC-- once all are in the file
     a read:   <--PIECE, 1 MiB-- for each piece
     <--NOTICE-- now and then, while bytes arrive or the transfer waits for a working disk
 
 A ticket allows one transfer, within a few seconds. Only its number travels in the clear. The disk
-process reports a failure by hanging up. Channels block, and raise OSError.
+process reports a failure by hanging up. Channels block, and raise OSError. A writer that learns the
+size of its part only at the end asks for more than it needs, and then sends a length of zero.
 
 After a complete transfer, both ends keep the channel. If the next MovePart names it, the second and
 third steps are skipped. The new secret is still sent, so a request that was repeated or delayed can
@@ -43,6 +44,7 @@ SEND_BYTES = 2**18  # the most bytes passed to one `socket.send`
 NOTICE = b"\0"
 PIECE = b"\1"  # ends the notices before a piece
 MAX_NOTICES = 4096  # the most notices that one system call reads
+_LENGTH = struct.Struct(">I")
 _NO_LINGER = struct.pack("ii", 1, 0)
 
 
@@ -85,6 +87,7 @@ class Channel:
         self._timeouts = Timeouts(0.0)
         self._opened_at = self._moved_at = monotonic()
         self._next_notice_at = math.inf
+        self._announced_bytes = 0  # what is still to come of the writer's latest length
 
     def send(self, data: bytes | memoryview) -> None:
         """Send all the bytes. Signs of life from the other end extend the socket's timeout."""
@@ -109,10 +112,37 @@ class Channel:
             filled_bytes += received_bytes
             self.moved_bytes += received_bytes
 
-            is_notice_due = self._moved_at >= self._next_notice_at
-            if is_notice_due and filled_bytes < size_bytes:
-                self._next_notice_at = self._moved_at + RECEIVING_S
-                self._socket.send(NOTICE)
+            if filled_bytes < size_bytes:
+                self._send_notice_if_due()
+
+    def _send_notice_if_due(self) -> None:
+        if self._moved_at >= self._next_notice_at:
+            self._next_notice_at = self._moved_at + RECEIVING_S
+            self._socket.send(NOTICE)
+
+    def send_written(self, data: memoryview) -> None:
+        """Send the next bytes of a part to the node that stores it."""
+        if data:
+            self.send(_LENGTH.pack(len(data)))
+            self.send(data)
+
+    def receive_written(self, into: memoryview) -> int:
+        """Receive a writer's next bytes, and return their number. Fewer than fit end the part."""
+        filled_bytes = 0
+        while filled_bytes < len(into):
+            if not self._announced_bytes:
+                self._send_notice_if_due()
+                length = memoryview(bytearray(_LENGTH.size))
+                self.receive(length)
+                (self._announced_bytes,) = _LENGTH.unpack(length)
+                if not self._announced_bytes:
+                    break
+
+            step = into[filled_bytes : filled_bytes + self._announced_bytes]
+            self.receive(step)
+            filled_bytes += len(step)
+            self._announced_bytes -= len(step)
+        return filled_bytes
 
     def send_piece(self, piece: memoryview) -> None:
         """Send the next piece to a reader."""
@@ -186,11 +216,18 @@ class Channel:
         if not hmac.compare_digest(received, expected):
             raise ConnectionAbortedError("the other side has sent something unexpected")
 
-    def store(self, views: Iterable[memoryview]) -> None:
-        """Send a part's bytes, and wait until the other side has written them."""
+    def store(self, views: Iterable[memoryview], reserved_bytes: int = 0) -> None:
+        """Send a part's bytes, and wait until the other side has written them.
+
+        If there are fewer bytes than ``reserved_bytes``, the other side shortens the part.
+        """
+        sent_bytes = 0
         with corked(self._socket):  # or each TLS record would wake the other side
             for view in views:
-                self.send(view)
+                self.send_written(view)
+                sent_bytes += len(view)
+            if sent_bytes < reserved_bytes:
+                self.send(_LENGTH.pack(0))
         self.await_stored()
 
     def await_stored(self) -> None:
@@ -221,6 +258,7 @@ class Channel:
             OSError: The connection has failed, or the secret is wrong.
         """
         self._socket.settimeout(idle_s)
+        self._announced_bytes = 0
         self._next_notice_at = math.inf  # send no notices during the handshake
 
         if tls is not None:

@@ -1,11 +1,7 @@
 """Uploads a large value while it is being compressed, and decompresses one while it arrives.
 
-A node must know a part's size before the part's first byte. So a writer compresses one part ahead:
-
-    compress    | part 0 | part 1 | part 2 |
-    send                 | part 0 | part 1 | part 2 |
-
-A reader needs no such delay, and decompresses each frame as soon as all earlier bytes are there.
+The writer sends each part while it fills it, and ends the last one early (`Upload.send_growing`).
+The reader decompresses each frame as soon as all earlier bytes are there.
 """
 
 from __future__ import annotations
@@ -47,6 +43,7 @@ class CompressingUpload:
         self._has_decided = False
         self._compressor: Compressor | None = None  # None for a value that is sent as it is
         self._part_bytes = 0
+        self._has_ended = False  # all of the value has been compressed
 
     def send(self, buffers: Sequence[Piece], *, is_whole_value: bool = False) -> Procedure[None]:
         """Compress and upload the next bytes. `Upload.send` describes the arguments."""
@@ -60,36 +57,50 @@ class CompressingUpload:
         if self._compressor is None or not any(map(len, buffers)):
             yield from self._upload.send(buffers, is_whole_value=is_whole_value)
         else:
-            yield from self._upload.abandon_on_error(self._send_parts(self._compressor, buffers))
+            yield from self._compress_and_send(buffers, is_last=is_whole_value)
 
-    def _send_parts(self, compressor: Compressor, buffers: Sequence[Piece]) -> Procedure[None]:
-        """Compress all of the buffers, and upload each part that they complete."""
-        thread_count = compression.thread_count(sum(map(len, buffers)))
-        compressor.feed(buffers)
+    def _compress_and_send(self, buffers: Sequence[Piece], *, is_last: bool) -> Procedure[None]:
+        """Compress all of the buffers, and upload the parts that they complete.
+
+        With ``is_last``, the buffers end the value, so its last part is uploaded too.
+        """
+        compressor = self._compressor
+        assert compressor is not None
+        helper_count = compression.helper_count(sum(map(len, buffers)))
+        compressor.feed(buffers, is_last=is_last)
+        self._has_ended = is_last
+
         try:
-            compressor.start_round(thread_count - 1, self._part_bytes)
-            while True:
+            compressor.start_round(helper_count, self._part_bytes)
+            has_more = True
+            while has_more:
+                if is_last and buffers:  # The part is certain to get some bytes, and soon.
+                    yield from self._upload.send_growing(compressor.follow)
                 yield CpuWork(compressor.finish_round)
-                is_part_ready = compressor.ready_bytes >= self._part_bytes
-                if not is_part_ready and not compressor.has_input:
-                    return
+                if compressor.ready_bytes < self._part_bytes and not is_last:
+                    return  # The caller's next bytes will fill the part.
 
-                part = compressor.take(self._part_bytes) if is_part_ready else []
-                compressor.start_round(thread_count, self._part_bytes)
-                yield from self._upload.send(part)  # without bytes, this is a keep-alive
-                del part  # Free it before waiting for the next one.
-        finally:
+                part = compressor.take(self._part_bytes)
+                has_more = compressor.has_input or compressor.ready_bytes > 0
+                if has_more:
+                    compressor.start_round(helper_count, self._part_bytes)
+                is_whole_value = is_last and not has_more and self._upload.size_bytes == 0
+                yield from self._upload.send(part, is_whole_value=is_whole_value)
+                del part  # Free it before the next one is complete.
+        except BaseException as error:
             compressor.stop()
+            if not isinstance(error, Exception | GeneratorExit):  # such as a cancellation
+                yield from self._upload.abandon()
+            raise
 
     def finish(self, flags: int, commit: Commit) -> Procedure[int]:
         """Upload the rest of the value, commit its manifest, and return its version."""
-        compressor = self._compressor
-        if compressor is None:
+        if self._compressor is None:
             return (yield from self._upload.finish(flags, commit))
 
-        is_only_part = self._upload.size_bytes == 0
-        yield from self._upload.send(compressor.take_rest(), is_whole_value=is_only_part)
-        return (yield from self._upload.finish(flags, commit, compressor.input_bytes))
+        if not self._has_ended:
+            yield from self._compress_and_send((), is_last=True)
+        return (yield from self._upload.finish(flags, commit, self._compressor.input_bytes))
 
 
 class _StoredPiece(NamedTuple):
@@ -135,7 +146,7 @@ class DecompressingDownload(Download):
         frames_start = frames.start - fetched.start
         decompressor = Decompressor(buffer[frames_start:][: len(frames)], into)
         try:
-            decompressor.start(compression.thread_count(len(into)))
+            decompressor.start(compression.helper_count(len(into)))
             yield from self._fetch_frames(fetched, buffer, frames_start, decompressor)
             yield CpuWork(decompressor.finish)
         finally:

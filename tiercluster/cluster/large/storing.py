@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tiercluster.errors import ValueTooLarge
 from tiercluster.operations.compression import HEADER_BYTES, read_header
+from tiercluster.operations.compressor import compress_if_worthwhile
 from tiercluster.operations.interface import Commit, NotKept
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.pieces import view_of
@@ -41,6 +42,8 @@ def _store(
     except (NotKept, ValueTooLarge) as error:
         if isinstance(error, DiskTooSlow):
             context.uploads.note_stall()
+        if value.may_be_entry:
+            value = yield from compress_if_worthwhile(value)
         entry = in_one_entry(value)
         if entry is None:
             raise
@@ -56,7 +59,6 @@ def _upload(upload: Upload, value: Large, commit: Commit) -> Procedure[int]:
         yield from upload.send([start[HEADER_BYTES:], *value.buffers[1:]], is_whole_value=True)
         return (yield from upload.finish(header.flags, commit, header.size_bytes))
 
-    # A value that fits an entry would be compressed by now, if that were worth it.
-    sender = upload if value.may_be_entry else CompressingUpload(upload)
+    sender = CompressingUpload(upload)
     yield from sender.send(value.buffers, is_whole_value=True)
     return (yield from sender.finish(value.flags, commit))

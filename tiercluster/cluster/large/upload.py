@@ -19,10 +19,11 @@ import math
 import os
 from bisect import bisect_right
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -78,9 +79,8 @@ COPIED_POLL_S = 0.1
 DISK_SHARE = 0.8  # the largest fraction of the cluster's disk space that one value may take
 MIN_DISK_PIECES = 16  # a smaller disk does not count
 MIN_DISK_PARTS = 8  # parts shrink until the smallest disk holds this many, so that they can fill it
-# The size of a compressed value's parts. Its writer has two of them in memory at a time.
-MIN_PLANNED_PIECES = 2
-MAX_PLANNED_PIECES = 16
+MAX_PLANNED_PIECES = 16  # in a part of a compressed value, whose writer may have two in memory
+ESTIMATE_MARGIN = 1.1  # so that a value that is a little larger than estimated needs no more parts
 
 NO_DISK = "no disk could store a part of the value: they are failing, drained, full or too busy"
 OVER_QUOTA = "the value does not fit the quota of its namespace: see `tiercluster namespaces`"
@@ -143,8 +143,19 @@ class _OutgoingPart:
     def views(self, start: int, end: int) -> Iterator[memoryview]:
         return self.content.views(self.part.offset + start, self.part.offset + end)
 
+    def adopt_copies(self, growing: _OutgoingPart) -> None:
+        """Count the copies that were sent while this part's size was not known yet."""
+        self.written = dict.fromkeys(growing.copies, self.part.size_bytes)
+
     def send(self, channel: Channel) -> None:
         channel.store(self.views(0, self.part.size_bytes))
+
+
+class _HeadStart(NamedTuple):
+    """An attempt to send a part before its size was known."""
+
+    outgoing: _OutgoingPart
+    started_at: float
 
 
 class Upload:
@@ -187,11 +198,12 @@ class Upload:
         self.size_bytes = 0  # of all bytes passed to `send` so far
         self._part_bytes: int | None = None  # chosen when the first bytes are sent
         self._estimated_bytes: int | None = None  # of the whole value, if the caller has all of it
+        self._head_start: _HeadStart | None = None  # from `send_growing`, for the next `send`
         self._is_far = False  # the link is slow, so the nodes should make the copies
 
     def expect(self, size_bytes: int) -> Procedure[None]:
         """Begin the upload if necessary, and check that the disks could hold this many bytes."""
-        return self.abandon_on_error(self._begin_and_check_size(size_bytes))
+        return self._abandon_on_error(self._begin_and_check_size(size_bytes))
 
     def plan(self, estimated_bytes: int, is_whole_value: bool) -> Procedure[int]:
         """Prepare for a value whose size will be known only at its end.
@@ -206,16 +218,25 @@ class Upload:
         yield from self.expect(estimated_bytes)
         assert self._disks is not None
 
-        piece_count = MAX_PLANNED_PIECES
+        max_pieces = min(self._disks.part_pieces, MAX_PLANNED_PIECES)
         if is_whole_value:
             self._estimated_bytes = estimated_bytes
-        if is_whole_value and not self._is_far:
-            # With several parts, sending can begin before all bytes are there.
-            pieces_per_part = math.ceil(estimated_bytes / MAX_SHORT_PARTS / bytes_of(1))
-            piece_count = min(max(pieces_per_part, MIN_PLANNED_PIECES), MAX_PLANNED_PIECES)
-
-        self._part_bytes = bytes_of(min(piece_count, self._disks.part_pieces))
+            self._part_bytes = _split_evenly(int(estimated_bytes * ESTIMATE_MARGIN) + 1, max_pieces)
+        else:
+            self._part_bytes = bytes_of(max_pieces)
         return self._part_bytes
+
+    def send_growing(self, follow: Callable[[], Iterable[memoryview]]) -> Procedure[None]:
+        """Try to upload the next part of a planned value while its bytes are being produced.
+
+        The members reserve room for a whole part, and shorten it if its bytes end early. This is
+        only a head start. The caller must then pass the same bytes to `send`, which makes the
+        copies that are still missing, and handles any refusal.
+
+        Args:
+            follow: Returns the part's bytes. It is called in one thread for each copy.
+        """
+        return self._abandon_on_error(self._send_growing(follow))
 
     def send(self, buffers: Sequence[Piece], *, is_whole_value: bool = False) -> Procedure[None]:
         """Upload the next bytes of the value, without copying them.
@@ -228,7 +249,9 @@ class Upload:
         """
         if all(len(buffer) == 0 for buffer in buffers):
             return self._renew_if_due()
-        return self.abandon_on_error(self._send(_Content(buffers, self.size_bytes), is_whole_value))
+        return self._abandon_on_error(
+            self._send(_Content(buffers, self.size_bytes), is_whole_value)
+        )
 
     def _renew_if_due(self) -> Procedure[None]:
         """Renew the lease if the upload has begun, and the last renewal was RENEW_S ago."""
@@ -250,7 +273,7 @@ class Upload:
             id=self._id,
             original_bytes=original_bytes,
         )
-        yield from self.abandon_on_error(self._verify_parts(manifest))
+        yield from self._abandon_on_error(self._verify_parts(manifest))
 
         # If this fails the lease is left to expire, because the manifest may still arrive.
         store_manifest = commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
@@ -291,7 +314,7 @@ class Upload:
                 if node not in already_released and not self._transfer.has_failed(node):
                     yield PartOp(node, FindParts((part.pack(),), ends_lease=True))
 
-    def abandon_on_error(self, procedure: Procedure[None]) -> Procedure[None]:
+    def _abandon_on_error(self, procedure: Procedure[None]) -> Procedure[None]:
         """Run a step of the upload, and release the lease if it is refused or interrupted.
 
         After any other error the lease is left to expire. The cluster is failing then, and
@@ -397,23 +420,69 @@ class Upload:
         if is_whole_value:
             self._estimated_bytes = content.end
 
-        # Until the manifest exists, only a lease stops the nodes from removing the parts. A short
-        # upload sends a lease with each part, and a long one stores a single lease as an entry.
-        is_short = self._likely_total_bytes <= MAX_SHORT_PARTS * self._part_bytes
-        if self._estimated_bytes is not None and is_short and not self._has_lease_entry:
-            self._parts_with_own_lease += parts
-        elif not self._has_lease_entry:
-            yield from self._create_lease_entry(self._lease_s + self._pause_s)
+        started_at = monotonic()
+        if self._head_start is not None:
+            parts[0].adopt_copies(self._head_start.outgoing)
+            started_at = self._head_start.started_at
+            self._head_start = None
+        yield from self._protect(parts)
 
         if self._is_far:
             # Cross the slow link only once, and let the nodes make the other copies.
-            started_at = monotonic()
             yield from self._upload_parts(parts, max_copies=1)
             yield from self._await_copies(parts, max_wait_s=monotonic() - started_at)
         yield from self._upload_parts(parts, max_copies=MAX_CHANNELS)
 
         # The records of these parts may outlive this call, but their bytes must not.
         content.release()
+
+    def _protect(self, parts: list[_OutgoingPart]) -> Procedure[None]:
+        """Make sure that a lease will stop the nodes from removing these parts.
+
+        A short upload sends a lease with each part, and a long one stores one lease as an entry.
+        """
+        assert self._part_bytes is not None
+        if self._has_lease_entry:
+            return
+
+        is_short = self._likely_total_bytes <= MAX_SHORT_PARTS * self._part_bytes
+        if self._estimated_bytes is not None and is_short:
+            self._parts_with_own_lease += parts
+        else:
+            yield from self._create_lease_entry(self._lease_s + self._pause_s)
+
+    def _send_growing(self, follow: Callable[[], Iterable[memoryview]]) -> Procedure[None]:
+        """Make one attempt to send a part of unknown size to the members that offer a channel."""
+        part_bytes = self._part_bytes
+        assert part_bytes is not None
+        part = Part(self._id, self.size_bytes // part_bytes, self.size_bytes, part_bytes, self._key)
+        outgoing = _OutgoingPart(part, _Content((), self.size_bytes))
+        self._head_start = _HeadStart(outgoing, started_at=monotonic())
+        yield from self._protect([outgoing])
+
+        self._transfer.restart_timeouts()
+        yield from self._renew_if_due()
+        max_copies = 1 if self._is_far else MAX_CHANNELS
+        jobs = []
+        for node in self._nodes_to_send_to(outgoing)[:max_copies]:
+            if self._transfer.via(node) is not Via.CHANNEL or self._transfer.has_failed(node):
+                continue
+
+            fields = self._build_write_request(part, 0, part_bytes, Via.CHANNEL)
+            answer, _ = yield from self._transfer.request_move(node, fields)
+            if answer.state == PartState.READY:
+                outgoing.most_sent.setdefault(node, 0)
+                job = self._transfer.create_job(
+                    node, answer.ticket, lambda channel: channel.store(follow(), part_bytes)
+                )
+                if job is not None:
+                    jobs.append(job)
+
+        yield from self._transfer.run_jobs(jobs, self._while_sending)
+        for job in jobs:
+            if job.error is None:
+                outgoing.written[job.node] = part_bytes
+                self._note_upload_advanced()
 
     @property
     def _likely_total_bytes(self) -> int:
@@ -496,13 +565,9 @@ class Upload:
         If more bytes will follow the first ``size_bytes``, those must fill whole parts.
         """
         assert self._disks is not None
-        piece_count = len(pieces(0, size_bytes))
-        max_pieces_per_part = self._disks.part_pieces
-        if not is_whole_value:
-            return bytes_of(min(piece_count, max_pieces_per_part))
-
-        part_count = math.ceil(piece_count / max_pieces_per_part)
-        return bytes_of(math.ceil(piece_count / part_count))
+        if is_whole_value:
+            return _split_evenly(size_bytes, self._disks.part_pieces)
+        return bytes_of(min(len(pieces(0, size_bytes)), self._disks.part_pieces))
 
     def _nodes_to_send_to(self, outgoing: _OutgoingPart) -> list[str]:
         """Return the members to which the part must still be sent.
@@ -629,6 +694,7 @@ class Upload:
         """Build the request to write a range of a part, with what the node needs to make room."""
         metadata = self._metadata
         evicts = Evicts.IF_WORTH_IT if metadata.is_optional else Evicts.ALWAYS
+        value_bytes = max(self._likely_total_bytes, part.offset + part.size_bytes)
         own_lease_s = 0.0 if self._has_lease_entry else self._lease_s
         is_dispensable = metadata.is_optional and not metadata.persist
         is_quick_to_compute = 0 < metadata.cost_s < CHEAP_S
@@ -640,8 +706,8 @@ class Upload:
             via,
             is_write=True,
             evicts=evicts,
-            cost=metadata.cost_s / self._likely_total_bytes,
-            value_bytes=self._likely_total_bytes,
+            cost=metadata.cost_s / value_bytes,
+            value_bytes=value_bytes,
             lease_s=own_lease_s,
             is_cheap=is_dispensable and is_quick_to_compute,
         )
@@ -681,6 +747,13 @@ class Upload:
         """Restart the timeouts of this upload, and of the uploads that are queued behind it."""
         self._transfer.note_progress()
         self._context.uploads.note_progress()
+
+
+def _split_evenly(size_bytes: int, max_pieces: int) -> int:
+    """Return the part size that splits a value into the fewest parts, of about equal size."""
+    piece_count = len(pieces(0, size_bytes))
+    part_count = math.ceil(piece_count / max_pieces)
+    return bytes_of(math.ceil(piece_count / part_count))
 
 
 class _DiskCapacity:

@@ -48,7 +48,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.operations.part_files import DamagedFile, PartFile, file_bytes
-from tiercluster.operations.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
+from tiercluster.operations.parts import RELAYED_PIECES, SUFFIX, Part, bytes_of, pieces, read_part
 from tiercluster.platforms.files import drop_cached, stop_readahead, sync_file
 from tiercluster.platforms.memory import is_cached, uncleared
 
@@ -523,7 +523,7 @@ class _Transfer:
     def _open_file(self, cleanup: ExitStack) -> PartFile:
         """Open the part's file for reading or writing. ``cleanup`` closes it."""
         path = os.path.join(self._workers.directory, self._part.name)
-        flags = os.O_WRONLY if self._command.is_write else os.O_RDONLY
+        flags = os.O_RDWR if self._command.is_write else os.O_RDONLY
         with self._disk_io():
             descriptor = os.open(path, flags)
             cleanup.callback(os.close, descriptor)
@@ -560,16 +560,23 @@ class _Transfer:
         self._answer(ColdPartDone(command.request_id, answer_data))
 
     def _receive_into_file(self, channel: Channel, file: PartFile) -> None:
-        """Write the bytes that arrive on a channel to the file, and confirm them to the sender."""
+        """Write the bytes that arrive on a channel to the file, and confirm them to the sender.
+
+        If the sender ends the part early, the answer's data is `Part.pack` of the shorter part.
+        """
         command = self._command
         buffer = self._get_buffer(max_pieces=1)
+        shorter_part = b""
         for start in pieces(command.start, command.end):
             piece = buffer[: min(command.end - start, bytes_of(1))]
-            channel.receive(piece)
+            received_bytes = channel.receive_written(piece)
+            if received_bytes < len(piece):
+                shorter_part = self._end_early(file, start, piece[:received_bytes]).pack()
+                break
             self._write(file, start, piece)
 
         # The node must know about the part before the sender hears that it is stored.
-        self._answer(ColdPartDone(command.request_id, b""))
+        self._answer(ColdPartDone(command.request_id, shorter_part))
         channel.send(MAGIC)
 
     def _send_from_file(self, channel: Channel, file: PartFile) -> None:
@@ -581,7 +588,7 @@ class _Transfer:
             piece = buffer[: min(command.end - start, bytes_of(1))]
             self._read(file, start, piece)
             if is_copy_to_node:
-                channel.send(piece)
+                channel.send_written(piece)
             else:
                 channel.send_piece(piece)
 
@@ -628,12 +635,30 @@ class _Transfer:
             file.write(start, (piece,))
 
         end = start + len(piece)
-        batch_bytes = bytes_of(FLUSHED_PIECES)
         is_last = end == self._part.size_bytes
-        if is_last or end % batch_bytes == 0:
-            batch_start = start - start % batch_bytes
-            with self._disk_io(_Step.IN_QUEUE):
-                flusher.add(file.descriptor, batch_start, end - batch_start, is_last=is_last)
+        if is_last or end % bytes_of(FLUSHED_PIECES) == 0:
+            self._queue_flush(file, start, end, is_last=is_last)
+
+    def _end_early(self, file: PartFile, start: int, last_piece: memoryview) -> Part:
+        """Complete the file with the bytes from ``start`` on, and return the shorter part."""
+        # Only the write that creates a file is sure to have no other writer beside it.
+        end = start + len(last_piece)
+        if not self._command.creates or end == 0:
+            raise ConnectionAbortedError("the other side has ended the part too early")
+
+        with self._disk_io():
+            self._workers.faults.before_io(writes=True)
+            self._workers.flusher.check()
+            part = file.end_early(start, last_piece)
+        self._queue_flush(file, start, end, is_last=True)
+        return part
+
+    def _queue_flush(self, file: PartFile, start: int, end: int, *, is_last: bool) -> None:
+        """Have the batch of pieces flushed that ends with the piece from ``start`` to ``end``."""
+        batch_start = start - start % bytes_of(FLUSHED_PIECES)
+        with self._disk_io(_Step.IN_QUEUE):
+            flusher = self._workers.flusher
+            flusher.add(file.descriptor, batch_start, end - batch_start, is_last=is_last)
 
     @contextmanager
     def _read_permit(self, file: PartFile, start: int, size_bytes: int) -> Iterator[None]:

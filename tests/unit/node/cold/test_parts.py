@@ -51,6 +51,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.node.workers.certificate import new_certificate
+from tiercluster.operations.part_files import file_bytes
 from tiercluster.operations.parts import Part
 
 PIECE, WAIT_S, ADDRESS = 1000, 60.0, "127.0.0.1:1"
@@ -120,7 +121,7 @@ class Disk:
     @contextmanager
     def idle_channel(self) -> Iterator[Channel]:
         with self.channel(WRITE) as channel:
-            channel.send(CONTENT)
+            channel.send_written(memoryview(CONTENT))
             channel.await_stored()
             assert self.answer() == DONE
             yield channel
@@ -181,12 +182,33 @@ def test_what_a_channel_has_written_is_read_from_any_piece_on(disk: Disk) -> Non
             assert_hung_up(channel)
 
 
+@pytest.mark.parametrize("size", [1, PIECE, 2 * PIECE + 1, len(CONTENT) - 1])
+def test_a_writer_may_end_a_new_part_early(disk: Disk, size: int) -> None:
+    shorter = PART._replace(size_bytes=size)
+    with disk.channel(replace(WRITE, creates=True)) as channel:
+        chunks = [memoryview(CONTENT[:size])[start : start + 700] for start in range(0, size, 700)]
+        channel.store(chunks, reserved_bytes=len(CONTENT))
+    assert disk.answer() == ColdPartDone(1, shorter.pack())
+    assert disk.file.stat().st_size == file_bytes(shorter)
+    assert disk.ask(replace(READ, part=shorter.pack(), end=size)) == ColdPartDone(1, CONTENT[:size])
+
+
+@only_plain
+@pytest.mark.parametrize(("size", "creates"), [(0, True), (PIECE, False)])
+def test_a_part_cannot_end_empty_or_beside_another_writer(
+    disk: Disk, size: int, creates: bool
+) -> None:
+    with disk.channel(replace(WRITE, creates=creates)) as channel, pytest.raises(ConnectionError):
+        channel.store([memoryview(CONTENT[:size])], reserved_bytes=len(CONTENT))
+    assert disk.answer() == BROKEN_OFF
+
+
 def test_only_the_named_channels_are_cut(disk: Disk) -> None:
     with disk.channel(WRITE) as kept, disk.channel(replace(WRITE, request_id=2)) as cut:
         disk.workers.carry_out(ColdCutChannels(3, (2,)), None)
         assert_hung_up(cut)
         assert {disk.answer().request_id, disk.answer().request_id} == {2, 3}
-        kept.send(CONTENT)
+        kept.send_written(memoryview(CONTENT))
         kept.await_stored()
     assert disk.answer() == DONE
 
@@ -266,7 +288,7 @@ def test_only_the_announced_certificate_opens_a_channel(disk: Disk, fingerprint:
 
 def test_a_writer_that_hangs_up_early_has_completed_nothing(disk: Disk) -> None:
     with disk.channel(WRITE) as channel:
-        channel.send(CONTENT[:-1])
+        channel.send_written(memoryview(CONTENT[:-1]))
     assert disk.answer() == BROKEN_OFF
 
 
@@ -286,7 +308,7 @@ def test_a_writer_that_takes_too_long_for_a_piece_is_hung_up_on(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with disk.channel(WRITE) as channel:
-        channel.send(CONTENT[: PIECE + 1])
+        channel.send_written(memoryview(CONTENT[: PIECE + 1]))
         monkeypatch.setattr(parts, "PIECE_S", 0.01)
         assert_hung_up(channel)
     assert disk.answer() == BROKEN_OFF
@@ -294,7 +316,7 @@ def test_a_writer_that_takes_too_long_for_a_piece_is_hung_up_on(
 
 def test_closing_ends_the_transfers_under_way_and_later_ones_work(disk: Disk) -> None:
     with disk.channel(WRITE) as first, disk.channel(WRITE) as second:
-        first.send(CONTENT[: PIECE + 1])
+        first.send_written(memoryview(CONTENT[: PIECE + 1]))
         disk.workers.finish()
         for channel in (first, second):
             assert_hung_up(channel)
@@ -374,7 +396,7 @@ def test_a_call_that_hangs_fails_its_transfer_and_holds_up_nothing_else(
     monkeypatch.setattr(os, call, lambda *its: (hangs.set(), mended.wait(), real(*its))[-1])
     monkeypatch.setattr(disk_module, "UNSYNCED_LIMIT", 0)
     with disk.channel(READ if call == "preadv" else WRITE) as channel:
-        channel.send(b"" if call == "preadv" else CONTENT)
+        channel.send_written(memoryview(b"" if call == "preadv" else CONTENT))
         assert hangs.wait(WAIT_S)
         monkeypatch.setattr(parts, "PIECE_S", 0.01)
         assert disk.answer() is FailureKind.TIMEOUT
@@ -392,7 +414,7 @@ def test_a_patient_caller_gets_notices_while_the_disk_shows_signs_of_life(
     monkeypatch.setattr(os, call, lambda *its: (mended.wait(), real(*its))[-1])
     order = replace(WRITE if is_write else READ, end=PIECE, is_patient=True)
     with disk.channel(order) as channel:
-        channel.send(CONTENT[:PIECE] if is_write else b"")
+        channel.send_written(memoryview(CONTENT[:PIECE] if is_write else b""))
         channel.expect(3 * NOTICE)
         mended.set()
         if is_write:

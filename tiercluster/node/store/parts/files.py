@@ -33,7 +33,7 @@ from tiercluster.node.failover.disk_activity import MAX_SILENCE_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.operations.parts import Part
+from tiercluster.operations.parts import Part, read_part
 from tiercluster.tiermap import Loss
 
 from .part_table import HeldPart
@@ -253,11 +253,16 @@ class PartFiles:
         self.recovery.succeeded(COLD, is_write, now)
         self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
 
+        end = command.end
+        if is_write and outcome.data:  # the writer has ended the part early
+            end = read_part(bytes(outcome.data)).size_bytes
+            self._table.shorten(held_part, end)
+
         used_direct_connection = bool(command.ticket)
         counter = "part_bytes_direct" if used_direct_connection else "part_bytes_relayed"
-        self._table.counts[counter] += command.end - command.start
+        self._table.counts[counter] += end - command.start
         if is_write:
-            self._table.note_written(held_part, command.end)
+            self._table.note_written(held_part, end)
 
     def _handle_failure(
         self, held_part: HeldPart, failure: Failure, operation: FailedOperation, now: float

@@ -39,6 +39,7 @@ from tiercluster.operations.ranking import (
     is_valuable,
 )
 from tiercluster.values.keys import scope_of
+from tiercluster.values.limits import MAX_COST_S
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.
@@ -141,6 +142,9 @@ class LargeValue:
 
     def has_part(self, number: int) -> bool:
         return self.index_of(number) < self.index_of(number + 1)
+
+    def find_part(self, number: int) -> HeldPart | None:
+        return self.parts[self.index_of(number)] if self.has_part(number) else None
 
 
 @dataclass(slots=True, eq=False)
@@ -501,13 +505,33 @@ class PartTable:
         self.arriving[held_part] = None
         value.parts.insert(value.index_of(part.number), held_part)
         self._change_size(value, disk_bytes_of(part))
+        self._make_newest(value, disk_bytes_of(part))
+        return held_part
 
-        # The value is now the most recently written one, which protects it from eviction.
-        value.stamp = self._ranking.stamp(disk_bytes_of(part), value.size_bytes, self._budget.limit)
+    def _make_newest(self, value: LargeValue, added_bytes: int) -> None:
+        """Make the value the most recently written one, which protects it from eviction."""
+        value.stamp = self._ranking.stamp(added_bytes, value.size_bytes, self._budget.limit)
         self._budget.note_newcomer(value.stamp, value.size_bytes)
         self._newcomers.pop(value, None)
         self._newcomers[value] = None
-        return held_part
+
+    def shorten(self, held_part: HeldPart, size_bytes: int) -> None:
+        """Give an arriving part the size at which its writer has ended it, and free the rest."""
+        reserved = held_part.part
+        held_part.part = reserved._replace(size_bytes=size_bytes)
+        del self.held_parts[reserved]
+        self.held_parts[held_part.part] = held_part
+
+        value = self.values[reserved.id]
+        change_bytes = disk_bytes_of(held_part.part) - disk_bytes_of(reserved)
+        self._change_size(value, change_bytes)
+        self._make_newest(value, change_bytes)
+
+        # Such a first part is the whole value, so fewer bytes share the time that it took.
+        if reserved.number == 0:
+            with self._totals.changing(value):
+                value.cost = min(value.cost * reserved.size_bytes / size_bytes, MAX_COST_S)
+            self._update_priority(value)
 
     def note_written(self, held_part: HeldPart, end: int) -> None:
         """Record that the part's file has all bytes up to the offset ``end``."""

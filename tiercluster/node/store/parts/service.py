@@ -383,11 +383,20 @@ class PartService(Job):
 
         value = self._table.values.get(part.id)
         is_new_part = args.is_write and part not in self._table.held_parts
-        if is_new_part and value and (value.key != part.key or value.has_part(part.number)):
+        namesake = self._find_namesake(part)
+        # Only a part that is still arriving may turn out shorter than its writer has announced.
+        is_taken = namesake and (namesake.is_stored or namesake.part.size_bytes <= part.size_bytes)
+        is_conflicting = value and (value.key != part.key or is_taken)
+        if is_new_part and is_conflicting:
             raise SerializationError(
                 "this part of a large value conflicts with a part that the node already has"
             )
         return part
+
+    def _find_namesake(self, part: Part) -> HeldPart | None:
+        """Return the part of the same value and number that this node has, whatever its size."""
+        value = self._table.values.get(part.id)
+        return None if value is None else value.find_part(part.number)
 
     def _handle_transfer_request(self, request: _TransferRequest, now: float) -> Answer | None:
         """Serve a request to read or write a part. Return None if the answer is sent later."""
@@ -403,6 +412,15 @@ class PartService(Job):
             self._background.note_request(now, work_of(args.end - args.start))
 
         held_part = self._table.held_parts.get(request.part)  # None if this node lacks the part
+        if args.is_write and held_part is None:
+            # The part may have begun to arrive before its size was known. A member must wait for
+            # that write. If the client itself asks again, the write has failed.
+            growing_part = self._find_namesake(request.part)
+            if growing_part is not None:
+                if args.is_copy and growing_part.is_active(now, WRITER_HEAD_START_S):
+                    return _state_answer(PartState.BUSY)
+                self._table.remove(growing_part)
+
         if args.is_write:
             state = self._state_for_writer(args, request.part, request.origin, now)
             can_transfer = state in (PartState.ABSENT, PartState.ARRIVING)
