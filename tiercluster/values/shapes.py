@@ -58,6 +58,7 @@ from .allowed import (
     checked_keys,
     checked_text,
     have_one_type,
+    is_scalar,
     require_type,
 )
 from .classes import (
@@ -79,6 +80,7 @@ from .classes import (
 from .columns import (
     COLUMNS,
     PACKED_DATETIMES,
+    POINTER_BYTES,
     Columns,
     concatenated,
     join_groups,
@@ -108,6 +110,7 @@ MIN_COMPONENTS: Final = 512  # The same for the keys and values of a dict, or th
 # A list with more cells is converted in blocks, whose temporary columns fit in the CPU's cache.
 BLOCK_CELLS: Final = 2**17
 MIN_BLOCK_ROWS: Final = 256
+MAX_DICT_COLUMNS: Final = 2**13
 MAX_KEPT_CHARS: Final = 2**24  # Any more joined text is made again when it is written.
 MAX_UNCHECKED_ITEMS: Final = 2048  # how many objects are converted between checks of free memory
 # Deeper lists are not split into columns, or one that contains itself would be split at each level.
@@ -258,6 +261,7 @@ class _Converter:
         if depth_left <= 0:
             raise ValueError(_TOO_DEEP_MESSAGE)
 
+        self._shared.count_items(ITEMS_PER_OBJECT)
         was_repeating = self._shared.is_repeating
         self._shared.enter(value)
         if cls is list:
@@ -299,6 +303,7 @@ class _Converter:
             return _named(_name_to_store(cls), *converted)
 
         # Separating the keys of a mapping from its values gives two lists of similar items.
+        require_memory(2 * POINTER_BYTES * len(components))
         components = list(components)
         halves = self._convert_columns([components[::2], components[1::2]], depth_left - 1)
         return _named(_PAIRS_MARKER, _name_to_store(cls), *halves)
@@ -309,7 +314,7 @@ class _Converter:
         Raises:
             ShortOfMemory: The converted items would exceed the memory limit of the process.
         """
-        self._shared.count_items(ITEMS_PER_OBJECT + len(items))
+        self._shared.count_items(len(items))
         if _are_plain(items):
             return items
         if len(items) <= MAX_UNCHECKED_ITEMS:
@@ -361,6 +366,8 @@ class _Converter:
             compact = self._as_groups(items, type, depth_left)
         elif cls in PRIMITIVE_TYPES:
             compact = self._as_packed_primitives(items, depth_left)
+        elif _may_multiply_in_columns(items):
+            compact = None
         else:
             compact = self._as_columns(items, width, depth_left)
             if compact is None and cls in _GROUP_LABELS:
@@ -444,6 +451,19 @@ def _typical_width(rows: list[Any]) -> int:
     sample = rows[:: len(rows) // MIN_ROWS]
     cell_count = sum([len(row) for row in sample if type(row) in _SIZED_TYPES])
     return max(cell_count // len(sample), 1)
+
+
+def _may_multiply_in_columns(rows: list[Any]) -> bool:
+    """Return whether splitting objects of one class could copy a large one again and again.
+
+    `SharedParts` would learn of that only afterwards, whereas it follows single items as they go.
+    """
+    cls = type(rows[0])
+    if cls is dict:
+        return max(map(len, rows)) > MAX_DICT_COLUMNS
+    if cls in COLUMNS or is_scalar(cls) or issubclass(cls, Section):
+        return False
+    return _find_shape(cls).columns is None and len(set(map(id, rows))) < len(rows)
 
 
 def _packing_for(cls: type) -> Columns | None:
@@ -591,7 +611,9 @@ def _decode_pairs(class_name: Any, firsts: Any, seconds: Any) -> Any:
 
 def _interleaved(firsts: Collection[Any], seconds: Collection[Any]) -> list[Any]:
     """Take items from two collections in turn, raising ValueError unless their lengths fit."""
-    items: list[Any] = [None] * (len(firsts) + len(seconds))
+    item_count = len(firsts) + len(seconds)
+    require_memory(3 * POINTER_BYTES * item_count)  # Callers go on to copy and slice the list.
+    items: list[Any] = [None] * item_count
     items[::2] = firsts
     items[1::2] = seconds
     return items

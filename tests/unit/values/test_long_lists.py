@@ -9,6 +9,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
 from itertools import pairwise
+from pathlib import Path
 from random import Random
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -160,7 +161,8 @@ def test_common_rows_are_not_converted_one_by_one(
     value = {str(number): row for number, row in enumerate(rows)} if as_dict else rows
     with cProfile.Profile(builtins=False) as profile:
         CODEC.encode_buffers(value)
-    assert sum(entry.callcount for entry in profile.getstats()) < 1000
+    ours = [entry for entry in profile.getstats() if "values" in Path(entry.code.co_filename).parts]
+    assert 0 < sum(entry.callcount for entry in ours) < 500
 
 
 def test_a_repeated_text_in_a_table_is_stored_once() -> None:

@@ -54,6 +54,9 @@ TOO_SHARED = {
     "long lists": lambda: nested(lambda part: [part] * 200, 6),
     "long lists of tuples": lambda: [nested(lambda part: (part,) * 8, 10)] * 200,
     "large dicts": lambda: nested(lambda part: dict.fromkeys(range(600), part), 4),
+    "a wide dict": lambda: [dict.fromkeys(map(str, range(20_000)))] * 100_000,
+    "a large set": lambda: [frozenset(range(100_000))] * 100_000,
+    "a bytearray": lambda: [bytearray(10**6)] * 100_000,
     "rows of numbers": lambda: [list(range(900))] * 100_000,
     "a text": lambda: ["x" * 100_000] * 100_000,
     "a text in records": lambda: (lambda text: [{"text": text} for _ in range(9999)])("x" * 10**6),
@@ -80,6 +83,7 @@ def records_with_shared_settings() -> list[Any]:
     [
         records_with_shared_settings,
         lambda: [(1, 2, 3)] * 100_000,
+        lambda: [(), {}, frozenset("a")] * 5000,
         lambda: [f"{number:02000}" for number in range(1000)] * 10,
         lambda: [list(range(900)) for _ in range(200)],
         lambda: nested(lambda part: (part, part), 8),
