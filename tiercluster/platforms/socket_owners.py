@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 _ROOT = 0
 
-# From <linux/netlink.h>, <linux/sock_diag.h> and <linux/inet_diag.h>.
+# From <sys/socket.h>, <linux/netlink.h>, <linux/sock_diag.h> and <linux/inet_diag.h>.
+_AF_NETLINK = 16
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
 _NLM_F_REQUEST = 1
@@ -112,8 +113,7 @@ def ask_sock_diag(client: Endpoint, server: Endpoint) -> bool:
     length = _MESSAGE_HEADER.size + len(request)
     header = _MESSAGE_HEADER.pack(length, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0)
 
-    assert sys.platform == "linux"
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+    with socket.socket(_AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
         kernel.send(header + request)
         answer = kernel.recv(_MAX_ANSWER_BYTES, socket.MSG_DONTWAIT)
 
@@ -148,7 +148,6 @@ def _parse_endpoint(text: str) -> Endpoint:
 
 def _is_open_and_own(user: int, inode: int) -> bool:
     # A socket that its program has closed has no inode, and is listed as root's, whoever made it.
-    assert sys.platform == "linux"
     return inode != 0 and user in (os.geteuid(), _ROOT)
 
 
