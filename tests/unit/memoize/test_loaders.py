@@ -74,3 +74,26 @@ def test_the_file_behind_a_connection_counts(project: Project, tmp_path: Path) -
             app.Q = "select * from t"
             assert app.f(connection) == (amount,)
             assert app.f.explain(connection).reason == "hit"
+
+
+MEMOS = {
+    "if n not in M: M[n] = n * n\n return M[n]": True,
+    "if (n, 2) not in M:\n  r = n * n\n  M[n, 2] = r\n return M[n, 2] + 1": True,
+    "if n in M: return M[n]\n r = M[n] = n if n < 2 else g(n - 1) + g(n - 2)\n return r": True,
+    "if n not in M: M[n] = len(M)\n return M[n]": False,
+    "if n not in M: M[n] = 0\n M[n] += 1\n return M[n]": False,
+    "if n in M: return 'seen'\n M[n] = 1\n return 'new'": False,
+    "if n not in M:\n  M[n] = 1\n  return 'new'\n return 'seen'": False,
+    "if n not in M: M[n] = n\n return sum(v for v in M.values())": False,
+}
+
+
+@pytest.mark.parametrize("body", MEMOS)
+def test_a_memo_dict_stays_cached_but_no_other_dict_that_grows(project: Project, body: str) -> None:
+    source = program(f"M = {{}}\ndef g(n):\n {body}", "return g(x)")
+    plain = project.load(source).f.__wrapped__
+    expected = [plain(n) for n in (5, 3, 5)]
+    for _ in range(2):
+        app = project.load(source)
+        assert [app.f(n) for n in (5, 3, 5)] == expected
+    assert (app.RUNS == []) == MEMOS[body]

@@ -5,6 +5,7 @@ file_names   which strings may name files
 folder_names whether code reads the name of a folder
 path_uses    which of them are only the start of a path
 libraries    the version of an installed library
+memo_tables  whether a dict only remembers what was computed
 origins      whether code is the user's or a library's
 projects     the project that a script belongs to
 pythons      the versions of Python that we can analyze, and their lazy imports

@@ -73,11 +73,15 @@ class Loaders:
         Returns:
             The loaded values that should be inputs, but cannot be hashed.
         """
-        for load, functions in _lazy_loads_of(call):
-            if load not in _histories:
-                _histories[load] = _History()
-                self._remember(load, functions, arguments)
-            self._recall(load)
+        cached_function = innermost(call.reaches[0].origin.root)
+        for load, all_loaders in _lazy_loads_of(call):
+            loaders = list(all_loaders)
+            # If the cached function is itself the loader, its later runs read only their own files.
+            if load in _histories:
+                self._recall(load)
+                loaders = [each for each in loaders if each is not cached_function]
+            _histories.setdefault(load, _History())
+            self._remember(load, loaders, arguments)
 
         hidden_inputs: list[HiddenInput] = []
         for helper in _helpers_of(call):

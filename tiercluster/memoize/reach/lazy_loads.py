@@ -18,6 +18,7 @@ from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.bytecode import analyze, instructions_of
+from tiercluster.memoize.code.memo_tables import is_memo_table
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.writes import checks_before_writing, writes_in
 from tiercluster.memoize.hashing.columns import PRIMITIVES
@@ -45,12 +46,14 @@ class Outline(NamedTuple):
         is_placeholder: Whether the value stands for "not loaded yet", as None does.
         loaded_count: How many loaded objects it holds, if it is a container.
         property_function: The function of the `cached_property` that made the value, if any.
+        size: For a variable that is a dict, the number of its items.
     """
 
     value_id: int
     is_placeholder: bool
     loaded_count: int
     property_function: Any = None
+    size: int = 0
 
     def has_grown_since(self, before: Outline | None) -> bool:
         """Return whether a placeholder was replaced, or further objects were added."""
@@ -71,7 +74,8 @@ def outline_value(value: Any) -> Outlines:
     The snapshot of the value itself is stored under None. For an object of the user's, that of
     each attribute is stored under the attribute's name.
     """
-    outlines: dict[str | None, Outline] = {None: _outline_of(value)}
+    size = len(value) if type(value) is dict else 0
+    outlines: dict[str | None, Outline] = {None: _outline_of(value)._replace(size=size)}
 
     cls: type = type(value)
     if cls is SimpleNamespace or is_user_code(cls):
@@ -129,6 +133,8 @@ def find_lazy_loads(
     loads = []
     for attribute in _changed_parts(before, after):
         was_filled = after[attribute].has_grown_since(before.get(attribute))
+        if not was_filled and attribute is None and after[None].size > before[None].size:
+            was_filled = is_memo_table(variable, (function.__code__ for function in functions))
         if not was_filled:
             return []
 

@@ -21,6 +21,7 @@ from tiercluster.memoize.symbols import Symbol
 from . import messages
 from .findings import Findings, HashedVariable, OwnChange, VariableId
 from .lazy_loads import LazyLoad, find_lazy_loads
+from .summaries import is_cache_name
 
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 
@@ -110,7 +111,7 @@ def _remember_if_harmless(
     if earlier_change:
         # The new record replaces the earlier one, so it has to describe both changes.
         loads = _combine_loads(earlier_change.loads, loads)
-    if not loads and not old.is_library_state:
+    if not (loads or old.is_library_state or _has_filled_cache(old, new)):
         return False
 
     change = OwnChange(
@@ -118,6 +119,13 @@ def _remember_if_harmless(
     )
     _latest_changes.put(old.id, change)
     return True
+
+
+def _has_filled_cache(old: HashedVariable, new: HashedVariable) -> bool:
+    """Return whether a dict with a name such as ``_cache`` has grown."""
+    if not (is_cache_name(old.id.name) and old.contents and new.contents):
+        return False
+    return new.contents[None].size > old.contents[None].size
 
 
 def _advice_for(old: HashedVariable, new: HashedVariable) -> str:

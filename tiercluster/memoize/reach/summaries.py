@@ -210,7 +210,7 @@ class _Summarizer:
                 return self._describe_file_name(value)
             return value
 
-        is_cache = _is_cache_name(name) and not callable(value)
+        is_cache = is_cache_name(name) and not callable(value)
         if levels == 0 or is_cache:
             self._summary.skipped.append((name, value))
             return None
@@ -782,7 +782,7 @@ def _readable_globals(
 
 
 @lru_cache(MAX_MODULES)
-def _is_cache_name(name: str) -> bool:
+def is_cache_name(name: str) -> bool:
     return bool(_CACHE_NAME.fullmatch(name))
 
 
