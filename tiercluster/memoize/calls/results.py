@@ -469,7 +469,8 @@ class CacheFill:
         has_project_path = contains_path(self._checkout_paths, content, buffers)
         metadata = self._complete_trace(result, pickle_inputs, has_project_path=has_project_path)
 
-        payload, payload_flags = yield from self._api.compress(*finish_payload(metadata.trace))
+        payload, payload_flags = finish_payload(metadata.trace)
+        payload, payload_flags = yield from self._api.compress(payload, payload_flags, metadata)
         is_batch = len(self._calls) > 1
         data, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_batch)
         return _Encoded(index, result, data, flags, size_bytes=sum(map(len, buffers)))
