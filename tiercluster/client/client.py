@@ -715,7 +715,8 @@ class Client(BaseClient[Connection]):
 
         Keys are fetched a page at a time. A key that exists for the whole scan is yielded exactly
         once, even while nodes fail, leave or join. A key that is added or deleted during the scan
-        may or may not be yielded. Cluster failures are raised even with ``on_error="miss"``.
+        may or may not be yielded, and so may one whose value is still being computed. Cluster
+        failures are raised even with ``on_error="miss"``.
 
         Examples:
             >>> cache.set_many({"user:1": "Ada", "user:2": "Alan", "city": "Oslo"})

@@ -348,6 +348,9 @@ class _CachedBase(Tracked):
     def _tracking(self) -> Tracking:
         return self._runner.calls.tracking
 
+    def _as_source(self) -> Any:
+        return self._runner.calls.source
+
     def _become(self, new: Any) -> None:
         vars(self).update(vars(new))
         vars(self._runner).update(vars(new._runner))

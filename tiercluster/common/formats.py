@@ -17,6 +17,8 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from tiercluster.platforms.files import sync_file
+
 from .files import replace_file
 
 FORMATS: Final[Mapping[str, int]] = {
@@ -91,7 +93,7 @@ def record_formats(directory: str | os.PathLike[str], names: Iterable[str] = OF_
         with open(path, "r+b", buffering=0) as file:
             file.write(content)
             file.truncate()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
 
 def _read_versions(path: str) -> Mapping[str, int]:

@@ -141,6 +141,8 @@ def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) 
     """
     loader = ValueLoader(api, key, compute, ttl, checked_tags(tags), persist=None)
     value = yield from loader.get_or_load(lock=None)
+    if loader.encoding_error is not None:
+        raise loader.encoding_error
     if not loader.was_superseded:
         return value
 

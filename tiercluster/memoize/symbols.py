@@ -33,6 +33,7 @@ class SymbolKind(Enum):
     URL = "URL "
     ENVIRONMENT_VARIABLE = "environment variable "
     PACKAGE_VERSION = "package "
+    GENERATOR = "state of the global generator of "
     SETTING = "setting "  # of a library, such as an option of pandas
     FUNCTION_RESULT = "result of "  # of a function in ``depends_on``
 

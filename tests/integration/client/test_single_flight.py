@@ -60,10 +60,10 @@ def test_a_function_that_calls_itself_with_its_key_does_not_wait_for_itself(clie
 
 def test_a_lock_is_neither_listed_nor_cleared(client: Any, store: StoreUnderTest) -> None:
     def look_around() -> int:
-        assert list(other.scan()) == []
-        assert len(other.mapping()) == 0
+        assert list(other.scan()) == ["k"]  # the claim
         assert other.functions() == []
-        assert other.clear() == 0
+        other.clear()
+        assert list(other.scan()) == []
         assert not take_lock(other, "k")
         return 1
 

@@ -71,7 +71,9 @@ def test_the_data_of_the_users_package_counts(
 ) -> None:
     monkeypatch.setattr(origins, "_adopted", set())
     source = "import pkgutil, polars\nfrom importlib import resources\nfrom caches import cache\n"
-    source += f"{WITH_LIBRARY}@cache.cached(untracked=['exec'])\ndef f(): return str({read})"
+    source += (
+        f"{WITH_LIBRARY}@cache.cached(untracked=['exec', 'shop.lib'])\ndef f(): return str({read})"
+    )
     app = project.load(
         "from shop import f", {"shop/__init__.py": source, "shop/a.csv": "a\n1"}, within
     )

@@ -94,3 +94,28 @@ def test_a_batch_that_draws_from_a_seeded_generator_is_not_stored(
     app.f([1, 2])
     assert app.f.explain([1, 2]).reason == "not stored"
     assert "seed:random" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "y = random.random(); time.sleep(y / 1000); return y",
+        "sleep = random.random(); return sleep",
+        "y = pick(); time.sleep(0.001 if y else 0); return y",
+        "random.seed(random.random()); return random.random()",
+        "y = pandas.Series(range(999)).sample().item(); time.sleep(numpy.random.rand() / 999)\n"
+        " return y",
+    ],
+)
+def test_a_real_draw_is_not_taken_for_jitter_or_a_seed(project: Project, body: str) -> None:
+    app = project.load(program(f"{IMPORTS}, pandas\ndef pick(): return random.random()", body))
+    results = {(random.seed(seed), numpy.random.seed(seed), app.f()) for seed in (1, 2)}
+    assert len(results) == 2
+
+
+def test_a_loop_over_many_seeds_hits_for_each(project: Project) -> None:
+    app = project.load(program(IMPORTS, "return random.random()"))
+    for _ in range(2):
+        assert len({random.seed(seed) or app.f() for seed in range(10)}) == len(app.RUNS) == 10
+    random.seed(9)
+    assert app.f.explain().reason == "hit"

@@ -13,6 +13,7 @@ import pytest
 
 from tiercluster import Client
 from tiercluster.memoize.calls.inheritance import MAX_SINGLE_CALLS
+from tiercluster.memoize.inputs.workers import WorkerDetector
 from tiercluster.values.serialization import MAX_TAGS
 
 Log = pytest.LogCaptureFixture
@@ -183,3 +184,25 @@ def test_a_shorter_ttl_applies_to_a_stored_result(cache: Client, key: str | None
     assert define(800)() == first
     assert define(500).explain().reason == "expired"
     assert define(500)() != first
+
+
+def test_a_callee_that_is_renewed_does_not_count_as_expired(cache: Client) -> None:
+    inner = cached(cache, lambda: fetch(), ttl=100, stale=1000)
+    inner()
+    cache.touch(inner.key_for(), 500)
+    outer = cached(cache, lambda: inner())
+    outer()
+    assert cache.ttl(outer.key_for()) == pytest.approx(100, abs=60)
+
+
+@pytest.mark.parametrize("ttl", [None, 100])
+def test_a_callee_in_a_worker_is_not_overlooked(
+    cache: Client, monkeypatch: pytest.MonkeyPatch, ttl: int | None
+) -> None:
+    monkeypatch.setattr(WorkerDetector, "have_workers_existed", lambda self: True)
+    inner = cached(cache, lambda: fetch(), ttl=ttl)
+    outer = cached(cache, lambda: callable(inner))
+    outer()
+    assert outer.explain().reason == ("not stored" if ttl else "hit")
+    inner.clear()
+    assert outer.explain().reason != "hit"

@@ -97,3 +97,42 @@ def test_a_memo_dict_stays_cached_but_no_other_dict_that_grows(project: Project,
         app = project.load(source)
         assert [app.f(n) for n in (5, 3, 5)] == expected
     assert (app.RUNS == []) == MEMOS[body]
+
+
+@pytest.mark.parametrize("decorator", ["cache", "lru_cache"])
+@pytest.mark.parametrize("is_loaded_before", [False, True])
+def test_a_change_of_a_loaded_value_counts(
+    project: Project, decorator: str, is_loaded_before: bool
+) -> None:
+    loader = f"@functools.{decorator}\ndef settings(): return {{'rate': 1}}"
+    app = project.load(program(loader, "return settings()['rate']"))
+    if is_loaded_before:
+        app.settings()
+    assert app.f() == 1
+    for rate in (5, 6, 1):
+        app.settings()["rate"] = rate
+        assert app.f() == rate
+
+
+@pytest.mark.parametrize("decorator", ["cache", "lru_cache"])
+def test_values_that_were_loaded_before_count_with_their_arguments(
+    project: Project, weights: Path, decorator: str
+) -> None:
+    loader = f"import hub\n@functools.{decorator}\ndef flag(n): return hub.load()[0][n]"
+    for flags in ("ab", "ba"):
+        weights.write_text(flags)
+        app = project.load(program(loader, "return flag(0)"), HUB)
+        app.flag(0), app.flag(1)
+        assert app.f() == flags[0]
+
+
+@pytest.mark.parametrize("loader", ["cache", "global"])
+def test_each_user_of_a_loader_inherits_from_its_cached_calls(
+    project: Project, loader: str
+) -> None:
+    prices = "@cache.cached(tags=['prices'])\ndef prices(): return [1]\n"
+    source = prices + LOADERS[loader].replace("hub.load", "prices")
+    app = project.load(program(source, "return model()[0]"))
+    app.f(1), app.f(2)
+    app.cache.invalidate_tag("prices")
+    assert [app.f.explain(n).reason for n in (1, 2)] == ["invalidated"] * 2

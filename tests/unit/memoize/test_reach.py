@@ -182,7 +182,7 @@ def test_a_function_may_count_its_calls_in_a_global(
 @pytest.mark.parametrize(
     ("above", "change"),
     [
-        ("n = 0", "global n; n += 1; log.debug(n)"),
+        ("n = 0", "global n; n += 1; x = x or n"),
         ("n = {}", "n[x] = n.get(x, 0) + 1"),
         ("import random\nn = random.Random(1)", "n.random()"),
         ("import numpy\nn = numpy.random.default_rng(1)", "n.random()"),
@@ -311,14 +311,14 @@ def test_failed_invalidations_are_remembered_like_keys_not_like_prefixes(
     delete = create_autospec(ClusterStore.delete_selected, side_effect=ClusterStore.delete_selected)
     monkeypatch.setattr(ClusterStore, "delete_selected", delete)
     monkeypatch.setattr(unconfirmed, "MAX_BULK_DELETES", 0)
-    monkeypatch.setattr(unconfirmed, "MAX_KEYS", 2)
+    monkeypatch.setattr(unconfirmed, "MAX_KEYS", 8)  # for two calls, and their callers' tags
     with Client(served.address, namespace="away", timeout=30, on_error="miss") as client:
         drawn = client.cached(lambda x: os.urandom(8))
         old = [drawn(x) for x in range(3)]
         with monkeypatch.context() as patch:
             patch.setattr(delete, "side_effect", Unavailable("away"))
             assert [drawn.invalidate(x) for x in (0, 1, 1)] == [False] * 3
-            with pytest.raises(NotRemembered, match="at most 2 keys"):
+            with pytest.raises(NotRemembered, match="at most 8 keys"):
                 drawn.invalidate(2)
             # The hit comes first: the others retry their invalidations, which opens the breaker.
             assert [drawn(x) == old[x] for x in (2, 1, 0)] == [True, False, False]

@@ -106,7 +106,8 @@ def _check_not_left_behind(node: NodeSettings, number: int, layout: Layout) -> N
         return
 
     disks = [str(disk) for disk in layout.settings.cold_dirs]
-    for disk in disks if previous_disk is None else [previous_disk]:
+    candidates = disks if previous_disk is None else [previous_disk]
+    for disk in candidates:
         old_directory = node.data / "cold" if disk == BELOW_DATA else Path(disk, node.id)
         if not has_values(old_directory) or _may_replace(node.cold_directory, old_directory):
             continue

@@ -228,6 +228,7 @@ class CachedCalls:
 
     Attributes:
         tracking: The options that say which inputs belong in the key.
+        source: The function as its cached callers see it.
         caveats: The function's warnings, which the caller must log after each operation.
     """
 
@@ -287,9 +288,16 @@ class CachedCalls:
         api = api_for_results(api, self.caveats)
         trust = self._trust = Trust(api, self._keys, self._stored_ttl_s)
         self._call_tags = CallTags.of_function(self._keys.prefix)
-        self._source = Source(api, self._keys.name, self._ttl_s, self._stale_s, self._call_tags)
+        self.source = Source(
+            api,
+            self._keys.name,
+            self._ttl_s,
+            self._stale_s,
+            self._call_tags,
+            has_tags=bool(caching.tags),
+        )
         find_expired = None if self._ttl_s is None else trust.find_expired
-        api = SourceApi(api.with_trace_check(trust), self._source, find_expired)
+        api = SourceApi(api.with_trace_check(trust), self.source, find_expired)
         if api.store.directory is None and api.options.disk_cache is None:
             api.on_download = partial(warn_about_slow_download, self.caveats)
         self._api = api
@@ -315,7 +323,7 @@ class CachedCalls:
             trust=trust,
             explainer=self._explainer,
             variants=self._variants,
-            source=self._source,
+            source=self.source,
             base_metadata=Metadata(is_optional=True, persist=self._persist),
             has_previews=caching.previews,
             hidden_types=tuple(self.tracking.hash_by),
@@ -459,7 +467,7 @@ class CachedCalls:
 
         yield from self._introduce(heir, [Call(args, kwargs) for args, kwargs in arguments])
         value = yield Compute(function)
-        heir.add_expiry(self._source, self._ttl_s)
+        heir.add_expiry(self.source, self._ttl_s)
         return value
 
     def _introduce(self, heir: Heir, calls: Sequence[Call]) -> Procedure[None]:
@@ -473,7 +481,7 @@ class CachedCalls:
 
         tags = (self._keys.tags(call.args, call.kwargs) for call in calls)
         call_ids = [call.group or call.key for call in calls]
-        return heir.read_tokens(self._source, tags, call_ids if all(call_ids) else None)
+        return heir.read_tokens(self.source, tags, call_ids if all(call_ids) else None)
 
     def _get_or_compute(self, call: Call, started_at: float) -> Procedure[Any]:
         """Return the cached result of a call whose key is known, or compute it on a miss."""
@@ -512,6 +520,10 @@ class CachedCalls:
         loader = self._new_loader(call)
         outcome = yield from with_lookup_counted(self._api, self._renew(stale, loader))
         self._count_outcome(loader.call, outcome, started_at)
+
+        heir = current_heir()
+        if heir is not None and outcome.status is Status.ALREADY_CACHED:
+            heir.add_expiry(self.source, stale.ttl_s)
         return outcome.value
 
     def _read_with_ttl(self, encoded_key: bytes, fetch: Fetch) -> Procedure[ResultWithTtl | None]:
@@ -609,6 +621,10 @@ class CachedCalls:
                 self._api.lookups.count(is_hit=True)
                 return choice.cached.value
             call = choice.call
+
+            call_with_states = self._trust.with_generator_states(call)
+            if call_with_states is not None:
+                return (yield from self._get_or_compute(call_with_states, started_at))
 
         # A script may have stored the result before its project was renamed.
         cached = yield from self._read_under_former_names(call, started_at)
@@ -968,6 +984,12 @@ class CachedCalls:
         if explanation.reason == "hit":
             return explanation
 
+        call_with_states = self._trust.with_generator_states(call)
+        if call_with_states is not None:
+            explanation_for_states = yield from self._explainer.explain(call_with_states)
+            if explanation_for_states.reason == "hit":
+                return explanation_for_states
+
         # A script may have stored the result before its project was renamed.
         former_functions = yield from self._find_under_former_names()
         for former_function in former_functions:
@@ -1054,6 +1076,7 @@ class UncachedCalls:
     """Replaces `CachedCalls` for a function that is never cached. Operations raise `NoKey`."""
 
     tracking = Tracking()
+    source = None
 
     def __init__(self, function: Callable[..., Any], reason: str) -> None:
         self._name = getattr(function, "__qualname__", type(function).__qualname__)

@@ -28,6 +28,14 @@ from tiercluster.memoize.reach.random_draws import may_run
 RETRY_LIBRARIES: Final = frozenset(("tenacity", "backoff", "stamina", "retry", "retrying"))
 
 
+# These libraries draw real samples from a generator, which a pause in the same run must not hide.
+_SAMPLERS = {
+    "random": ("networkx", "igraph", "faker", "nltk", "sympy", "polars", "torchvision", "deap"),
+    "numpy.random": ("pandas", "scipy", "sklearn", "networkx", "skimage", "statsmodels"),
+    "torch": ("torch",),
+}
+
+
 class Draws(NamedTuple):
     """What a run's use of the global generators adds to its result.
 
@@ -96,12 +104,12 @@ class DrawDetector:
 
 def _is_only_jitter(call: Call, generator: str, used_network: bool) -> bool:
     """Return whether a run's draws from a generator have only set the lengths of pauses."""
-    if _has_own_draws(call, generator):
+    packages = {module.partition(".")[0] for module in call.library_modules}
+    if _has_own_draws(call, generator) or not packages.isdisjoint(_SAMPLERS.get(generator, ())):
         return False
     if any(generator in code.random_use.pausing_generators for code in call.reaches):
         return True
 
-    packages = {module.partition(".")[0] for module in call.library_modules}
     may_have_retried = used_network or not RETRY_LIBRARIES.isdisjoint(packages)
     return generator == "random" and may_have_retried
 

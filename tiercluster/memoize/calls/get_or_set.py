@@ -12,6 +12,7 @@ from typing import Any
 
 from tiercluster.calls.api import Api
 from tiercluster.common.units import Duration
+from tiercluster.errors import CannotWrite
 from tiercluster.memoize import switches
 from tiercluster.operations.steps import Just, Procedure
 from tiercluster.values.keys import Key
@@ -53,7 +54,13 @@ def get_or_set(
 
 
 class ValueLoader:
-    """The `Loader` of `get_or_set`, for a function without arguments or a ready value."""
+    """The `Loader` of `get_or_set`, for a function without arguments or a ready value.
+
+    Attributes:
+        encoding_error: Why the computed value could not be serialized, if so.
+    """
+
+    encoding_error: CannotWrite | None = None
 
     def __init__(
         self,
@@ -108,7 +115,8 @@ class ValueLoader:
         metadata = yield from self._prepare(lock_state)
 
         heir = Heir(self._source, is_declared=None)
-        value, cost_s = self._value_or_function, 0.0
+        value = self._value_or_function
+        cost_s = 0.0
         if callable(value):
             value, cost_s = yield from heir.run(lock_state.compute_timed(value))
         if metadata is None:
@@ -140,7 +148,11 @@ class ValueLoader:
         return None if metadata is None else metadata[0]
 
     def _store(self, value: Any, metadata: Metadata, ttl_s: float | None) -> Procedure[Status]:
-        data, flags = self.api.values.encode(value, self.encoded_key)
+        try:
+            data, flags = self.api.values.encode(value, self.encoded_key)
+        except CannotWrite as error:
+            self.encoding_error = error
+            raise
         data, flags = yield from self.api.prepare_entry(data, flags, metadata)
         entry = Entry(self._claim, data, flags, record=None)
         yield from claims.store(self.api, [entry], ttl_s, metadata.cost_s)

@@ -12,9 +12,11 @@ Files and variables take another way (`watching`). See docs/design/calls.md#inhe
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from math import inf
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
@@ -25,7 +27,7 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.hidden_inputs import HiddenInput
-from tiercluster.memoize.inputs.watching import Watch, innermost_watch
+from tiercluster.memoize.inputs.watching import Watch, innermost_watch, record_cached_call
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.steps import Just, Procedure, with_one_timeout
 from tiercluster.values.keys import Key, fallback_tag_id
@@ -52,6 +54,7 @@ class Source:
         ttl_s: For how long a new result is fresh.
         stale_s: For how much longer a result is stored.
         call_tags: None if its results cannot be invalidated through the function.
+        has_tags: Whether it has tags of the user's.
     """
 
     def __init__(
@@ -61,16 +64,20 @@ class Source:
         ttl_s: float | None,
         stale_s: float = 0.0,
         call_tags: CallTags | None = None,
+        *,
+        has_tags: bool = False,
     ) -> None:
         self.api = api
         self.name = name
         self.ttl_s = ttl_s
         self.stale_s = stale_s
         self.call_tags = call_tags
+        self.has_tags = has_tags
 
     def shares_tags_with(self, other: Source) -> bool:
         """Return whether both are in the same namespace of the same cache."""
-        ours, theirs = self.api, other.api
+        ours = self.api
+        theirs = other.api
         return ours.space.name == theirs.space.name and (
             ours.store is theirs.store
             or ours.store.identity_for_keys() == theirs.store.identity_for_keys()
@@ -100,6 +107,7 @@ class Heir:
         self._single_calls: dict[CallTags, set[bytes]] = {}
         self._all_sources: dict[str, None] = {}  # the names of those that gave tokens, in order
         self._tagged_sources: dict[str, None] = {}  # those that gave tokens of the user's tags
+        self._called: set[str] = set()
         self._expires_at = inf
         self._first_to_expire = ""
 
@@ -135,6 +143,8 @@ class Heir:
             tags: The user's tags of each call.
             calls: The custom key or `Call.group` of each call; None if they have none.
         """
+        self._called.add(source.name)
+        record_cached_call(sys._getframe())
         if not self.is_complete or not self._takes_tokens_of(source):
             return
 
@@ -167,7 +177,22 @@ class Heir:
         with fork_lock():
             expires_at = monotonic() + ttl_s
             if expires_at < self._expires_at:
-                self._expires_at, self._first_to_expire = expires_at, source.name
+                self._expires_at = expires_at
+                self._first_to_expire = source.name
+
+    def add_calls_in_workers(self, source: Source) -> Procedure[None]:
+        """Account for a function that the run may have called in another process, unseen."""
+        if source.name in self._called or source is self._source:
+            return
+        if source.ttl_s is not None or source.has_tags:
+            reason = f"it may call {source.name} in a worker process, and cannot inherit its expiry"
+            self.add_hidden_input(HiddenInput(reason, _REMEDY, f"expiry:{source.name}"))
+        yield from self.read_tokens(source, tags=(), calls=None)
+
+    def snapshot(self) -> Callable[[], None]:
+        """Return a function that passes what this run has inherited on to a later run."""
+        tokens = list(self._tokens.items())
+        return partial(_inherit, self._source, tokens, self.is_complete, self._expires_at)
 
     def add_hidden_input(self, hidden: HiddenInput) -> None:
         is_declared = hidden.name is not None and self._is_declared(hidden.name)
@@ -264,6 +289,15 @@ class Heir:
         self._tokens.update(new_tokens)
 
 
+def _inherit(
+    source: Source, tokens: Iterable[tuple[bytes, bytes]], is_complete: bool, expires_at: float
+) -> None:
+    heir = current_heir()
+    if heir is not None:
+        heir.add_tokens(source, tokens, is_complete)
+        heir.add_expiry(source, expires_at - monotonic())
+
+
 def current_heir() -> Heir | None:
     """Return the heir of the innermost run that this thread or task works for, if any."""
     heir = _current.get()
@@ -353,5 +387,6 @@ class SourceApi(Api):
                 continue
             if index in metadata:
                 heir.add_tokens(source, metadata[index].tokens)
-            if found.ttl is not None:
+            # A result that is past its TTL may yet be renewed. Otherwise its function reports it.
+            if found.ttl is not None and found.ttl > source.stale_s:
                 heir.add_expiry(source, found.ttl - source.stale_s)

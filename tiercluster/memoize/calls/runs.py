@@ -56,7 +56,7 @@ from tiercluster.operations.steps import Compute, FileWork, Procedure, YieldToEv
 from tiercluster.values.classes import current_scope
 
 from .draws import DrawDetector
-from .inheritance import follow_into_threads
+from .inheritance import current_heir, follow_into_threads
 from .payoff import NOTICEABLE_CHECK_S
 from .plugins import PluginInputs
 
@@ -65,6 +65,8 @@ T = TypeVar("T")
 
 # These talk to their servers in native code.
 _NATIVE_CLIENTS = frozenset(("psycopg", "psycopg2", "MySQLdb", "pyodbc", "oracledb", "grpc"))
+
+_REMOTE_EXECUTORS = ("distributed", "ray", "pyspark")
 
 _pack_with_cache = lru_cache(MAX_CACHED_TRACES)(Trace.pack)
 
@@ -168,7 +170,7 @@ class DefaultKeyRun:
         self._exclusions = Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
         self._watch = Watch(self._exclusions)
         follow_into_threads(self._watch)
-        self._loaders = Loaders(call, self._watch)
+        self._loaders = Loaders(call, self._watch, current_heir())
         self._plugins = PluginInputs(scheme, call, self._watch)
 
         # A path that is not in the key is a folder or does not exist. The run may add files there.
@@ -305,6 +307,7 @@ class DefaultKeyRun:
             inputs_per_result = [()] * _count_results(items)
             self._hidden_inputs += check_memos(self._settings, call, guessed={}, seen={})
 
+        yield from self._inherit_from_workers(call)
         used_network = self._has_used_network(call)
         draws = self._draws.describe(
             call,
@@ -395,6 +398,18 @@ class DefaultKeyRun:
                 continue
             if environment.may_be_setting(name) and not is_secret(name, read.value):
                 yield read.value
+
+    def _inherit_from_workers(self, call: Call) -> Procedure[None]:
+        """Account for the cached functions that the run may have called in other processes."""
+        callees = [each for code in call.reaches for each in code.definitions.cached_functions]
+        heir = current_heir()
+        if not callees or heir is None:
+            return
+
+        packages = {module.partition(".")[0] for module in call.library_modules}
+        if self._watch.has_workers or not packages.isdisjoint(_REMOTE_EXECUTORS):
+            for source in filter(None, (callee._as_source() for callee in callees)):
+                yield from heir.add_calls_in_workers(source)
 
     def _has_used_network(self, call: Call) -> bool:
         """Return whether the run has talked to a server, as far as Python can tell.

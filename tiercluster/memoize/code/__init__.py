@@ -2,6 +2,7 @@
 
 bytecode     what a code object does, and which variables it uses
 file_names   which strings may name files
+flows        whether a value only goes into messages and pauses
 folder_names whether code reads the name of a folder
 path_uses    which of them are only the start of a path
 libraries    the version of an installed library

@@ -38,13 +38,13 @@ _IGNORED_OPS = frozenset(("NOP", "EXTENDED_ARG", "PUSH_NULL", "NOT_TAKEN"))
 _SYNONYMS = {"LOAD_METHOD": "LOAD_ATTR", "LOAD_SMALL_INT": "LOAD_CONST"}
 _LOCAL_VARIABLE_OP = re.compile(r"(?:LOAD|STORE)_FAST(?!_AND)")
 _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
-_LOADS = (*_GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
+LOADS = (*_GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
 _ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM")
 _STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_NAME")
 _NONLOCAL_STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
 _DELETES = ("DELETE_FAST", "DELETE_DEREF")
 _RETURNS = ("RETURN_VALUE", "RETURN_CONST")
-_STATEMENT_ENDS = (*_STORES, *_RETURNS, "STORE_ATTR", "STORE_SUBSCR", "POP_TOP", "RAISE_VARARGS")
+STATEMENT_ENDS = (*_STORES, *_RETURNS, "STORE_ATTR", "STORE_SUBSCR", "POP_TOP", "RAISE_VARARGS")
 _CONTAINER_BUILDERS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP", "BUILD_CONST_KEY_MAP")
 _APPEND_MODES = ("a", "ab", "at")
 _FRAME_READERS = ("locals", "vars")
@@ -366,9 +366,9 @@ def _find_events(
     for index, instruction in enumerate(instructions):
         always_runs = not may_have_returned and instruction.offset >= furthest_jump_target
 
-        if instruction.name in _LOADS:
+        if instruction.name in LOADS:
             if not _only_builds_closure(instruction, closure_variables):
-                yield Event(_trace_use(instructions, index), always_runs)
+                yield Event(trace_use(instructions, index), always_runs)
         elif instruction.name == "IMPORT_NAME":
             for imported in _parse_import(instructions, index):
                 yield Event(imported, always_runs)
@@ -416,9 +416,9 @@ def statements_of(code: CodeType) -> Sequence[Statement]:
     statements = []
     uses = []
     for index, instruction in enumerate(instructions):
-        if instruction.name in _LOADS:
-            uses.append(_trace_use(instructions, index))
-        elif instruction.name in _STATEMENT_ENDS:
+        if instruction.name in LOADS:
+            uses.append(trace_use(instructions, index))
+        elif instruction.name in STATEMENT_ENDS:
             is_assignment = instruction.name in _STORES
             variable = instruction.argument if is_assignment else None
             statements.append(Statement(tuple(uses), variable))
@@ -459,7 +459,7 @@ def shifts_arguments(
         return True
 
     for index, instruction in enumerate(instructions):
-        loads_args = instruction.name in _LOADS and instruction.argument == args_name
+        loads_args = instruction.name in LOADS and instruction.argument == args_name
         if loads_args and _is_shifting_load(instructions, index, leading_count, wrapped_names):
             return True
 
@@ -784,7 +784,7 @@ def _template_term(instructions: Sequence[Instruction], parameters: Collection[s
 # --- the uses of variables ------------------------------------------------------------------------
 
 
-def _trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
+def trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
     """Work out what code does with the variable that it loads at ``load_index``.
 
     For ``config.limit = 5``, the result says that the attribute "limit" of ``config`` is written.
@@ -930,7 +930,7 @@ class _ValueTracer:
         if instruction.effect is None or instruction.name in ("COPY", "SWAP"):
             return False  # after a jump or a rearrangement, the value's position is unknown
 
-        only_pushes = instruction.name == "LOAD_CONST" or instruction.name in _LOADS
+        only_pushes = instruction.name == "LOAD_CONST" or instruction.name in LOADS
         if self._values_above == 0 and not only_pushes:
             return False  # the value is on top of the stack, so the instruction works on it
 
@@ -999,4 +999,4 @@ def _is_atom(instruction: tuple[str, Any]) -> bool:
     """Return whether an instruction is a whole expression: a constant, a variable, ``[]``, etc."""
     name, argument = instruction
     builds_empty_container = name in _CONTAINER_BUILDERS and argument == 0
-    return name == "LOAD_CONST" or name in _LOADS or builds_empty_container
+    return name == "LOAD_CONST" or name in LOADS or builds_empty_container

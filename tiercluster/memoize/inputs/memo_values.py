@@ -1,67 +1,155 @@
-"""Hashes what a helper under `functools.cache` holds, where nobody saw how it came about.
+"""Hashes what a helper under `functools.cache` holds, where its code and files do not explain it.
 
-If a program calls ``load_model()`` before its first cached call, the files that the loader has read
-are unknown. The model itself then stands for them, as it would in a global variable.
+An entry is *explained* if a cached call has loaded it, and the program has not changed it since.
+Any other is like a global variable, and is an input by its contents:
+
+    get_settings().rate = 5      # the program has changed the value
+    model = load_model()         # no cached call saw which files this has read
+
+The state of an explained entry is that of a missing one, because a run would load the same value.
 """
 
 from __future__ import annotations
 
 import gc
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from tiercluster.common.clock import cpu_time
+from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.fingerprints import Description, HashBy
 from tiercluster.memoize.hashing.labels import Labels
 
-MAX_VALUES: Final = 16  # a helper that holds more is a table of results, and not a loader
+from .files import ABSENT
+from .watching import RUNNING
+
+MAX_ENTRIES: Final = 256  # of one helper, that are followed
+QUICK_HASH_S: Final = 0.005  # a value that takes longer, such as a model, is hashed only once
+UNHASHABLE: Final = b"unhashable"
+
+_PLAIN_CONTAINERS = (dict, list, set, SimpleNamespace)
+
+
+@dataclass
+class _Entry:
+    """What is known about one value in a helper.
+
+    Attributes:
+        arguments: A hash of the arguments that it is stored under.
+        digest: Its latest hash; None if that has not been needed yet.
+        is_checked: Whether it is hashed each time, because programs often change such a value.
+    """
+
+    value: Any
+    arguments: str
+    is_explained: bool
+    is_checked: bool
+    digest: bytes | None = None
+
+
+class MemoValues:
+    """The entries of one helper. Each method takes the helper, which this must not keep alive."""
+
+    def __init__(self, hash_by: HashBy) -> None:
+        self._hash_by = hash_by
+        self._entries: dict[tuple[int, int], _Entry] = {}  # by the ids of the key and the value
+
+    def update(self, helper: Any, *, is_by_cached_call: bool) -> None:
+        """Take note of the entries that were added or changed since the last update."""
+        entries = {}
+        for key, value in _items_of(helper):
+            entry = self._entries.get((id(key), id(value)))
+            if entry is None:
+                is_plain = type(value) in _PLAIN_CONTAINERS or is_user_code(type(value))
+                entry = _Entry(value, self._hash_key(key), is_by_cached_call, is_checked=is_plain)
+
+            earlier_digest = entry.digest
+            if entry.is_checked or (earlier_digest is None and not entry.is_explained):
+                started_at = cpu_time()
+                entry.digest = self._hash(value)
+                entry.is_checked &= cpu_time() - started_at < QUICK_HASH_S or not earlier_digest
+            if earlier_digest not in (None, entry.digest) and not is_by_cached_call:
+                entry.is_explained = False
+            entries[id(key), id(value)] = entry
+        self._entries = entries
+
+    def current_states(self) -> dict[str, bytes]:
+        """Return the hash of each entry that is not explained, by that of its arguments."""
+        entries = self._entries.values()
+        return {each.arguments: each.digest or ABSENT for each in entries if not each.is_explained}
+
+    def valid_states(self) -> Iterator[tuple[str, Sequence[bytes]]]:
+        """Yield the states in which each entry must be for a result that has used it."""
+        for entry in self._entries.values():
+            if entry.digest is not None:
+                others = [ABSENT] if entry.is_explained else []
+                yield entry.arguments, (entry.digest, *others)
+
+    def _hash_key(self, key: Any) -> str:
+        # A plain object separates the keyword arguments from the others.
+        parts = [part for part in key if type(part) is not object] if type(key) is tuple else key
+        return self._hash(parts).hex()[:16]
+
+    def _hash(self, value: Any) -> bytes:
+        try:
+            return Description(Labels(), self._hash_by).digest(value)
+        except TypeError:
+            return UNHASHABLE
+
 
 _helpers = WeakValueDictionary[str, Any]()  # those that cached functions refer to, by name
-_rules = WeakKeyDictionary[Any, HashBy]()
-# Hashing a model is slow, so each value's hash is kept, by its id and along with the value itself.
-_digests = WeakKeyDictionary[Any, dict[int, tuple[Any, bytes]]]()
+_values = WeakKeyDictionary[Any, MemoValues]()
 
 
 def name_of(helper: Any) -> str:
     return f"{helper.__module__}.{getattr(helper, '__qualname__', '')}"
 
 
-def register(helper: Any, hash_by: HashBy) -> None:
-    """Let `hash_values` find a helper that the code of a cached function refers to."""
+def values_of(helper: Any, hash_by: HashBy) -> MemoValues:
+    """Return the record of a helper's entries, and let `read_states` find the helper by name."""
     _helpers[name_of(helper)] = helper
-    _rules[helper] = hash_by
+    return _values.setdefault(helper, MemoValues(hash_by))
 
 
-def hash_values(name: str) -> list[bytes]:
-    """Return a hash of each value that a helper holds; nothing if it is unknown or holds many.
-
-    Raises:
-        TypeError: A value cannot be hashed.
-    """
+def read_states(name: str) -> dict[str, bytes]:
+    """Return `MemoValues.current_states` for the helper of this name, if it is known."""
     helper = _helpers.get(name)
-    if helper is None or helper.cache_info().currsize > MAX_VALUES:
+    if helper is None or _is_replaced(helper):
+        return {}
+    _values[helper].update(helper, is_by_cached_call=bool(RUNNING))
+    return _values[helper].current_states()
+
+
+def _is_replaced(helper: Any) -> bool:
+    """Return whether a helper's module now has another of that name, as after a reload."""
+    namespace = globals_in(sys.modules.get(helper.__module__))
+    current = namespace.get(getattr(helper, "__qualname__", ""))
+    return type(current) is type(helper) and current is not helper
+
+
+def _items_of(helper: Any) -> list[tuple[Any, Any]]:
+    """Return a helper's keys and values, for which it has no method; nothing if there are many."""
+    info = helper.cache_info()
+    if not 0 < info.currsize <= MAX_ENTRIES:
         return []
 
-    known = _digests.get(helper, {})
-    current = {}
-    for value in _values_in(helper):
-        if id(value) in known:
-            current[id(value)] = known[id(value)]
-        else:
-            current[id(value)] = value, Description(Labels(), _rules[helper]).digest(value)
-    _digests[helper] = current
-    return sorted({digest for _, digest in current.values()})
+    parts = gc.get_referents(helper)
+    table = [part for part in parts if type(part) is dict and part is not vars(helper)][-1]
+    if info.maxsize is None:
+        return list(table.items())
 
-
-def _values_in(helper: Any) -> list[Any]:
-    """Return a helper's cached results, perhaps with their arguments. It has no method for that."""
-    held = [
-        part
-        for part in gc.get_referents(helper)
-        if part is not helper.__wrapped__
-        and part is not vars(helper)
-        and type(part) is not object
-        and not issubclass(type(part), type)
-    ]
-    # Its table comes last. With a size limit, the results come before that, and otherwise in it.
-    table = held.pop()
-    return held or list(table.values())
+    # With a size limit, the table holds links, and each key comes right before its value here.
+    unseen_keys = {id(key) for key in list(table)}
+    items = []
+    is_key = False
+    for part, following in pairwise(parts):
+        is_key = not is_key and id(part) in unseen_keys
+        if is_key:
+            unseen_keys.remove(id(part))
+            items.append((part, following))
+    return items

@@ -379,8 +379,8 @@ class Recording:
         """Yield the globals and the environment variables that a hit has to check."""
         for name, hashes in sorted(self._watch.globals.items()):
             yield _make_input(Kind.GLOBAL, name, hashes)
-        for name, digest in sorted(self._watch.memo_values):
-            yield _make_input(Kind.MEMO, name, [digest])
+        for (name, arguments), states in sorted(self._watch.memo_values.items()):
+            yield _make_input(Kind.MEMO, name, states, pattern=arguments)
 
         for name, value in sorted(self._variables.items()):
             if name == HOME_VARIABLE:

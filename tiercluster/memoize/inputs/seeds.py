@@ -23,7 +23,7 @@ from typing import Any, Final
 from tiercluster.platforms.portable import system
 
 WORDS: Final = 624  # in the state, and in each block of numbers that it yields
-MAX_BLOCKS_BEFORE_IMPORT: Final = 4  # after more draws than these, an earlier seed goes unnoticed
+MAX_BLOCKS_BEFORE_IMPORT: Final = 16  # after more draws than these, the generator counts as seeded
 CHUNK_BYTES: Final = 2**15
 # If more numbers are drawn between two checks, the generator counts as seeded, which is safe.
 MAX_CHUNKS: Final = 256
@@ -48,7 +48,7 @@ class SeedDetector:
         """Return whether a recent state of the global generator comes from a seed."""
         first_state = self._first_state
         if first_state is not None:
-            if not _has_recent_seed(first_state):
+            if not _may_be_seeded(first_state):
                 self._unseeded_state = first_state
             self._first_state = None
 
@@ -98,8 +98,8 @@ def _words_of(state: State) -> Sequence[int]:
     return tuple(words_and_position[:WORDS])
 
 
-def _has_recent_seed(state: State) -> bool:
-    """Return whether a state, or one of the few before it, was filled from a seed."""
+def _may_be_seeded(state: State) -> bool:
+    """Return False if a state, or one of the few before it, was filled without a seed."""
     words = _words_of(state)
     for _ in range(MAX_BLOCKS_BEFORE_IMPORT):
         if _has_repeating_key(words):
@@ -107,7 +107,7 @@ def _has_recent_seed(state: State) -> bool:
         if words[0] == _TOP_BIT:  # Only a new state begins like this.
             return False
         words = _previous_block(words)
-    return False
+    return True
 
 
 def _has_repeating_key(words: Sequence[int]) -> bool:

@@ -511,13 +511,21 @@ class InputChecker(NamedTuple):
             with suppress(UncheckableInput):
                 file_hashes = files.read_states(paths)
 
-        states = [self._read_state(wanted, file_hashes) for wanted in inputs]
+        helpers = {os.fsdecode(wanted.name) for wanted in inputs if wanted.kind is Kind.MEMO}
+        memo_states = {name: memo_values.read_states(name) for name in helpers}
+
+        states = [self._read_state(wanted, file_hashes, memo_states) for wanted in inputs]
         return [None if state is None else state[:STATE_BYTES] for state in states]
 
-    def _read_state(self, wanted: Input, file_hashes: Mapping[str, bytes]) -> bytes | None:
+    def _read_state(
+        self,
+        wanted: Input,
+        file_hashes: Mapping[str, bytes],
+        memo_states: Mapping[str, Mapping[str, bytes]],
+    ) -> bytes | None:
         """Return a hash of the current state of one input, or None if it cannot be determined.
 
-        ``file_hashes`` has the hashes of the files' contents, which the caller has read in advance.
+        The caller has read the hashes of the files' contents, and of helpers' values, in advance.
         """
         name = os.fsdecode(wanted.name)
         match wanted.kind:
@@ -537,7 +545,7 @@ class InputChecker(NamedTuple):
             case Kind.GLOBAL:  # a global variable
                 state = self.hash_global(name)
             case Kind.MEMO:
-                state = _find_memo_value(name, wanted.states)
+                state = memo_states[name].get(os.fsdecode(wanted.pattern), files.ABSENT)
             case Kind.VARIABLE:
                 state = environment.value_digest(os.environ.get(name))
             case Kind.SETTINGS:  # all environment variables that the code mentions
@@ -630,7 +638,7 @@ class InputChecker(NamedTuple):
             case Kind.GLOBAL:
                 watch.globals[name] = recorded.states
             case Kind.MEMO:
-                watch.memo_values.add((name, recorded.states[0]))
+                watch.memo_values[name, os.fsdecode(recorded.pattern)] = recorded.states
             case Kind.VARIABLE:
                 watch.record_variable(name, os.environ.get(name), Caller.USER)
             case Kind.SETTINGS:
@@ -653,15 +661,6 @@ class InputChecker(NamedTuple):
 
 # A checker for code that has neither a checkout nor options.
 DEFAULT_CHECKER: Final = InputChecker(project="", untracked=frozenset(), read_settings=dict)
-
-
-def _find_memo_value(helper_name: str, states: Sequence[bytes]) -> bytes | None:
-    """Return one of the hashes if a helper now holds a value that has it."""
-    with suppress(TypeError):
-        for digest in memo_values.hash_values(helper_name):
-            if digest[:STATE_BYTES] in states:
-                return digest
-    return None
 
 
 def _try_import(package: str) -> bool:

@@ -18,6 +18,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from enum import IntEnum
 from functools import partial
+from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, ref
@@ -117,6 +118,7 @@ class Watch:
         reread: The paths in ``written`` that were read afterwards.
         recalled: The paths in ``read`` that not this run has read, but a loader before it.
         reads_by_code: The names of the files that were read during each function of the user's.
+        cached_callers: The user's functions during which a cached function was called.
         rewritten: The paths in ``read`` that were written afterwards.
         missing: The names at which the run looked for a file or a directory, and found none.
         tested: The existing names that the user's code tested for, as with `os.path.exists`.
@@ -138,7 +140,7 @@ class Watch:
         unpickled: The module and name of each class or function that a pickle referred to.
         imports: The modules that Python began to import, or that `import_module` was asked for.
         globals: The valid hashes of each global that is checked at a hit, by ``module.name``.
-        memo_values: The name of a helper and the hash of a value in it; see `memo_values`.
+        memo_values: The valid states of each entry of a helper that the run may have used.
         libraries: The libraries of the cached results that the run used.
         generators: The global random generators that those results depend on.
         used_network: Whether the run, or one of those results, has talked to a server.
@@ -160,6 +162,7 @@ class Watch:
         self.reread: set[str] = set()
         self.recalled: set[str] = set()
         self.reads_by_code: dict[CodeType, dict[str, Caller]] = {}
+        self.cached_callers: set[CodeType] = set()
         self.rewritten: set[str] = set()
         self.missing: dict[str, Caller] = {}
         self.tested: set[str] = set()
@@ -184,7 +187,7 @@ class Watch:
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
         self.globals: dict[str, Sequence[bytes]] = {}
-        self.memo_values: set[tuple[str, bytes]] = set()
+        self.memo_values: dict[tuple[str, str], Sequence[bytes]] = {}
         self.libraries: set[str] = set()
         self.generators: set[str] = set()
         self.used_network = False
@@ -431,6 +434,13 @@ def record_program(name: str, caller: Caller) -> None:
         if watch.exclusions.excludes_name(f"program:{name}"):
             return
         watch.programs[name] = max(caller, watch.programs.get(name, caller))
+
+
+def record_cached_call(frame: FrameType) -> None:
+    """Record the functions around a cached call, since one of them may be a loader."""
+    watch = innermost_watch()
+    if watch is not None:
+        watch.cached_callers.update(outer.f_code for outer, _ in walk_stack(frame))
 
 
 def record_network_use() -> None:

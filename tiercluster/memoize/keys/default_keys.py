@@ -235,6 +235,14 @@ class DefaultKeys:
         # List the call as being in progress until it is garbage collected.
         self.calls.add(ref(call, self.calls.discard))
 
+    def with_inputs(self, call: Call, digests: Mapping[Symbol, bytes]) -> Call:
+        """Return a copy of a call whose finished key covers further inputs."""
+        other = copy(call)
+        other.variant = 0
+        other.inputs = {**call.inputs, **digests}
+        self._set_key(other)
+        return other
+
     def in_variant(self, call: Call, variant: int) -> Call:
         """Return the call with the last digit of its finished key set to ``variant``.
 

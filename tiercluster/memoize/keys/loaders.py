@@ -3,26 +3,28 @@
 A loader is a helper under `functools.cache`, or a function that fills a variable on first use. It
 reads its files only once, but each result that is computed with the loaded value depends on them.
 
-    it ran during a cached call --> its files are remembered, and added to later runs
+    it ran during a cached call --> its files, and what it has inherited, go to later runs too
     it ran outside of any --------> the value that it holds is the input (`memo_values`)
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from types import FunctionType
-from typing import Any
+from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import memo_values
 from tiercluster.memoize.inputs.value_strings import strings_in
-from tiercluster.memoize.inputs.watching import MAX_WATCHED, Caller, Watch
+from tiercluster.memoize.inputs.watching import MAX_WATCHED, RUNNING, Caller, Watch
 from tiercluster.memoize.reach.lazy_loads import may_load_attribute
 
 from .call import Call
+
+MAX_INHERITANCES: Final = 64  # runs of one loader whose inheritance is remembered
 
 
 @dataclass
@@ -31,11 +33,13 @@ class _History:
 
     Attributes:
         files: The files that it has read, and whose code opened each.
+        inheritances: Each passes on the expiry and tags of cached results that it has used.
         seen_misses: For a helper, how often it had run when the last cached call ended.
         has_unseen_values: Whether a helper has also run outside of cached calls.
     """
 
     files: dict[str, Caller] = field(default_factory=dict)
+    inheritances: list[Callable[[], None]] = field(default_factory=list)
     seen_misses: int = 0
     has_unseen_values: bool = False
 
@@ -43,11 +47,19 @@ class _History:
 _histories = WeakKeyDictionary[Any, _History]()
 
 
+class Inheriting(Protocol):
+    """The part of a run's `inheritance.Heir` that loaders need."""
+
+    def snapshot(self) -> Callable[[], None]:
+        """Return a function that passes what the run has inherited on to a later run."""
+
+
 class Loaders:
     """The loaders that one run may use. Create this right before the run."""
 
-    def __init__(self, call: Call, watch: Watch) -> None:
+    def __init__(self, call: Call, watch: Watch, heir: Inheriting | None) -> None:
         self._watch = watch
+        self._heir = heir
         self._hits_before: dict[Any, int] = {}
 
         for helper in _helpers_of(call):
@@ -58,6 +70,7 @@ class Loaders:
             if info.currsize and info.misses != history.seen_misses:
                 history.has_unseen_values = True
             self._hits_before[helper] = info.hits
+            memo_values.values_of(helper, {}).update(helper, is_by_cached_call=bool(RUNNING))
 
     def record(
         self, call: Call, arguments: Sequence[Any], filled_before: Container[Any]
@@ -89,10 +102,15 @@ class Loaders:
             history = _histories.setdefault(
                 helper, _History(has_unseen_values=helper in filled_before)
             )
-            if info.hits > self._hits_before.get(helper, 0):
+            values = memo_values.values_of(helper, {})
+            is_known = helper in self._hits_before
+            values.update(helper, is_by_cached_call=is_known or helper not in filled_before)
+
+            has_hits = info.hits > self._hits_before.get(helper, 0)
+            if has_hits:
                 self._recall(helper)
-                if history.has_unseen_values:
-                    hidden_inputs += self._record_values(helper)
+            if has_hits or info.misses != history.seen_misses:
+                hidden_inputs += self._record_values(helper, values, history)
 
             self._remember(helper, [innermost(helper)], arguments)
             history.seen_misses = info.misses
@@ -100,9 +118,14 @@ class Loaders:
 
     def _remember(self, memo: Any, functions: Iterable[Any], arguments: Sequence[Any]) -> None:
         reads: dict[str, Caller] = {}
-        for function in functions:
-            if type(function) is FunctionType:
-                reads |= self._watch.reads_by_code.get(function.__code__, {})
+        codes = [function.__code__ for function in functions if type(function) is FunctionType]
+        for code in codes:
+            reads |= self._watch.reads_by_code.get(code, {})
+
+        if self._heir is not None and not self._watch.cached_callers.isdisjoint(codes):
+            inheritances = _histories[memo].inheritances
+            inheritances.append(self._heir.snapshot())
+            del inheritances[1:-MAX_INHERITANCES]  # the first is the first to expire
         if not reads:
             return
 
@@ -115,18 +138,27 @@ class Loaders:
     def _recall(self, memo: Any) -> None:
         for name, caller in list(_histories[memo].files.items()):
             self._watch.record_earlier_read(name, caller)
+        for inherit in _histories[memo].inheritances:
+            inherit()
 
-    def _record_values(self, helper: Any) -> Iterator[HiddenInput]:
+    def _record_values(
+        self, helper: Any, values: memo_values.MemoValues, history: _History
+    ) -> Iterator[HiddenInput]:
         name = memo_values.name_of(helper)
         short_name = name.rpartition(".")[2]
-        if self._watch.exclusions.excludes_name(f"loaded:{short_name}"):
+        states = dict(values.valid_states())
+        has_too_many = (
+            history.has_unseen_values and helper.cache_info().currsize > memo_values.MAX_ENTRIES
+        )
+        if not (states or has_too_many) or self._watch.exclusions.excludes_name(
+            f"loaded:{short_name}"
+        ):
             return
-        try:
-            self._watch.memo_values.update((name, each) for each in memo_values.hash_values(name))
-        except TypeError:
+
+        self._watch.memo_values.update({(name, key): valid for key, valid in states.items()})
+        if has_too_many or memo_values.UNHASHABLE in values.current_states().values():
             yield HiddenInput(
-                f"{short_name} has loaded its value outside of any cached call, and that value "
-                "cannot be hashed",
+                f"{short_name} holds values from outside any cached call, which cannot be checked",
                 f"List the files that {short_name} reads in depends_on=",
                 name=f"loaded:{short_name}",
             )

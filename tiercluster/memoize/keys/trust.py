@@ -11,6 +11,7 @@ See docs/design/inputs.md#trust.
 from __future__ import annotations
 
 import hmac
+import os
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial
@@ -35,6 +36,7 @@ from tiercluster.memoize.inputs.traces import (
     Trace,
     unpack_trace,
 )
+from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.classes import current_scope
@@ -92,6 +94,8 @@ class Trust:
         # the first time that these are checked.
         self._verified_versions: tuple[Input, ...] = ()
 
+        # For a call, the generators in whose other states it has a result.
+        self._other_states = Recent[bytes, list[str]](MAX_REMEMBERED_CALLS)
         self.libraries = LibraryVersions(keys.scheme.input_checker)
         # By the key of the call, without its variant. Empty once another variant has been accepted.
         self._changes_to_announce = Recent[bytes, Sequence[Input]](MAX_REMEMBERED_CALLS)
@@ -235,6 +239,20 @@ class Trust:
                 self._keys.caveats.add(_describe_changes(changed))
         self._keys.caveats.log()
 
+    def with_generator_states(self, call: Call) -> Call | None:
+        """Return a call that has missed with the generators' states in its key, if they are why.
+
+        A loop over seeds needs more results than a call has variants.
+        """
+        scheme = self._keys.scheme
+        if not (self._other_states and isinstance(scheme, DefaultKeys)):
+            return None
+        names = self._other_states.get(without_variant(encode_key(call.key))) or ()
+        states = {
+            Symbol(SymbolKind.GENERATOR, name): generators.current_digest(name) for name in names
+        }
+        return None if states.keys() <= call.inputs.keys() else scheme.with_inputs(call, states)
+
     def find_objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """Return why a cached result cannot be used: the inputs that are changed or uncheckable.
 
@@ -267,6 +285,10 @@ class Trust:
         started_at = cpu_time()
         changed = self._keys.scheme.input_checker_for(call).find_changed(trace.inputs)
         call.add_file_time(cpu_time() - started_at)
+
+        if any(recorded.kind is Kind.GENERATOR for recorded in changed):
+            names = [os.fsdecode(each.name) for each in trace.inputs if each.kind is Kind.GENERATOR]
+            self._other_states.put(without_variant(encode_key(call.key)), names)
         return _Changes([*changed, *self.libraries.find_changed_for(trace.libraries, call)])
 
     def _find_forbidden_input(self, call: Call, inputs: Sequence[Input]) -> Input | None:

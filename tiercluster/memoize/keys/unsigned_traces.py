@@ -109,6 +109,9 @@ class InputAllowlist:
                 return self._counts_by_kind[recorded.kind] == 1
             case Kind.UNTRACKED | Kind.DOUBLE | Kind.UNCHECKED | Kind.GENERATOR:
                 return True  # checking these reads no file or variable
+            case Kind.MEMO:
+                helper = os.fsdecode(recorded.name).rpartition(".")[2]
+                return helper in self._mentioned.identifiers or helper in self._mentioned.libraries
             case Kind.SECRET:
                 return True  # the writer cannot compute the hash of a secret that can be guessed
             case Kind.SECRET_IN_FILE:
@@ -116,7 +119,7 @@ class InputAllowlist:
             case Kind.ABSENT_MODULE:
                 name = os.fsdecode(recorded.name)
                 return name in self._mentioned.libraries or name in self._mentioned.code_strings
-            case Kind.PICKLED | Kind.LIBRARY | Kind.GLOBAL | Kind.MEMO:
+            case Kind.PICKLED | Kind.LIBRARY | Kind.GLOBAL:
                 return False  # a hit would reveal the reader's libraries or globals
             case _:
                 assert_never(recorded.kind)

@@ -206,6 +206,7 @@ class Definitions:
     classes: list[type] = field(default_factory=list)
     class_labels: dict[int, str] = field(default_factory=dict)
     memoized_helpers: dict[Any, Tracking] = field(default_factory=dict)
+    cached_functions: list[Any] = field(default_factory=list)
 
 
 class LibraryUse(NamedTuple):

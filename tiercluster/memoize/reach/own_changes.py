@@ -134,7 +134,7 @@ def _advice_for(old: HashedVariable, new: HashedVariable) -> str:
     if holds_objects or not old.id.name:
         return advice_for_change(old.fingerprint, new.fingerprint)
     option = untracked_option([old.id.name])
-    return f"If the variable only counts calls or remembers their results, pass {option}"
+    return f"If the variable cannot affect the result, pass {option}"
 
 
 def _combine_loads(earlier: Sequence[LazyLoad], later: Sequence[LazyLoad]) -> list[LazyLoad]:

@@ -6,12 +6,13 @@ has seeded the generator itself, or has only drawn the length of a pause before 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import Use, analyze, statements_of
+from tiercluster.memoize.code.flows import only_pauses_or_prints
 from tiercluster.memoize.code.origins import innermost, is_user_code
 
 from .string_references import RANDOM_MODULES, library_uses
@@ -50,7 +51,6 @@ class RandomUse(NamedTuple):
 
 def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
     """Return the global generators that these functions draw from, and for what purpose."""
-    names_in_pauses = {name for function in functions for name in _names_in_pauses(function)}
 
     random_use = RandomUse(draws=[], pausing_generators=set())
     for function in functions:
@@ -60,8 +60,7 @@ def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
             if generator is None or not _DRAWING_FUNCTION().fullmatch(full_name):
                 continue
 
-            # The first is so for the helper in ``sleep(backoff(attempt))``.
-            if code.co_name in names_in_pauses or _is_only_for_sleep(use, code):
+            if _is_only_for_pauses(use, code, functions):
                 random_use.pausing_generators.add(generator)
             else:
                 random_use.draws.append(Draw(generator, code))
@@ -104,12 +103,24 @@ def _first_library_uses(function: Any, depth: int) -> Iterator[str | None]:
 
         value = function.__globals__.get(action.name) if action.is_global else None
         helper = static_attribute(value, action.path)
-        if action in library_names:
+        if action in library_names and _has_draw_beside(action, function, library_names):
+            yield None  # as in ``seed(randint(0, 9))``
+        elif action in library_names:
             yield library_names[action] if always_runs else None
         elif always_runs and _is_user_function(helper):
             yield from _first_library_uses(innermost(helper), depth - 1)
         elif callable(helper) or (action.path and not action.is_global):
             yield None
+
+
+def _has_draw_beside(use: Use, function: FunctionType, library_names: Mapping[Use, str]) -> bool:
+    """Return whether a statement with this use also draws a random number."""
+    return any(
+        _DRAWING_FUNCTION().fullmatch(library_names.get(other, ""))
+        for statement in statements_of(function.__code__)
+        if use in statement.uses
+        for other in statement.uses
+    )
 
 
 def _is_user_function(thing: Any) -> bool:
@@ -140,30 +151,31 @@ def may_run(code: CodeType, mentioned_names: Collection[str]) -> bool:
     return name in mentioned_names or name.startswith(("__", "forward"))
 
 
-def _names_in_pauses(function: FunctionType) -> set[str]:
-    """Return the variables and helpers from which a function computes the length of a pause."""
-    if "sleep" not in analyze(function.__code__).names_read:
-        return set()
-
-    # Accept both ``sleep(backoff())`` and ``delay = backoff(); sleep(delay)``.
-    names = set[str]()
-    for statement in reversed(statements_of(function.__code__)):
-        if "sleep" in statement.names_read or statement.variable in names:
-            names |= statement.names_read
-    return names
-
-
-def _is_only_for_sleep(draw: Use, code: CodeType) -> bool:
+def _is_only_for_pauses(draw: Use, code: CodeType, functions: Sequence[FunctionType]) -> bool:
     """Return whether a random number only sets the length of a pause, as before a retry."""
-    statements = statements_of(code)
-    sleeps = [statement for statement in statements if "sleep" in statement.names_read]
-    names_in_sleeps = {name for sleep in sleeps for name in sleep.names_read}
-
-    drawing_statements = [statement for statement in statements if draw in statement.uses]
-    if not drawing_statements:
+    if not _uses_in_own_body(code, draw.__eq__):
         return False
-    # Accept both ``sleep(random())`` and ``delay = random(); sleep(delay)``.
-    return all(
-        statement in sleeps or statement.variable in names_in_sleeps
-        for statement in drawing_statements
+    if only_pauses_or_prints(code, draw.__eq__):
+        return True
+
+    # The code may be the helper in ``sleep(backoff(attempt))``.
+    def is_call(use: Use) -> bool:
+        return (use.name, *use.path)[-1] == code.co_name
+
+    callers = [
+        each.__code__ for each in functions if any(map(is_call, analyze(each.__code__).uses))
+    ]
+    return (
+        bool(callers)
+        and only_pauses_or_prints(code, draw.__eq__, may_return=True)
+        and all(_uses_in_own_body(caller, is_call) for caller in callers)
+        and all(only_pauses_or_prints(caller, is_call) for caller in callers)
     )
+
+
+def _uses_in_own_body(code: CodeType, is_wanted: Callable[[Use], bool]) -> bool:
+    """Return whether some code has such a use, and none in a lambda or another nested function."""
+    nested = [constant for constant in code.co_consts if type(constant) is CodeType]
+    if any(is_wanted(use) for each in nested for use in analyze(each).uses):
+        return False
+    return any(is_wanted(use) for statement in statements_of(code) for use in statement.uses)

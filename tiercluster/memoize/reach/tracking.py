@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from enum import Enum, auto
 from fnmatch import fnmatchcase
 from types import FunctionType
@@ -20,7 +21,8 @@ INTROSPECTED: Final = {
 }
 
 
-class ProjectRule(NamedTuple):
+@dataclass(frozen=True)
+class ProjectRule:
     """A function in a client's ``hash_by``.
 
     Unlike a decorator's rule, it is in a key only where it applies, so that adding one to a project
@@ -87,6 +89,10 @@ class Tracked(StandsFor):
     """
 
     def _tracking(self) -> Tracking:
+        raise NotImplementedError
+
+    def _as_source(self) -> Any:
+        """Return the function's `inheritance.Source`; None if it is never cached."""
         raise NotImplementedError
 
     def _become(self, new: Any) -> None:

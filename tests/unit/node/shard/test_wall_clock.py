@@ -52,6 +52,8 @@ WALL_CLOCK = {
     "memoize/pickles/result_codec.py",
     "memoize/inputs/watching.py",
     "memoize/calls/plugins.py",  # whether a file is newer than its import
+    "memoize/inputs/urls.py",  # whether a server has changed a file just now
+    "platforms/hashing_process.py",  # whether a file may have unsaved pages
     "memoize/hashing/models.py",
     "values/classes.py",
     "memoize/calls/explanations.py",

@@ -9,6 +9,7 @@ from types import FunctionType
 from typing import Any
 
 from tiercluster.memoize.code.bytecode import Access, CodeAnalysis, Use, analyze
+from tiercluster.memoize.code.flows import self_contained_variables
 from tiercluster.memoize.code.origins import (
     file_of,
     innermost,
@@ -128,10 +129,11 @@ class FunctionAnalyzer:
         self, function: FunctionType, code: CodeAnalysis, context: Context
     ) -> list[str | None]:
         """Add the globals that a function uses to the cache key, and return their labels."""
+        bookkeeping = self_contained_variables(function.__code__)
         return [
             self.references.add_global(function.__globals__, use, context)
             for use in code.uses
-            if use.is_global
+            if use.is_global and use.name not in bookkeeping
         ]
 
     def _add_imports(
@@ -314,6 +316,7 @@ class FunctionAnalyzer:
             The label under which the called function is hashed.
         """
         self.state.guards.watch_attribute(function, "__wrapped__")
+        self.state.findings.definitions.cached_functions.append(function)
         callee_options = function._tracking()
         function_and_options = function._stands_for()  # what identifies the cached function
 

@@ -207,7 +207,7 @@ class Walk:
         """Record a function under `functools.cache`, whose cached values may become outdated."""
         if self._state.is_in_large_package(innermost(helper)):
             return
-        memo_values.register(helper, context.tracking.hash_by)
+        memo_values.values_of(helper, context.tracking.hash_by)
         self._findings.definitions.memoized_helpers[helper] = Tracking(
             untracked=context.tracking.untracked,
             hash_by=context.tracking.hash_by,
