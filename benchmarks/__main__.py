@@ -12,8 +12,9 @@ from .harness import publishing
 from .harness.rounds import MIN_ROUNDS, Run
 
 BENCHMARKS = {
+    "links": "real results over links of ordinary speed, beside Redis and zstd (needs root)",
     "jobs": "whole scripts with local(), beside joblib and diskcache",
-    "sizes": "results of 1 KB to 100 MB, beside joblib, diskcache and pickles in Redis",
+    "sizes": "results of 1 KB to 100 MB with local(), beside joblib and diskcache",
     "disks": "a job on a disk of 125 MB/s, beside plain files (needs root)",
     "team": "16 workers with more results than memory, beside Redis and Kvrocks",
     "small": "gets and sets of 1 KB, beside Redis",

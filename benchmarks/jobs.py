@@ -16,14 +16,12 @@ import time
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from statistics import median
 
 import tiercluster
 from tiercluster.common.interpreter import python_environment
 
-from .harness.charts import Bar, Panel, svg
 from .harness.publishing import table
-from .harness.rounds import OURS, Comparison, Run, Sample, cells, figure, ratio, typical
+from .harness.rounds import OURS, Comparison, Run, Sample, cells, ratio, typical
 
 JOBS = {path.stem: path for path in sorted(Path(__file__).with_name("scripts").glob("*.py"))}
 NO_CACHE = "No cache"
@@ -36,13 +34,6 @@ CACHES = {
 }
 DAYS = 300  # each has a file in days/, and all are in year.csv
 ROWS_A_DAY = 10_000
-CHARTED = {
-    "pipeline": ("A pandas pipeline", "second"),
-    "large_result": ("An 800 MB array", "second"),
-    "real_model": ("Embeddings by MiniLM", "second"),
-    "global_table": ("Queries of a global table", "first"),
-    "single_call": ("One small result", "second"),
-}
 
 
 class Project:
@@ -111,12 +102,7 @@ def compare(run: Run, project: Project, job: str) -> Comparison:
 def show(results: dict[str, Comparison]) -> dict[str, str]:
     first = table(first_row(job, results[job]) for job in results)
     second = table(second_row(job, results[job]) for job in results)
-    panels = [panel(results[job], *CHARTED[job]) for job in CHARTED if job in results]
-    footer = "Launch to exit; shorter is better. Median (range) of the rounds."
-    return {
-        "jobs": f"{first}\n\n{second}",
-        "whole-jobs.svg": svg(f"{OURS} compared with joblib and diskcache", panels, footer),
-    }
+    return {"jobs": f"{first}\n\n{second}"}
 
 
 def first_row(job: str, comparison: Comparison) -> dict[str, str]:
@@ -135,13 +121,3 @@ def second_row(job: str, comparison: Comparison) -> dict[str, str]:
 
 def title_of(job: str) -> str:
     return ast.get_docstring(ast.parse(JOBS[job].read_text())).rstrip(".")
-
-
-def panel(comparison: Comparison, title: str, which: str) -> Panel:
-    bars = []
-    for side in CACHES:
-        times = comparison[side][which]
-        text = f"{typical(times)} s ({figure(min(times))} to {figure(max(times))})"
-        bars.append(Bar("joblib (mmap)" if side == "joblib" else side, median(times), text))
-    note = f"no cache: {typical(comparison[NO_CACHE]['first'])} s"
-    return Panel(f"{title}, {which} run", note, bars)

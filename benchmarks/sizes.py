@@ -1,4 +1,4 @@
-"""The time of a cached call, by the size of its result.
+"""The time of a cached call without a server, by the size of its result.
 
 In a turn, one client stores new results from the smallest to the largest, and then reads each once.
 """
@@ -15,10 +15,10 @@ import joblib
 
 import tiercluster
 
-from .harness.arrays import Function, cached_by, cached_on, result, timed
+from .harness.arrays import Function, cached_by, result, timed
 from .harness.publishing import tables
 from .harness.rounds import OURS, Comparison, Run, Sample
-from .harness.servers import LAYOUTS, MB, REDIS, Site
+from .harness.servers import MB, Site
 
 LOCAL = "No server"
 CALLS = {1000: 100, 30_000: 100, 250_000: 40, MB: 20, 4 * MB: 8, 16 * MB: 3, 100 * MB: 1}
@@ -28,16 +28,12 @@ REST_S = 1.0  # in which the writes reach the disk
 
 
 def measure(run: Run) -> dict[str, Comparison]:
-    return {case: compare(run, case) for case in run.cases([LOCAL, *LAYOUTS])}
-
-
-def compare(run: Run, case: str) -> Comparison:
     calls = FEW_CALLS if run.is_quick else CALLS
     with Site(run) as site:
-        sides = on_this_machine(run, site) if case == LOCAL else on_servers(site, *LAYOUTS[case])
+        sides = on_this_machine(run, site)
         for function in sides.values():
             turn(function, FEW_CALLS, -1)  # to warm up
-        return run.alternate({side: partial(turn, sides[side], calls) for side in sides})
+        return {LOCAL: run.alternate({side: partial(turn, sides[side], calls) for side in sides})}
 
 
 def on_this_machine(run: Run, site: Site) -> dict[str, Function]:
@@ -48,13 +44,6 @@ def on_this_machine(run: Run, site: Site) -> dict[str, Function]:
         OURS: cached_by(ours),
         "joblib": joblib.Memory(site.new_directory(), mmap_mode="r", verbose=0).cache(result),
         "diskcache": theirs.memoize()(result),
-    }
-
-
-def on_servers(site: Site, nodes: int, copies: int) -> dict[str, Function]:
-    return {
-        OURS: cached_on(site.start_cluster(nodes, f"--cold={DISK_BYTES}"), site),
-        REDIS: cached_on(site.start_redis(copies), site),
     }
 
 

@@ -1,4 +1,4 @@
-"""Starts tiercluster, Redis and Kvrocks on loopback, all with TLS, and reads what they use."""
+"""Starts tiercluster, Redis and Kvrocks, all with TLS, and reads what they use."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ import redis
 
 from tiercluster import Client
 
+from .links import SERVER_HOST, Link
 from .rounds import Run
 
 REDIS = "Redis"
@@ -43,6 +44,7 @@ class Servers:
     pids: Sequence[int]
     ports: Sequence[int]
     credentials: Path
+    host: str = HOST
 
     def cpu_s(self) -> float:
         times = [process.cpu_times() for pid in self.pids for process in _family(pid)]
@@ -63,7 +65,7 @@ class Cluster(Servers):
 
     @property
     def addresses(self) -> list[str]:
-        return [f"{HOST}:{port}" for port in self.ports]
+        return [f"{self.host}:{port}" for port in self.ports]
 
     def connect(self, **options: Any) -> Client:
         return Client(self.addresses, credentials=self.credentials, timeout=TIMEOUT_S, **options)
@@ -74,7 +76,7 @@ class Peer(Servers):
 
     def connect(self) -> redis.Redis:
         tls = {"ssl": True, "ssl_ca_certs": str(self.credentials)}
-        return redis.Redis(HOST, self.ports[0], protocol=2, socket_timeout=TIMEOUT_S, **tls)
+        return redis.Redis(self.host, self.ports[0], protocol=2, socket_timeout=TIMEOUT_S, **tls)
 
     def write(self, client: redis.Redis, *command: str | bytes) -> None:
         """Send a command, and wait for the replicas within the same round trip."""
@@ -85,10 +87,12 @@ class Peer(Servers):
 
 
 class Site(ExitStack):
-    """Starts servers. Leaving the block kills them, and deletes their files."""
+    """Starts servers on loopback, or across a link. Leaving the block kills and removes them."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Run, link: Link | None = None) -> None:
         super().__init__()
+        self._host = HOST if link is None else SERVER_HOST
+        self._launcher = () if link is None else link.launcher
         self._run = run
         self._ports = filter(_is_free, random.sample(PORTS, len(PORTS)))
 
@@ -103,11 +107,11 @@ class Site(ExitStack):
         pids = []
         for node, port in ports.items():
             command = [*COMMAND, "start", f"--id={node}", f"--host={node}", f"--credentials={keys}"]
-            command += [f"--listen={HOST}:{port}", f"--raft={rafts[node]}"]
+            command += [f"--listen={self._host}:{port}", f"--raft={rafts[node]}"]
             command += [f"--peer={other}={at}" for other, at in rafts.items() if other != node]
             command += [f"--data={self.new_directory()}", *flags]
             pids.append(self._start([*launcher, *command], port))
-        cluster = Cluster(pids, list(ports.values()), keys)
+        cluster = Cluster(pids, list(ports.values()), keys, self._host)
         wait = ["--wait", "--redundant"] if nodes > 1 else ["--wait"]
         where = [f"--cluster={cluster.addresses[0]}", f"--credentials={keys}"]
         _output_of(*COMMAND, "status", *wait, *where)
@@ -117,6 +121,7 @@ class Site(ExitStack):
         """Start Redis without persistence. By default, it has no memory limit."""
         settings = {
             "save": "",
+            "protected-mode": "no",  # or it refuses the client across a link
             "maxmemory": memory_mib * MIB,
             "maxmemory-policy": "allkeys-lru",
             "repl-diskless-sync-delay": 0,
@@ -137,19 +142,19 @@ class Site(ExitStack):
 
     def _start_peer(self, name: str, copies: int, settings: Mapping[str, object]) -> Peer:
         self._run.peers[name] = version_of(name)
-        tls = _tls_settings(self.new_directory())
+        tls = _tls_settings(self.new_directory(), self._host)
         ports = [next(self._ports) for _ in range(copies)]
         pids = []
         for port in ports:
-            own = {"bind": HOST, "port": next(self._ports), "tls-port": port}
+            own = {"bind": self._host, "port": next(self._ports), "tls-port": port}
             own["dir"] = self.new_directory()
             if pids:
-                own["slaveof"] = f"{HOST} {ports[0]}"
+                own["slaveof"] = f"{self._host} {ports[0]}"
             command = [PROGRAMS[name]]
             for setting, value in {**settings, **tls, **own}.items():
                 command += [f"--{setting}", str(value)]
             pids.append(self._start(command, port))
-        peer = Peer(pids, ports, tls["tls-cert-file"])
+        peer = Peer(pids, ports, tls["tls-cert-file"], self._host)
         with peer.connect() as client:
             wait_until(lambda: client.info()["connected_slaves"] == copies - 1, "replicas connect")
             peer.write(client, "SET", "ready", "yes")
@@ -157,11 +162,15 @@ class Site(ExitStack):
 
     def _start(self, command: Sequence[str], port: int) -> int:
         """Start a server, and return its pid once it listens on the port."""
+        name = command[0]
+        command = [*self._launcher, *command]
         path = self.new_directory() / "log"
         with path.open("w") as log:
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self.callback(_kill, process)
-        wait_until(lambda: _accepts(port) or process.poll() is not None, f"{command[0]} listens")
+        wait_until(
+            lambda: _accepts(self._host, port) or process.poll() is not None, f"{name} listens"
+        )
         if process.returncode is not None:
             sys.exit(f"a server did not start:\n{path.read_text()}")
         return process.pid
@@ -185,12 +194,12 @@ def wait_until(is_done: Callable[[], bool], what: str, timeout_s: float = TIMEOU
         time.sleep(0.2)
 
 
-def _tls_settings(directory: Path) -> dict[str, Any]:
+def _tls_settings(directory: Path, host: str) -> dict[str, Any]:
     """Make a certificate, and return the settings with which a peer uses it."""
     certificate = directory / "tls.crt"
     key = directory / "tls.key"
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
-    command += ["-nodes", "-subj", "/CN=peer", "-addext", f"subjectAltName=IP:{HOST}"]
+    command += ["-nodes", "-subj", "/CN=peer", "-addext", f"subjectAltName=IP:{host}"]
     _output_of(*command, "-keyout", str(key), "-out", str(certificate))
     files = {"tls-cert-file": certificate, "tls-key-file": key, "tls-ca-cert-file": certificate}
     return files | {"tls-auth-clients": "no", "tls-replication": "yes"}
@@ -209,9 +218,9 @@ def _is_free(port: int) -> bool:
     return False
 
 
-def _accepts(port: int) -> bool:
+def _accepts(host: str, port: int) -> bool:
     with socket.socket() as probe:
-        return probe.connect_ex((HOST, port)) == 0
+        return probe.connect_ex((host, port)) == 0
 
 
 def _family(pid: int) -> list[psutil.Process]:

@@ -18,7 +18,11 @@ from benchmarks.harness.rounds import OURS, Run, Sample, cells
 from tests import ROOT
 from tests.harness.process import python_output
 
-PEERS = {"sizes": ["redis-server"], "small": ["redis-server"], "team": ["redis-server", "kvrocks"]}
+PEERS = {
+    "links": ["redis-server", "tc"],
+    "small": ["redis-server"],
+    "team": ["redis-server", "kvrocks"],
+}
 
 
 def quick_run(*arguments: str) -> str:
@@ -32,7 +36,7 @@ def quick_run(*arguments: str) -> str:
 def test_a_benchmark_runs(name: str) -> None:
     if not all(map(shutil.which, PEERS.get(name, []))):
         pytest.skip(f"needs {' and '.join(PEERS[name])}")
-    if name == "disks" and not throttling.can_throttle():
+    if name in ("disks", "links") and not throttling.can_throttle():
         pytest.skip("needs root, and the I/O controller of cgroup v1 or v2")
     assert "Measured on" in quick_run(name)
 
@@ -139,7 +143,21 @@ def test_a_saved_run_replaces_only_its_own_block(
     files = publishing.derived("jobs")
     assert files[page].startswith("<!-- bench jobs -->\n\n| First run")
     assert files[page].endswith(f"Measured today.\n\n<!-- end -->{other}")
-    assert "0.50 s" in files[tmp_path / "images" / "whole-jobs.svg"]
+
+
+def test_the_mean_of_real_results_leaves_out_random_numbers() -> None:
+    from benchmarks import links
+
+    def side(ms: float, random_ms: float) -> dict[str, list[float]]:
+        times = {"Table": [ms], "Photo": [4 * ms], "Random numbers": [random_ms]}
+        return {f"{step}: {name}": times[name] for step in (*links.STEPS, "MB") for name in times}
+
+    sides = dict(zip(links.SIDES, [side(1, 900), side(4, 1), side(2, 1)], strict=True))
+    sizes = dict.fromkeys(["Table", "Photo", "Random numbers"], 1.0)
+    shown = links.show({"pickled_mb": sizes, "links": {"1 Gbit/s": sides}})
+    assert "| 1 Gbit/s, store | 2.0 | 8.0 | 4.0 | 0.25 (0.25 to 0.25) | 0.50 " in shown["links"]
+    assert "| Random numbers | 900 |" in shown["link-details"]
+    assert "8.0 ms" in shown["real-results.svg"]
 
 
 def test_the_documentation_shows_the_recorded_runs() -> None:
