@@ -458,7 +458,7 @@ def _may_multiply_in_columns(rows: list[Any]) -> bool:
 
     `SharedParts` would learn of that only afterwards, whereas it follows single items as they go.
     """
-    cls = type(rows[0])
+    cls: type = type(rows[0])
     if cls is dict:
         return max(map(len, rows)) > MAX_DICT_COLUMNS
     if cls in COLUMNS or is_scalar(cls) or issubclass(cls, Section):
