@@ -461,7 +461,7 @@ def _may_multiply_in_columns(rows: list[Any]) -> bool:
     cls: type = type(rows[0])
     if cls is dict:
         return max(map(len, rows)) > MAX_DICT_COLUMNS
-    if cls in COLUMNS or is_scalar(cls) or issubclass(cls, Section):
+    if cls in COLUMNS or is_scalar(cls) or isinstance(rows[0], Section):
         return False
     return _find_shape(cls).columns is None and len(set(map(id, rows))) < len(rows)
 
