@@ -59,6 +59,7 @@ MAX_CACHED_TRACES: Final = 256  # traces that are kept in their parsed form
 MAX_CACHED_TRACE_BYTES: Final = 2048  # a larger packed trace is parsed anew each time
 SAMPLE_COUNT: Final = 64  # sections of a large result that are searched for a path
 SAMPLE_BYTES: Final = 16 * 1024
+_NUMBER_KINDS: Final = "biufcmM"  # of NumPy's dtypes
 
 
 class Kind(StrEnum):
@@ -710,8 +711,8 @@ def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Piece]
     if not prefixes:
         return False
     value_type: type = type(value)
-    if value_type is class_named("numpy:ndarray") and value.dtype.kind == "f":
-        return False  # Searching an array of floats would take as long as writing it.
+    if value_type is class_named("numpy:ndarray") and value.dtype.kind in _NUMBER_KINDS:
+        return False
 
     for text in strings_in(value):
         for prefix in prefixes:
@@ -737,8 +738,20 @@ def _samples_of(buffers: Sequence[Piece]) -> Iterator[bytes]:
     total_bytes = sum(map(len, buffers))
     spacing = max(total_bytes // SAMPLE_COUNT, SAMPLE_BYTES)
     for buffer in views_for_sampling(buffers, spacing):
-        for start in range(0, len(buffer), spacing):
-            yield buffer[start : start + SAMPLE_BYTES].tobytes()
+        if not _holds_numbers(buffer):
+            for start in range(0, len(buffer), spacing):
+                yield buffer[start : start + SAMPLE_BYTES].tobytes()
+
+
+def _holds_numbers(buffer: memoryview) -> bool:
+    """Return whether a buffer is part of a numeric array, which is slow to search."""
+    array: Any = buffer.obj
+    array_class = class_named("numpy:ndarray")
+    if type(array) is not array_class:
+        return False
+    if type(array.base) is array_class:
+        array = array.base
+    return array.dtype.kind in _NUMBER_KINDS and bool(array.itemsize > 1)
 
 
 @lru_cache(MAX_CACHED_TRACES)
