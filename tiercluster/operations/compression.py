@@ -221,10 +221,10 @@ def _stored_share(sample: Buffer) -> float:
 def helper_count(size_bytes: int) -> int:
     """Return how many threads to start for this many original bytes.
 
-    The caller works too, but is not counted: a new thread often has to share its core for a while.
+    One core is left for the caller, which works too, and also has to send or receive the bytes.
     """
     frame_count = size_bytes // FRAME_BYTES
-    return min(frame_count // 2, MAX_HELPERS, _cores())
+    return min(frame_count // 2, MAX_HELPERS, max(_cores() - 1, 1))
 
 
 _cores = cache(usable_cores)
