@@ -120,9 +120,10 @@ def _load_pages(address: int, size_bytes: int) -> bool:
 
 def _count_disk_reads() -> int:
     """Return a number that grows whenever Linux reads from a disk for the calling thread."""
-    assert sys.platform == "linux"
-    usage = resource.getrusage(resource.RUSAGE_THREAD)
-    return usage.ru_majflt + usage.ru_inblock
+    if sys.platform == "linux":
+        usage = resource.getrusage(resource.RUSAGE_THREAD)
+        return usage.ru_majflt + usage.ru_inblock
+    return 0
 
 
 def discard_pages(view: memoryview) -> None:
