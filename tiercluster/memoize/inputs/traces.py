@@ -745,11 +745,10 @@ def _samples_of(buffers: Sequence[Piece]) -> Iterator[bytes]:
 
 def _holds_numbers(buffer: memoryview) -> bool:
     """Return whether a buffer is part of a numeric array, which is slow to search."""
-    array: Any = buffer.obj
-    array_class = class_named("numpy:ndarray")
-    if type(array) is not array_class:
+    if type(buffer.obj) is not class_named("numpy:ndarray"):
         return False
-    if type(array.base) is array_class:
+    array: Any = buffer.obj
+    if type(array.base) is type(array):
         array = array.base
     return array.dtype.kind in _NUMBER_KINDS and bool(array.itemsize > 1)
 
