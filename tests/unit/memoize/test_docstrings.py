@@ -58,7 +58,7 @@ def test_an_edit_recomputes_if_a_library_may_read_it(project: Project, read: str
 
 @pytest.mark.parametrize(
     "read",
-    ["pydantic.VERSION, tool(), Shop().search(), Item()", "numpy.fromiter(iter(tool, 1), int)"],
+    ["click.unstyle('a'), tool(), Shop().search(), Item()", "numpy.fromiter(iter(tool, 1), int)"],
 )
 def test_an_edit_keeps_the_result_if_none_can(project: Project, read: str) -> None:
     assert [runs for _, runs in load_both(project, read)] == [1, 0]
