@@ -154,7 +154,10 @@ def test_a_forgotten_or_missing_disk_is_refused_until_it_is_given_up(
 
     site.disks = [site.disk]
     moved = site.disk.rename(tmp_path / "moved")
-    assert f"{site.disk} is missing" in site.refusal()
+    assert f"{site.disk / 'n1'} is missing" in site.refusal()
+    site.disk.mkdir()  # as a mount point without its disk
+    assert f"{site.disk / 'n1'} is missing" in site.refusal()
+    site.disk.rmdir()
 
     site.disks = [moved]
     assert site.has_its_values()
@@ -163,6 +166,10 @@ def test_a_forgotten_or_missing_disk_is_refused_until_it_is_given_up(
     site.disks = []
     (site.data("n1") / "cold").mkdir()
     assert not site.has_its_values()
+    site.stop_all()
+
+    shutil.rmtree(site.data("n1") / "cold")
+    assert "cold is missing" in site.refusal()
 
 
 def overwrite(path: Path) -> None:

@@ -55,14 +55,15 @@ def _check_disks(settings: NodeSettings, layout: Layout | None) -> Iterator[str]
             check_member(node.cold_directory, node.id)
             _check_data_directory(node, settings)
             if layout is None:
+                _check_not_missing(node)
                 continue
 
             _check_not_left_behind(node, number, layout)
-            previous_disks = layout.before.disks
-            current_disks = [str(disk) for disk in node.cold_dirs]
-            if previous_disks.get(number) in current_disks:
+            previous_disk = layout.before.disks.get(number)
+            if previous_disk == layout.record.disks[number]:
+                if previous_disk != BELOW_DATA and node.cold_directory.parent.exists():
+                    _check_not_swapped(node, layout)
                 _check_not_missing(node)
-                _check_not_swapped(node, layout)
         except ForeignDisk as error:
             yield str(error)
         except OSError:  # The node itself reports a failed disk, and runs without it.
@@ -130,7 +131,7 @@ def _may_replace(new_directory: Path, old_directory: Path) -> bool:
 
 
 def _check_not_missing(node: NodeSettings) -> None:
-    """Check that a node's earlier --cold-dir still exists, if it may have the only copies.
+    """Check that a node's cold directory still exists, if it may have the only copies.
 
     A node waits for a disk that it has seen mounted (`node/cold/directory.py`). Any other directory
     it would simply create again.
@@ -138,15 +139,15 @@ def _check_not_missing(node: NodeSettings) -> None:
     Raises:
         ForeignDisk: The directory is gone, as if it was moved, or a link to it is dangling.
     """
-    disk = node.cold_directory.parent
-    if disk.exists() or (node.data / MOUNTED).exists():
+    directory = node.cold_directory
+    if directory.exists() or (node.data / MOUNTED).exists():
         return
 
     saved_map = examine(node.data).saved.map
     if saved_map.has_ledgers and saved_map.copies == 1:
         raise ForeignDisk(
-            f"{disk} is missing, and has the only copies of the values of {node.id}: put it back, "
-            "or create it as an empty directory to start without them"
+            f"{directory} is missing, and has the only copies of the values of {node.id}: put it "
+            "back, or create it as an empty directory to start without them"
         )
 
 
