@@ -40,6 +40,7 @@ from tiercluster.cluster.net.curve_keys import (
 )
 from tiercluster.common.credentials import VARIABLE
 from tiercluster.common.files import replace_file
+from tiercluster.common.setting_text import split_items
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.security import (
     CLIENTS,
@@ -202,7 +203,7 @@ def keygen(
             "to print a token, pass --token and one --client NAME, without --rotate"
         )
     try:
-        rights = Rights(read, write) if read or write else None
+        rights = Rights(_patterns_in(read), _patterns_in(write)) if read or write else None
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
@@ -575,3 +576,8 @@ def _remove_key_folder(out: Path, folder: Path) -> None:
         _delete_pair(file)
     if folder.exists() and not any(folder.iterdir()):
         folder.rmdir()
+
+
+def _patterns_in(options: tuple[str, ...]) -> tuple[str, ...]:
+    """Split and trim the values of --read or --write. An empty one names the default namespace."""
+    return tuple(pattern for text in options for pattern in split_items(text) or [""])

@@ -391,3 +391,11 @@ def test_the_export_of_another_cluster_is_not_overwritten(run: Run, keys: Path) 
     before = load_node_keys(export / "n1", "n1")
     assert run("keygen", "--out", str(keys), "--export", str(export)).code == 6
     assert load_node_keys(export / "n1", "n1") == before
+
+
+def test_patterns_are_split_and_trimmed(run: Run, keys: Path) -> None:
+    rights = ["--read", "team-a*, x,", "--write", " bob"]
+    assert run("keygen", "--out", str(keys), "--client", "ci", *rights).code == 0
+    text = (keys / "clients" / "ci" / "client.key").read_text()
+    assert '["team-a*", "x"]' in text
+    assert '["bob"]' in text
