@@ -25,6 +25,9 @@ MAX_TORCH_SEED: Final = 2**48
 # A Mersenne Twister's words and position, and a normal number that it may have kept for later.
 _TWISTER = struct.Struct(f"<{seeds.WORDS + 1}I?d")
 _TWISTER_TAIL = struct.Struct("<I?d")
+_NUMPY_BYTES = 4 * (seeds.WORDS + 1)  # the same words and position, in NumPy's memory
+
+_packed_numpy_states: dict[bytes, bytes] = {}  # the latest one, by that memory
 
 
 class Snapshot:
@@ -89,15 +92,28 @@ def _restore_python(random: Any, packed: bytes) -> None:
 
 
 def _snapshot_numpy(random: Any) -> Snapshot:
-    state = random.get_state(legacy=False)
-    if state["bit_generator"] != "MT19937":
+    bit_generator = random.get_bit_generator()
+    if type(bit_generator) is not random.MT19937:
         # The program has installed another algorithm, whose state we can compare but not restore.
-        return Snapshot(repr(state), pack=lambda: b"", is_seeded=lambda: True)
+        state = repr(random.get_state(legacy=False))
+        return Snapshot(state, pack=lambda: b"", is_seeded=lambda: True)
 
-    tail = _TWISTER_TAIL.pack(state["state"]["pos"], state["has_gauss"], state["gauss"])
-    packed = state["state"]["key"].astype("<u4", copy=False).tobytes() + tail
-    is_seeded = random.get_bit_generator().seed_seq is None  # `seed` discards the sequence
+    # `get_state` is slow, so it is called only if the generator's memory has changed.
+    memory = import_module("ctypes").string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
+    packed = _packed_numpy_states.get(memory) or _pack_numpy(random, memory)
+    is_seeded = bit_generator.seed_seq is None  # `seed` discards the sequence
     return Snapshot(packed, pack=lambda: packed, is_seeded=lambda: is_seeded)
+
+
+def _pack_numpy(random: Any, memory: bytes) -> bytes:
+    state = random.get_state(legacy=False)
+    tail = _TWISTER_TAIL.pack(state["state"]["pos"], state["has_gauss"], state["gauss"])
+    packed: bytes = state["state"]["key"].astype("<u4", copy=False).tobytes() + tail
+
+    _packed_numpy_states.clear()
+    if not state["has_gauss"]:  # Drawing a kept normal number would not change the memory.
+        _packed_numpy_states[memory] = packed
+    return packed
 
 
 def _restore_numpy(random: Any, packed: bytes) -> None:
@@ -107,6 +123,7 @@ def _restore_numpy(random: Any, packed: bytes) -> None:
 
     random.seed(0)  # `set_state` alone would not mark the generator as seeded.
     random.set_state(("MT19937", words, position, has_normal, normal))
+    _packed_numpy_states.clear()
 
 
 def _snapshot_torch(torch: Any) -> Snapshot:
