@@ -492,7 +492,7 @@ class InputChecker(NamedTuple):
         for recorded, state in zip(inputs, self.read_states(inputs), strict=True):
             # A reader that lacks a library could not compute the result with another version of it.
             is_missing_library = state is None and recorded.kind is Kind.LIBRARY
-            if state in recorded.states or is_missing_library:
+            if state in recorded.states or (is_missing_library and recorded.states):
                 continue
             if not self.is_untracked(recorded):
                 changed.append(recorded)
