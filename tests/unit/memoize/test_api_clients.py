@@ -39,6 +39,7 @@ class Wrapper:
   self.lock = threading.Lock()
   self.client = openai.OpenAI()
 """
+ANY_KEY = "untracked=['secret:*']"
 CLIENTS = (
     "openai.OpenAI(base_url='http://SETTING')",
     "openai.AsyncOpenAI(default_headers={'X-Beta': 'SETTING'}).chat",
@@ -54,11 +55,11 @@ CLIENTS = (
 def start(project: Project, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Return a function that loads a program as a new process would, with a new API key."""
 
-    def load(above: str, body: str = "return 1", **variables: str) -> Any:
+    def load(above: str, body: str = "return 1", options: str = "", **variables: str) -> Any:
         monkeypatch.setattr(secrets, "_firsts", {})
         for name, value in ({"OPENAI_API_KEY": f"sk-{uuid.uuid4()}"} | variables).items():
             monkeypatch.setenv(name, value)
-        return project.load(program(IMPORTS + above, body))
+        return project.load(program(IMPORTS + above, body, options))
 
     return load
 
@@ -90,14 +91,14 @@ def runs(app: Any, *arguments: Any) -> int:
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("place", ["global", "argument"])
-def test_a_setting_counts_and_a_rotated_key_or_a_proxy_does_not(
+def test_a_setting_counts_and_a_declared_key_or_a_proxy_does_not(
     start: Start, caplog: Log, client: str, place: str
 ) -> None:
     body = "return bool(C)" if place == "global" else "return 1"
     for setting, proxy, expected in (("a", "", 1), ("a", "http://proxy", 0), ("b", "", 1)):
-        app = start(f"C = {client.replace('SETTING', setting)}", body, https_proxy=proxy)
+        app = start(f"C = {client.replace('SETTING', setting)}", body, ANY_KEY, https_proxy=proxy)
         assert runs(app, 0 if place == "global" else app.C) == expected
-    assert "will not notice" not in caplog.text
+    assert not caplog.messages
 
 
 def test_a_key_that_is_not_from_the_environment_counts(start: Start) -> None:
@@ -132,12 +133,11 @@ def test_users_share_no_results_even_as_the_first_of_a_process(start: Start, cli
 
 
 @pytest.mark.parametrize("body", ["return bool(C)", "return bool(KEY)", "return 1"])
-def test_a_hit_tells_of_a_rotated_key(start: Start, body: str) -> None:
-    for expected in (1, 0):
+def test_another_key_is_a_miss_that_says_why(start: Start, caplog: Log, body: str) -> None:
+    for _ in range(2):
         app = start("C = openai.OpenAI()", body)
-        argument = app.openai.OpenAI() if body == "return 1" else 0
-        assert runs(app, argument) == expected
-    assert "api_key" in str(app.f.explain(argument).changed).lower()
+        assert runs(app, app.openai.OpenAI() if body == "return 1" else 0) == 1
+    assert "api_key" in caplog.text.lower()
 
 
 def test_a_second_secret_in_one_variable_counts(
@@ -150,8 +150,8 @@ def test_a_second_secret_in_one_variable_counts(
 
 
 @pytest.mark.parametrize("value", ["KEY", "{'Authorization': 'Bearer ' + KEY}"])
-def test_a_secret_in_a_global_does_not_count(start: Start, value: str) -> None:
-    assert [runs(start(f"G = {value}", "return len(G)")) for _ in range(2)] == [1, 0]
+def test_a_secret_in_a_global_can_be_declared(start: Start, value: str) -> None:
+    assert [runs(start(f"G = {value}", "return len(G)", ANY_KEY)) for _ in range(2)] == [1, 0]
 
 
 @pytest.mark.parametrize("name", ["SORT_KEY", "PAD_TOKEN", "MASK_TOKEN", "SECRET_NAME"])
@@ -220,7 +220,7 @@ def test_the_variables_of_a_client_count_for_all_calls_that_use_the_client(
 ) -> None:
     for host, expected in (("a", 2), ("a", 0), ("b", 2)):
         variables = {"OPENAI_BASE_URL": f"http://{host}", "https_proxy": f"http://p{expected}"}
-        app = start(above, "return get().base_url.host", **variables)
+        app = start(above, "return get().base_url.host", ANY_KEY, **variables)
         assert (app.f(1), app.f(2), len(app.RUNS)) == (host, host, expected)
     assert "app.C" not in caplog.text
 
@@ -266,15 +266,14 @@ def test_a_received_cookie_counts_for_other_functions_unless_it_only_routes(
     assert len(app.RUNS) == expected
 
 
-@pytest.mark.parametrize("method", ["get_object", "execute_statement", "invoke_model"])
 @pytest.mark.parametrize("place", ["global", "argument"])
-def test_only_a_client_of_a_store_warns(start: Start, caplog: Log, method: str, place: str) -> None:
+def test_explain_says_that_a_result_from_a_client_never_expires(start: Start, place: str) -> None:
     app = start("C = None", "return bool(C)")
     client = made("Client", headers={})
-    setattr(type(client), method, None)
     app.C = client if place == "global" else None
-    assert runs(app, *[client if place == "argument" else 0] * 2) == 1
-    assert (f"the data behind the {place}" in caplog.text) == (method != "invoke_model")
+    argument = client if place == "argument" else 0
+    assert runs(app, argument, argument) == 1
+    assert "used the network, and never expires" in str(app.f.explain(argument))
 
 
 @pytest.mark.usefixtures("lenient")
@@ -288,8 +287,8 @@ def test_a_client_whose_credentials_renew_themselves_has_no_key(start: Start, ca
 def test_a_preview_hides_a_secret_under_any_name(start: Start) -> None:
     secret = "q" * secrets.MIN_EMBEDDED_CHARS
     app = start("", WEATHER_API_KEY=secret, DB_PASSWORD="z")
-    app.f((f"id/{secret}", "z", "zoo"))
-    assert "(***, ***, 'zoo')" in str(app.f.results())
+    runs(app, f"id/{secret}", "z", "zoo")
+    assert sorted(result.arguments for result in app.f.results()) == ["x='zoo'", "x=***", "x=***"]
 
 
 METER = """

@@ -33,6 +33,7 @@ from tiercluster.operations import steps
 from tiercluster.tiermap import Tier, TierRecovered, TierRecovering, TierRef
 from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.limits import MAX_VALUE_BYTES
+from tiercluster.values.serialization import RAW
 
 Patch = pytest.MonkeyPatch
 APP = """
@@ -398,7 +399,8 @@ def test_large_entries_of_the_catalog_are_read_one_reply_at_a_time(cache: Client
     cache.cached(lambda: 1)()
     raw, start = raw_catalog(cache), f"{api_of(cache).space.name.hex()}:"
     for number in range(3):
-        raw.set(f"{start}{0:016}:r{{0}}{number}", bytes(MAX_VALUE_BYTES))
+        key = api_of(raw).space.encode_key(f"{start}{0:016}:r{{0}}{number}")
+        runner_of(raw)(api_of(raw).put_entry(key, None, RAW, bytes(MAX_VALUE_BYTES)))
     listing, read_bytes = listings.Listing(api_of(cache)).stats(), [0]
 
     def carry_out(step: Any) -> None:

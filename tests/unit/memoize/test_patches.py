@@ -235,7 +235,7 @@ def test_the_file_of_a_program_counts_although_gevent_starts_it() -> None:
     Path("job.py").write_text("""
 import gevent.subprocess, pathlib, tiercluster
 
-@tiercluster.local("results", timeout=60).cached
+@tiercluster.local("results", timeout=60).cached(untracked=["program:cat"])
 def read():
     return gevent.subprocess.check_output("cat notes.txt", shell=True, text=True)
 

@@ -468,13 +468,16 @@ def with_library(project: Project, source: str) -> Any:
 
 
 @pytest.mark.slow
-def test_another_version_of_a_library_is_a_quiet_miss(project: Project, caplog: Log) -> None:
+def test_another_version_of_a_library_is_a_miss_that_says_why(
+    project: Project, caplog: Log
+) -> None:
     with_library(project, SHELF)()
     assert with_library(project, SHELF).explain()
     upgraded = with_library(project, SHELF.replace("1.0", "2.0"))
     assert str(upgraded.explain()) == ("app.f: miss, changed: version of shelf (from 1.0 to 2.0)")
     upgraded()
-    assert (upgraded.explain().reason, caplog.text) == ("hit", "")
+    assert upgraded.explain().reason == "hit"
+    assert "version of shelf (from 1.0 to 2.0)" in caplog.text
 
 
 def test_a_pickle_that_cannot_be_loaded_is_explained_and_replaced(project: Project) -> None:

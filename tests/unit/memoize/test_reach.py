@@ -75,7 +75,9 @@ def test_an_edit_counts_and_a_docstring_does_not(project: Project, caplog: Log, 
     part = (PARTS | LIBRARY_PARTS)[kind]
     source = program(part.definition, f"NOTE\n return repr({part.read})")
     first = project.load(filled(source, "thing", 1)).f()
-    app = project.load("\n" + filled(source, "thing", 1, note="'Why.'  # and how"))
+    is_read_by_library = kind in ("pydantic", "wrapt")  # which may use the docstring
+    note = "pass  # how" if is_read_by_library else "'Why.'  # and how"
+    app = project.load("\n" + filled(source, "thing", 1, note=note))
     assert (app.f(), app.RUNS) == (first, [])
     app = project.load(filled(source, "thing", 2))
     assert app.f() == app.f() != first
@@ -495,6 +497,7 @@ def test_hash_by_of_an_inner_function_hides_nothing_from_its_caller(project: Pro
 def test_an_argument_hits_after_it_was_used(
     project: Project, module: str, value: str, use: str
 ) -> None:
+    numpy.random.set_bit_generator(numpy.random.MT19937())  # unseeded, as in a new process
     for n, runs in ((1, 1), (2, 1), (1, 0)):
         app = project.load(program(f"import {module} as m\ngiven = {value % n}", use))
         app.f(app.given)

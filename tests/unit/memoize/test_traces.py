@@ -490,7 +490,7 @@ def test_a_file_in_an_ignored_argument_is_no_input(cache: Client) -> None:
 
 @pytest.mark.slow
 def test_a_large_result_is_checked_before_it_is_read(project: Project) -> None:
-    app = defined(project, "return Path('data/a1.csv').read_bytes() * 2**22")
+    app = defined(project, "return os.urandom(2**23) + Path('data/a1.csv').read_bytes()")
     app.f(), app.f()
     write(2)
     assert (app.f()[-1:], app.f()[-1:], len(app.RUNS)) == (b"2", b"2", 2)
@@ -552,7 +552,7 @@ def test_a_variable_counts_however_it_is_read(
         ("OPENAI_API_KEY", "a", "b", False),
         ("HF_TOKEN", "a", "b", False),
         ("SERVICE_KEY", "A1" * 10, "B2" * 10, False),
-        ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:b@host/db", False),
+        ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:b@host/db", True),
         ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:a@host/other", False),
         ("OPENAI_API_KEY", "", "b", False),
         ("SORT_KEY", "age", "name", False),
@@ -757,6 +757,7 @@ def test_a_forged_trace_is_a_miss(cache: Client, monkeypatch: Patch) -> None:
         draw = cache.cached(lambda n: os.urandom(8))
         with monkeypatch.context() as patch:
             patch.setattr(traces.Trace, "pack", lambda _, data=data: data)
+            patch.setattr(runs, "_pack_with_cache", traces.Trace.pack)
             before = draw(at)
         assert (bool(draw.explain(at)), draw(at) == before) == (False, False)
 

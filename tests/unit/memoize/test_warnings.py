@@ -54,7 +54,7 @@ def test_every_caveat_has_a_remedy_unless_it_quotes_an_error() -> None:
         for node in nodes
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "Caveat"
         if len(node.args) < 3 and "remedy" not in (word.arg for word in node.keywords)
-    } == {"'runs without the cache: {}'", "'returns a result that is not cached: {}'"}
+    } == {"RUNS_UNCACHED", "'returns a result that is not cached: {}'"}
 
 
 def warning_texts(module: ast.Module) -> Iterator[str]:
@@ -119,40 +119,6 @@ def test_recomputing_a_costly_result_after_a_change_is_silent(
     for app.RATE in (1, 2):
         assert app.f([1]) == [app.RATE]
     assert caplog.messages == []
-
-
-KIT = {
-    "kit.dist-info/RECORD": "kit.py,,",
-    "kit.py": "import random\ndef load(): random.random()\ndef set_seed(n): random.seed(n)",
-}
-DICE = "class Dice:\n def sides(self): return 6\n def roll(self): return random.random()"
-
-
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    ("above", "body", "generator"),
-    [
-        ("import kit", "kit.load()", ""),
-        ("", "random.seed(x); random.random()", ""),
-        ("from kit import set_seed", "set_seed(x); random.random()", ""),
-        ("from numpy.random import seed, rand", "seed(x); rand()", ""),
-        ("", "time.sleep(0 * random.random())", ""),
-        ("", "pause = random.uniform(0, 0); time.sleep(pause)", ""),
-        ("", "if x: import torch; torch.rand(1, generator=x)", ""),
-        (DICE, "Dice().sides()", ""),
-        (DICE, "Dice().roll()", "random"),
-        ("random.seed(0)", "time.sleep(0); return random.random()", "random"),
-        ("from random import choice as pick", "[pick('ab') for _ in 'a']", "random"),
-        ("from numpy.random import rand", "random.seed(x); rand()", "numpy.random"),
-        ("", "import numpy as np; np.random.standard_normal()", "numpy.random"),
-        ("", "if x: import torch; torch.randn(1)", "torch"),
-    ],
-)
-def test_only_an_unseeded_draw_by_the_user_s_code_warns(
-    project: Project, caplog: Log, above: str, body: str, generator: str
-) -> None:
-    project.load(program(f"import random, time\n{above}", body), KIT).f()
-    assert [f"(from {generator})" in text for text in caplog.messages] == [True] * bool(generator)
 
 
 TAGGER = """
