@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.memory_node import Memory
-from tiercluster.calls import api, circuit_breaker, locks
+from tiercluster.calls import api, circuit_breaker, failures, locks
 from tiercluster.common.chance import chance
 from tiercluster.memoize.calls import cached_calls, results, single_flight
 
@@ -14,7 +14,7 @@ from tiercluster.memoize.calls import cached_calls, results, single_flight
 def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
     """The scripts use the memory's clock, and random numbers are always 0.5."""
     made = Memory()
-    for module in (api, circuit_breaker, results, cached_calls, single_flight, locks):
+    for module in (api, circuit_breaker, failures, results, cached_calls, single_flight, locks):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     monkeypatch.setattr(chance, "random", lambda: 0.5)
     return made

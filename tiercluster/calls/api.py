@@ -8,28 +8,21 @@ value that the client has compressed is in an envelope too.
 from __future__ import annotations
 
 import functools
-import logging
-import os
 import zlib
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from math import inf
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from tiercluster.common.clock import monotonic
-from tiercluster.common.threads import fork_lock
 from tiercluster.common.units import Duration
 from tiercluster.errors import (
     NEVER_A_MISS,
-    ErrorCause,
     SerializationError,
     TierclusterError,
     Unavailable,
     protocol_error,
-    public_name,
-    with_cause,
 )
 from tiercluster.operations import compression
 from tiercluster.operations.compressor import compress_if_worthwhile
@@ -59,7 +52,7 @@ from tiercluster.operations.steps import (
     with_deadline,
     with_one_timeout,
 )
-from tiercluster.values.keys import Key, Space, fallback_tag_id
+from tiercluster.values.keys import Key, Space
 from tiercluster.values.numbers import integer
 from tiercluster.values.pieces import joined, view_of
 from tiercluster.values.sections import Buffer
@@ -71,37 +64,33 @@ from tiercluster.values.serialization import (
     MANIFEST,
     NO_METADATA,
     PERSISTENT,
-    RAW,
-    TOKEN_BYTES,
     TTL,
     Default,
     Envelope,
     Large,
     Metadata,
     Serializer,
-    Tokens,
     ValueCodec,
     checked_persist,
     cost_flags,
     needs_writable_buffer,
     seal,
     seconds,
-    tag_ids,
-    unseal,
     with_cost,
 )
 
-from .circuit_breaker import OUTAGE_ERRORS, CircuitBreaker
+from .failures import NotSigned
+from .failures import Swallowed as Swallowed
+from .failures import Unlogged as Unlogged
+from .failures import no_room_error as no_room_error
 from .locks import LockRegistry
 from .lookups import LookupCounts
 from .results import Item
-from .unconfirmed import Unconfirmed
+from .tags import Tags
 
 T = TypeVar("T")
 Fetch = Callable[[GetOp], Procedure[dict[int, Metadata]]]
 
-QUIET_S = 10.0  # a burst of errors ends after this long without one
-TAG_TRIES = 4  # attempts to read or create tag tokens while others invalidate them
 ADD_TRIES = 3  # attempts to add a key while others write and delete it
 READ_TRIES = 4  # attempts to read a large value while others overwrite it
 # A CAS uploads a value of up to this many pieces without checking its version first.
@@ -109,7 +98,6 @@ MAX_UNCHECKED_PIECES = 16
 SAMPLE_BYTES = 4096  # of a value, to see whether it compresses well
 NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
-NO_ROOM = "no tier could store the value: they are full, failing or too small"
 OVERWRITTEN_TOO_OFTEN = "the value is being overwritten faster than it can be read: try again"
 TIER_NAMES = {
     int(FoundIn.HOT): "hot",
@@ -117,8 +105,6 @@ TIER_NAMES = {
     int(FoundIn.COLD): "cold",
     int(FoundIn.REMOTE): "replica",
 }
-
-_log = logging.getLogger("tiercluster")
 
 
 class Description(NamedTuple):
@@ -1419,203 +1405,6 @@ def _checked_version(version: int | None) -> int | None:
     return None if version is None else integer("version", version)
 
 
-class Tags:
-    """Invalidation by tag, for one namespace.
-
-    Each tag has a random token. An entry is stored with the tokens of its tags, and is valid while
-    all of them are current.
-
-    The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
-    failure) invalidates all entries that name it, because the next token is a new one.
-
-    A node refuses to replace a token that an offline disk may bring back. Writers then use a second
-    token for the tag, its *fallback* token, and `invalidate` removes both.
-    """
-
-    # Why this suffices: docs/design/calls.md#tags.
-
-    def __init__(self, space: Space, unconfirmed: Unconfirmed) -> None:
-        self._unconfirmed = unconfirmed
-        self._prefix = space.tags().prefix
-
-    def add_tokens(
-        self, tags: Iterable[Key], given: Metadata = NO_METADATA, persist: bool = False
-    ) -> Procedure[Metadata | None]:
-        """Read or create the tokens of these tags. Call this before computing the value.
-
-        A token is a random value that invalidating its tag removes. An entry is valid only while
-        the tokens stored with it are current.
-
-        Args:
-            tags: The tags of the entry that will be stored.
-            given: The entry's other metadata.
-            persist: The entry is sure to be persistent, so new tokens are made persistent too.
-
-        Returns:
-            ``given`` with the tokens. None if no tier can store them, or the tags keep being
-            invalidated.
-        """
-        return with_one_timeout(self.add_tokens_by_id(tag_ids(tags), given, persist))
-
-    def add_tokens_by_id(
-        self, ids: Sequence[bytes], given: Metadata, persist: bool
-    ) -> Procedure[Metadata | None]:
-        """Return ``given`` plus the current token of each tag, creating the missing tokens.
-
-        A token is a random value that invalidating its tag removes.
-
-        Args:
-            ids: The ids of the tags. The tokens will be in the same order.
-            given: The entry's other metadata.
-            persist: Whether new tokens must survive a crash.
-
-        Returns:
-            The new metadata, or None if some token could not be stored in TAG_TRIES attempts.
-        """
-        tokens = yield from self._read_tokens(ids, meta=persist)
-
-        for _ in range(TAG_TRIES):
-            missing_ids = list(dict.fromkeys(tag_id for tag_id in ids if tag_id not in tokens))
-            if not missing_ids:
-                return given._replace(
-                    tokens=tuple((tag_id, tokens[tag_id].data) for tag_id in ids),
-                    has_persistent_tokens=all(token.is_persistent for token in tokens.values()),
-                )
-
-            # Read the tokens back, because another writer may have created them first.
-            yield from self._create_tokens(missing_ids, persist=persist, is_fill=given.is_optional)
-            tokens |= yield from self._read_tokens(missing_ids, meta=persist)
-
-            # Where a token is still missing, try the tag's second (fallback) id next. A node
-            # refuses to create a token if an offline disk may still have the old one.
-            ids = [tag_id if tag_id in tokens else fallback_tag_id(tag_id) for tag_id in ids]
-        return None
-
-    def _create_tokens(
-        self, ids: Collection[bytes], *, persist: bool, is_fill: bool
-    ) -> Procedure[None]:
-        """Store a new random token for each of these tags, unless the tag already has one."""
-        tokens = [os.urandom(TOKEN_BYTES) for _ in ids]
-        token_flags = RAW | PERSISTENT if persist else RAW
-        flags = bytes([token_flags] * len(ids))
-
-        add = OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, flags, ttl=None)
-        add.is_fill = is_fill
-        yield add
-
-    def persist(self, tokens: Tokens) -> Procedure[None]:
-        """Make the tokens of these tags survive a crash, unless the tags were invalidated.
-
-        Args:
-            tokens: Pairs of a tag's id and the token that the caller has read for the tag.
-
-        Raises:
-            Unavailable: The store has no room for the tokens.
-        """
-        our_tokens = set(tokens)
-        distinct_ids = list(dict.fromkeys(tag_id for tag_id, _ in tokens))
-        stored_tokens = yield from self._read_tokens(distinct_ids, meta=True)
-        to_persist = {
-            tag_id: token
-            for tag_id, token in stored_tokens.items()
-            if (tag_id, token.data) in our_tokens and not token.is_persistent
-        }
-        if not to_persist:
-            return
-
-        # Use a compare-and-set. If another client has just invalidated a tag, a plain write would
-        # bring its token back, and with it all the invalidated entries. A refused write needs no
-        # retry: the token is then either gone, or was made persistent by another writer.
-        datas = [token.data for token in to_persist.values()]
-        flags = bytes([RAW | PERSISTENT] * len(to_persist))
-        write = OnceStoreOp(Mode.CAS, self.encode_keys(to_persist), datas, flags, ttl=None)
-        write.each_expected = [token.version for token in to_persist.values()]
-        write.ttls = [token.ttl for token in to_persist.values()]
-        yield write
-
-        if UNSTORED in write.versions:
-            raise no_room_error()
-
-    def encode_keys(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
-        return tuple(self._prefix + tag for tag in ids)
-
-    def _read_tokens(
-        self, ids: Collection[bytes], until: float = inf, *, meta: bool = False
-    ) -> Procedure[dict[bytes, Fetched]]:
-        """Return the current token of each of these tags that has one, by tag id.
-
-        The read bypasses the in-process cache, whose copies may lag.
-
-        Args:
-            ids: The ids of the tags.
-            until: The deadline, in monotonic seconds.
-            meta: Also fetch the version, TTL and persistence of each token.
-        """
-        if not ids:
-            return {}
-
-        read = GetOp(self.encode_keys(ids), meta)
-        read.until = until
-        yield read
-
-        tokens = {}
-        for index, tag_id in enumerate(ids):
-            token = read.found(index)
-            if token is not None:
-                tokens[tag_id] = token
-        return tokens
-
-    def token_keys(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
-        """Return the keys of both tokens of each of these tags."""
-        return self.encode_keys(
-            each for tag_id in ids for each in (tag_id, fallback_tag_id(tag_id))
-        )
-
-    def invalidate(self, tag: Key) -> Procedure[int]:
-        """Invalidate all entries with this tag. Always return 1."""
-        yield from self.invalidate_ids(tag_ids([tag]))
-        return 1
-
-    def invalidate_ids(self, ids: Iterable[bytes]) -> Procedure[None]:
-        """Invalidate all entries with any of these tags, by deleting their tokens."""
-        yield from self._unconfirmed.write_or_invalidate(DeleteOp(self.token_keys(ids)))
-
-    def are_current(self, tokens: Mapping[bytes, bytes]) -> Procedure[bool]:
-        """Return whether each of these tags, by id, still has the given token."""
-        current = yield from self._read_tokens(tokens)
-        return tokens == {tag_id: token.data for tag_id, token in current.items()}
-
-    # --- reads ----------------------------------------------------------------------------------
-
-    def filter_valid(
-        self, stored: Mapping[int, bytes], until: float
-    ) -> Procedure[dict[int, Envelope]]:
-        """Parse stored values with metadata, and return those that no tag has invalidated.
-
-        A value is stored with the token that each of its tags had at the time. It is valid if all
-        its tags still have those tokens.
-
-        Args:
-            stored: The stored bytes of values with metadata, by index.
-            until: The deadline, in monotonic seconds.
-        """
-        entries = {index: _parse_envelope(data) for index, data in stored.items()}
-        ids = {tag_id for entry in entries.values() for tag_id, _ in entry.metadata.tokens}
-        if not ids:
-            return entries
-
-        current = yield from self._read_tokens(ids, until)
-        valid_entries = {}
-        for index, entry in entries.items():
-            is_valid = all(
-                tag_id in current and current[tag_id].data == token
-                for tag_id, token in entry.metadata.tokens
-            )
-            if is_valid:
-                valid_entries[index] = entry
-        return valid_entries
-
-
 def _remove_values_with_metadata(read: GetOp) -> dict[int, bytes]:
     """Remove the values that carry metadata from a read, and return them by key index.
 
@@ -1627,94 +1416,3 @@ def _remove_values_with_metadata(read: GetOp) -> dict[int, bytes]:
             removed[index] = data
             read.datas[index] = None
     return removed
-
-
-def _parse_envelope(sealed: bytes) -> Envelope:
-    """Split stored bytes into metadata and value.
-
-    Malformed bytes are passed on unchanged, so that the error is raised when the value is decoded.
-    """
-    try:
-        return unseal(sealed)
-    except SerializationError:
-        return Envelope(Metadata(), sealed, ENVELOPE)
-
-
-class NotSigned(SerializationError):
-    """A value lacks this client's signature, as all values do after a change of the secret.
-
-    Unless ``on_error`` is "raise", the read counts as a miss.
-    """
-
-
-class Unlogged(SerializationError):
-    """An error that is counted but not logged, because it is harmless or reported elsewhere."""
-
-
-class Swallowed:
-    """Counts the errors hidden from the caller, and logs the first of each kind in a burst.
-
-    All threads of a client share this object. Only failing calls use it.
-
-    Attributes:
-        unconfirmed: The invalidations that are pending because of such errors.
-        circuit_breaker: It logs an outage itself, so the errors of an outage are only counted here.
-    """
-
-    def __init__(
-        self, unconfirmed: Unconfirmed | None = None, circuit_breaker: CircuitBreaker | None = None
-    ) -> None:
-        self.circuit_breaker = circuit_breaker or CircuitBreaker()
-        self.unconfirmed = unconfirmed or Unconfirmed()
-        self._counts: Counter[str] = Counter()
-        self._last_seen_at: dict[tuple[str, str], float] = {}  # by subject and error name
-
-    def note(
-        self, error: TierclusterError, consequence: str = "returned as a miss", subject: str = ""
-    ) -> None:
-        """Count a hidden error, and log it unless one of its kind occurred in the last QUIET_S.
-
-        Args:
-            error: The error that the caller will not see.
-            consequence: What happened instead of raising, for the log.
-            subject: The affected cached function, if any. Each function's errors are logged
-                separately.
-        """
-        # Break the reference cycle that would keep the call's arguments alive.
-        error.__traceback__ = None
-
-        now = monotonic()
-        error_name = public_name(error)
-        with fork_lock():
-            self._counts[error_name] += 1
-            if isinstance(error, Unlogged):
-                return
-            last_seen_at = self._last_seen_at.get((subject, error_name))
-            self._last_seen_at[subject, error_name] = now
-
-        is_repetition = last_seen_at is not None and now - last_seen_at < QUIET_S
-        is_known_outage = self.circuit_breaker.is_open and isinstance(error, OUTAGE_ERRORS)
-        if not is_repetition and not is_known_outage:
-            _log_swallowed_error(error, consequence, subject)
-
-    def counts(self) -> dict[str, int]:
-        with fork_lock():
-            return dict(self._counts)
-
-
-def _log_swallowed_error(error: TierclusterError, consequence: str, subject: str) -> None:
-    """Log an error and its consequence on one line, under the name of its cached function."""
-    if subject:
-        prefix = f"{subject}: {consequence}: "
-        suffix = ""
-    else:
-        prefix = f"{public_name(error)}: "
-        suffix = f" ({consequence}; further errors are only counted in client.stats())"
-
-    single_line = " ".join(str(error).split())
-    _log.warning("%s%s%s", prefix, single_line, suffix)
-
-
-def no_room_error() -> Unavailable:
-    """Build the error for a value that no tier could store."""
-    return with_cause(Unavailable(NO_ROOM), ErrorCause.NO_ROOM)

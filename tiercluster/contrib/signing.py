@@ -17,7 +17,7 @@ import os
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, TypeVar
 
-from tiercluster.calls.api import NotSigned
+from tiercluster.calls.failures import NotSigned
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import SerializationError

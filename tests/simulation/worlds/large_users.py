@@ -25,6 +25,7 @@ from tests.simulation.models.network import Network
 from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
 from tiercluster.calls import api, files, scans
+from tiercluster.calls import tags as tag_calls
 from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large import download, transfer, upload
 from tiercluster.cluster.protocol.messages import MovePart
@@ -71,7 +72,7 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
     seeded = SimpleNamespace(urandom=loop.random.randbytes)
     patches = [
         *((module, "monotonic", lambda: loop.now) for module in (api, transfer, upload, download)),
-        *((module, "os", seeded) for module in (api, upload)),
+        *((module, "os", seeded) for module in (tag_calls, upload)),
         (upload, "LEASE_S", 1.0),
         (upload, "RENEW_S", 0.3),
         (cluster_store, "MAX_PAUSE_S", 0.5),

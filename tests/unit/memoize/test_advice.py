@@ -34,7 +34,7 @@ pytestmark = pytest.mark.usefixtures("lenient")
 Log = pytest.LogCaptureFixture
 Patch = pytest.MonkeyPatch
 OPTION = re.compile(r"\b(\w+)=(?!=)|(constant)\(\)|(__cache_key__)")
-QUIET = "tiercluster.calls.api.QUIET_S"  # in which a client does not repeat a warning
+QUIET = "tiercluster.calls.failures.QUIET_S"  # in which a client does not repeat a warning
 SESSION = """
 import time
 class Session:

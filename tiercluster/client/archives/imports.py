@@ -24,7 +24,8 @@ from functools import cached_property, partial
 from math import inf
 from typing import Final, NamedTuple
 
-from tiercluster.calls.api import NO_ROOM, Api
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import NO_ROOM
 from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
