@@ -209,6 +209,69 @@ def test_the_guide_lists_exactly_the_commands() -> None:
     assert set(re.findall(r"`([A-Z]+)`", " ".join(rows))) == set(map(str.upper, COMMANDS))
 
 
+# --- pipelines ------------------------------------------------------------------------------------
+
+
+def replies_to(port: int, *requests: bytes) -> list[bytes | None]:
+    """Send requests, whose words are separated by spaces, at once; return the replies' texts."""
+    with Connection(port) as connection:
+        connection.socket.sendall(b"".join(encoded(*words.split(b" ")) for words in requests))
+        return [connection.read().text for _ in requests]
+
+
+def test_the_sets_of_a_pipeline_share_one_call_for_each_expiry(store: StoreUnderTest) -> None:
+    cache = store.async_client()
+    forms = b"SET a%d 1", b"set b%d 2 ex 1000", b"SETEX c%d 1000 3", b"PSETEX d%d 5000000 4"
+    requests = [form % number for number in range(50) for form in forms]
+    with gateway_thread(cache) as port:
+        assert replies_to(port, *requests) == [b"OK"] * 200
+        assert asyncio.run(cache.stats()).calls == 3
+
+        values = replies_to(port, b"GET a49", b"GET b49", b"GET c49", b"GET d49")
+        ttls = replies_to(port, b"TTL a0", b"TTL b0", b"TTL c0", b"TTL d0")
+    assert values == [b"1", b"2", b"3", b"4"]
+    assert [round(int(ttl), -3) for ttl in ttls] == [0, 1000, 1000, 5000]
+
+
+def test_a_pipeline_keeps_the_order_for_each_key(port: int) -> None:
+    steps = b"GET k%d", b"SET k%d 5", b"INCR k%d", b"SET k%d 7", b"APPEND k%d 0", b"GETDEL k%d"
+    replies = None, b"OK", b"6", b"OK", b"2", b"70"
+    for count in 1, 3, 40:
+        requests = [step % number for step in steps for number in range(count)]
+        assert replies_to(port, *requests) == [reply for reply in replies for _ in range(count)]
+
+
+def test_a_bad_set_in_a_pipeline_fails_alone(port: int) -> None:
+    too_long = b"SET %b 1" % (b"k" * 2000)
+    requests = b"SET a 1", too_long, b"SETEX b 0 2", b"INCR a", b"SET c 3", b"EXISTS a b c"
+    stored, bad_key, bad_time, *others = replies_to(port, *requests)
+    assert (stored, others) == (b"OK", [b"2", b"OK", b"2"])
+    assert b"a key must be" in bad_key
+    assert bad_time == b"ERR invalid expire time in 'setex' command"
+
+
+@cluster_only
+def test_a_pipeline_is_answered_up_to_its_noise(port: int) -> None:
+    with Connection(port) as connection:
+        connection.socket.sendall(encoded(b"SET", b"a", b"1") + encoded(b"GET", b"a") + b"*x\r\n")
+        assert [connection.read().text, connection.read().text] == [b"OK", b"1"]
+        assert connection.read().text.startswith(b"ERR Protocol error")
+
+
+@cluster_only
+def test_the_limit_on_a_reply_applies_to_each_command_of_a_pipeline(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MAX_VALUE_BYTES", 3000)
+    monkeypatch.setattr(server, "GROUP_BYTES", 3000)
+    value = b"x" * 2000
+    replies_to(port, b"MSET a %b b %b c %b" % (value, value, 2 * value))
+
+    *fitting, too_large = replies_to(port, b"GET a", b"GETDEL b", b"GET b", b"GET a", b"GET c")
+    assert fitting == [value, value, None, value]
+    assert b"would exceed" in too_large
+
+
 # --- connections ----------------------------------------------------------------------------------
 
 

@@ -17,7 +17,8 @@ STRING_OVERHEAD_BYTES = 64  # the memory that an empty string in a request takes
 MAX_LINE_BYTES = 32
 CRLF = b"\r\n"
 
-_LENGTH = re.compile(rb"(?P<prefix>[*$])(?P<length>[0-9]+)\r\n")
+_ARRAY_HEADER = re.compile(rb"\*([0-9]{1,29})\r\n")
+_STRING_HEADER = re.compile(rb"\$([0-9]{1,29})\r\n")
 _LINE_STARTS = b"*$Pp\r"  # of an array, a string, a plain PING and an empty line
 _NOT_A_REQUEST = "expected an array of strings, as Redis clients send"
 
@@ -53,18 +54,25 @@ class Parser:
     """Splits the bytes of one connection into requests, each a list of byte strings.
 
     Memory grows only with the bytes that have arrived, never with a length that they announce.
+
+    Attributes:
+        request_bytes: The memory taken by the request that was begun or returned last.
     """
 
     def __init__(self) -> None:
+        self.request_bytes = 0
         self._buffer = bytearray()
         self._request: list[bytes] = []  # the strings of the current request, so far
-        self._request_bytes = 0
         self._missing_strings = 0
 
     @property
     def size_bytes(self) -> int:
         """The memory taken by unread bytes, and by the request that was begun or returned last."""
-        return len(self._buffer) + self._request_bytes
+        return len(self._buffer) + self.request_bytes
+
+    @property
+    def has_unread_bytes(self) -> bool:
+        return bool(self._buffer)
 
     def feed(self, data: bytes) -> None:
         self._buffer += data
@@ -73,29 +81,46 @@ class Parser:
         """Return the next request, or None if more bytes are needed.
 
         Raises:
-            BadRequest: The bytes are malformed, or announce a request above ``max_bytes``.
+            BadRequest: The bytes are malformed, or announce a request above ``max_bytes``. Every
+                further call raises this too.
         """
-        # Between requests, read the header "*N", which announces an array of N strings.
-        while self._missing_strings == 0:
-            self._request_bytes = 0
-            line = self._peek_line()
-            if line is None:
+        while not self._request and not self._missing_strings:
+            self.request_bytes = 0
+            if not self._read_header(max_bytes):
                 return None
 
-            del self._buffer[: len(line)]
-            if line.strip().upper() == b"PING":  # Health checks send it as plain text.
-                return [b"PING"]
-            if line != CRLF:  # `redis-cli --pipe` sends an empty line.
-                max_strings = max_bytes // STRING_OVERHEAD_BYTES
-                self._missing_strings = _parse_length(line, prefix=b"*", limit=max_strings)
-
-        while self._missing_strings > 0:
-            if not self._read_string(max_bytes - self._request_bytes):
-                return None
+        self._read_strings(max_bytes)
+        if self._missing_strings:
+            return None
 
         request = self._request
         self._request = []
         return request
+
+    def put_back(self, request: list[bytes]) -> None:
+        """Have `next_request` return its latest result once more."""
+        self._request = request
+
+    def _read_header(self, max_bytes: int) -> bool:
+        """Read the line "*N", which announces N strings. Return False if it is incomplete."""
+        header = _ARRAY_HEADER.match(self._buffer)
+        if header is not None:
+            count = int(header[1])
+            if count * STRING_OVERHEAD_BYTES > max_bytes:
+                raise _too_large(count, "arguments", limit=max_bytes // STRING_OVERHEAD_BYTES)
+            self._missing_strings = count
+            del self._buffer[: header.end()]
+            return True
+
+        line = self._peek_line()
+        if line is None:
+            return False
+        if line.strip().upper() == b"PING":  # Health checks send it as plain text.
+            self._request = [b"PING"]
+        elif line != CRLF:  # `redis-cli --pipe` sends an empty line.
+            raise BadRequest(_NOT_A_REQUEST)
+        del self._buffer[: len(line)]
+        return True
 
     def _peek_line(self) -> bytes | None:
         """Return the first line of the buffer without removing it; None if it is incomplete."""
@@ -108,41 +133,39 @@ class Parser:
             raise BadRequest(_NOT_A_REQUEST)
         return None
 
-    def _read_string(self, max_bytes: int) -> bool:
-        """Move one string from the buffer to the request. Return False if it is incomplete.
+    def _read_strings(self, max_bytes: int) -> None:
+        """Move the current request's strings from the buffer, as far as they have arrived.
 
         A string is sent as a header line "$LENGTH", followed by its bytes and a line break.
         """
-        header = self._peek_line()
-        if header is None:
-            return False
+        buffer = self._buffer
+        while self._missing_strings:
+            header = _STRING_HEADER.match(buffer)
+            if header is None:
+                if self._peek_line() is None:
+                    return
+                raise BadRequest(_NOT_A_REQUEST)
 
-        size_bytes = _parse_length(header, prefix=b"$", limit=min(max_bytes, MAX_VALUE_BYTES))
-        start = len(header)
-        end = start + size_bytes
-        if len(self._buffer) < end + len(CRLF):
-            return False
-        if not self._buffer.startswith(CRLF, end):
-            raise BadRequest("a string is longer than announced")
+            size_bytes = int(header[1])
+            if size_bytes > MAX_VALUE_BYTES or size_bytes > max_bytes - self.request_bytes:
+                limit = min(MAX_VALUE_BYTES, max_bytes - self.request_bytes)
+                raise _too_large(size_bytes, "bytes in one argument", limit)
 
-        self._request.append(bytes(memoryview(self._buffer)[start:end]))
-        del self._buffer[: end + len(CRLF)]
-        self._request_bytes += size_bytes + STRING_OVERHEAD_BYTES
-        self._missing_strings -= 1
-        return True
+            start = header.end()
+            end = start + size_bytes
+            if not buffer.startswith(CRLF, end):
+                if len(buffer) < end + len(CRLF):
+                    return
+                raise BadRequest("a string is longer than announced")
+
+            self._request.append(memoryview(buffer)[start:end].tobytes())
+            del buffer[: end + len(CRLF)]
+            self.request_bytes += size_bytes + STRING_OVERHEAD_BYTES
+            self._missing_strings -= 1
 
 
-def _parse_length(line: bytes, prefix: bytes, limit: int) -> int:
-    """Return the number in a header line such as ``*3``; BadRequest if it is invalid or too big."""
-    header = _LENGTH.fullmatch(line)
-    if header is None or header["prefix"] != prefix:
-        raise BadRequest(_NOT_A_REQUEST)
-
-    length = int(header["length"])
-    if length > limit:
-        unit = "arguments" if prefix == b"*" else "bytes in one argument"
-        raise BadRequest(f"the request is too large: {length} {unit}, but only {limit} would fit")
-    return length
+def _too_large(length: int, unit: str, limit: int) -> BadRequest:
+    return BadRequest(f"the request is too large: {length} {unit}, but only {limit} would fit")
 
 
 def encode(reply: Reply, protocol: int) -> Iterator[bytes]:

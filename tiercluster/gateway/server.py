@@ -6,13 +6,15 @@ import asyncio
 import itertools
 import logging
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import cast
 
 from tiercluster import AsyncClient
 
 from .commands import execute, is_change
+from .groups import Group
 from .memory import Budget, NoRoom
 from .resp import (
     MAX_REQUEST_BYTES,
@@ -33,6 +35,8 @@ PATIENT_S = 0.1  # a client that hangs up during a longer command has probably g
 WRITE_BYTES = 256 * 2**10
 # How much of a pipeline is buffered. A client that cannot send for seconds times out and resends.
 READ_AHEAD_BYTES = 64 * 2**20
+GROUP_REQUEST_BYTES = 256 * 2**10  # of the commands that run together: about 1,200 short SETs
+GROUP_BYTES = 32 * 2**20  # the same, with the values that they read
 
 IsOwnUser = Callable[[socket.socket], bool | None]
 
@@ -98,6 +102,7 @@ class _Connection(asyncio.Protocol):
         self._session = Session(server.gateway, next(server.ids), phase, self._reserve_for_reply)
         self._parser = Parser()
         self._reply_bytes = 0
+        self._group_bytes = 0  # of the requests that run together, and of their replies
         self._has_input_ended = False
         self._has_given_up = False  # the input has ended during a long command
         self._client_activity = asyncio.Event()
@@ -161,11 +166,12 @@ class _Connection(asyncio.Protocol):
             self._server.budget.shrink(self, 0)
 
     async def _serve_next_request(self) -> None:
-        """Answer the next request if it has fully arrived, and otherwise wait for more input."""
+        """Answer the next request or group if it has fully arrived, or else wait for more input."""
         request = self._parser.next_request(self._max_input_bytes)
 
         # Release the memory of the previous request and its reply.
         self._reply_bytes = 0
+        self._group_bytes = 0
         self._server.budget.shrink(self, self._used_bytes)
 
         if request is None:
@@ -175,13 +181,73 @@ class _Connection(asyncio.Protocol):
                 await self._wait_for_client()
             return
 
+        group = self._collect_group(request)
+        if group is None:
+            await self._serve_alone(request)
+        else:
+            await self._serve_group(group)
+        await asyncio.sleep(0)  # A flood of commands that never wait must not starve other clients.
+
+    def _collect_group(self, first_request: list[bytes]) -> Group | None:
+        """Group a request with those that have arrived behind it; None if it has to run alone."""
+        parser = self._parser
+        if self._session.phase is not Phase.READY or not parser.has_unread_bytes:
+            return None
+
+        group = Group()
+        if parser.request_bytes > GROUP_REQUEST_BYTES or not group.add(first_request):
+            return None
+
+        self._group_bytes = parser.request_bytes
+        while True:
+            try:
+                request = parser.next_request(MAX_REQUEST_BYTES)
+            except BadRequest:  # It is raised again when the earlier requests have been answered.
+                return group
+            if request is None:
+                return group
+
+            fits = self._group_bytes + parser.request_bytes <= GROUP_REQUEST_BYTES
+            if not fits or not group.add(request):
+                parser.put_back(request)
+                return group
+            self._group_bytes += parser.request_bytes
+
+    async def _serve_group(self, group: Group) -> None:
+        """Run a group of commands, and reply in order. Those that it leaves over run alone."""
+        self._prepare_to_run()
+        started_at = asyncio.get_running_loop().time()
+
+        def is_client_waiting() -> bool:
+            # While asyncio is not reading from the socket, the client may have left unnoticed.
+            may_have_left = not self._transport.is_reading() and _has_taken_long(started_at)
+            return not self._has_input_ended and not may_have_left
+
+        await group.run(replace(self._session, reserve=self._reserve_for_group), is_client_waiting)
+        self._note_if_given_up(started_at)
+
+        unsent: list[Reply] = []
+        for index, request in enumerate(group.requests):
+            if index in group.replies:
+                unsent.append(group.replies[index])
+            else:
+                await self._send(unsent)
+                unsent = []
+                await self._serve_alone(request)
+                self._reply_bytes = 0
+                self._server.budget.shrink(self, self._used_bytes)
+        await self._send(unsent)
+
+    async def _serve_alone(self, request: list[bytes]) -> None:
+        self._prepare_to_run()
+        await self._send([await self._answer(request)])
+
+    def _prepare_to_run(self) -> None:
+        """Raise ConnectionResetError if the client has left, and otherwise read ahead."""
         # While asyncio is not reading from the socket, it does not notice a disconnect.
         if self._has_input_ended or not self._transport.is_reading():
             self._check_connected()
         self._pause_or_resume_reading()
-
-        await self._send(await self._answer(request))
-        await asyncio.sleep(0)  # A flood of commands that never wait must not starve other clients.
 
     async def _answer(self, request: list[bytes]) -> Reply:
         """Run a command and return its reply. If memory is short, wait for some and start over.
@@ -195,8 +261,7 @@ class _Connection(asyncio.Protocol):
         if self._has_given_up and is_change(request):
             raise ConnectionResetError
 
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
+        started_at = asyncio.get_running_loop().time()
         reply = await execute(self._session, request)
         while isinstance(reply, NoRoom):
             await self._server.budget.grow(self, self._used_bytes)
@@ -205,10 +270,13 @@ class _Connection(asyncio.Protocol):
                 break  # The client may have given up, and a retry could undo its newer writes.
             reply = await execute(self._session, request)
 
-        # A client that has hung up during a slow command has probably timed out.
-        if self._has_input_ended and loop.time() > started_at + PATIENT_S:
-            self._has_given_up = True
+        self._note_if_given_up(started_at)
         return reply
+
+    def _note_if_given_up(self, started_at: float) -> None:
+        """Note that a client which has hung up during a slow command has probably timed out."""
+        if self._has_input_ended and _has_taken_long(started_at):
+            self._has_given_up = True
 
     def _pause_or_resume_reading(self) -> None:
         """Accept input that is not needed yet only while there is room for it."""
@@ -225,7 +293,7 @@ class _Connection(asyncio.Protocol):
 
     @property
     def _used_bytes(self) -> int:
-        return self._parser.size_bytes + self._reply_bytes
+        return self._parser.size_bytes + self._reply_bytes + self._group_bytes
 
     def _reserve_for_reply(self, size_bytes: int) -> None:
         """Let the running command use ``size_bytes`` more memory for values.
@@ -244,6 +312,13 @@ class _Connection(asyncio.Protocol):
         if not self._server.budget.try_grow(self, self._used_bytes):
             raise NoRoom("TRYAGAIN the gateway was short of memory; nothing was applied")
 
+    def _reserve_for_group(self, size_bytes: int) -> None:
+        """Let a command of a group use more memory, or raise NoRoom if it has to run alone."""
+        fits_group = self._group_bytes + size_bytes <= GROUP_BYTES
+        if not fits_group or not self._server.budget.try_grow(self, self._used_bytes + size_bytes):
+            raise NoRoom
+        self._group_bytes += size_bytes
+
     async def _wait_for_client(self) -> None:
         """Wait until the client sends or reads something; TimeoutError if it has stalled.
 
@@ -260,15 +335,19 @@ class _Connection(asyncio.Protocol):
         async with asyncio.timeout(timeout_s):
             await self._client_activity.wait()
 
-    async def _send(self, reply: Reply) -> None:
-        """Write a reply in portions of about WRITE_BYTES, so that a large value is not copied."""
+    async def _send(self, replies: Iterable[Reply]) -> None:
+        """Write replies in portions of about WRITE_BYTES, so that a large value is not copied."""
         portion = bytearray()
-        for data in encode(reply, self._session.protocol):
-            for start in range(0, len(data), WRITE_BYTES):
-                portion += data[start : start + WRITE_BYTES]
-                if len(portion) >= WRITE_BYTES:
-                    await self._write(portion)
+        for reply in replies:
+            for data in encode(reply, self._session.protocol):
+                unwritten: bytes | memoryview = data
+                while len(portion) + len(unwritten) > WRITE_BYTES:
+                    view = memoryview(unwritten)
+                    free_bytes = WRITE_BYTES - len(portion)
+                    await self._write(portion + view[:free_bytes])
                     portion = bytearray()
+                    unwritten = view[free_bytes:]
+                portion += unwritten
         await self._write(portion)
 
     async def _write(self, data: bytearray) -> None:
@@ -295,3 +374,7 @@ class _Connection(asyncio.Protocol):
     def _abort_with_error(self, text: str) -> None:
         self._transport.write(b"".join(encode(CommandError(text), self._session.protocol)))
         self._transport.abort()
+
+
+def _has_taken_long(started_at: float) -> bool:
+    return asyncio.get_running_loop().time() > started_at + PATIENT_S

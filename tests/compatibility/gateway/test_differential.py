@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.gateways import Answer, Connection, gateway_thread
+from tests.harness.gateways import Answer, Connection, encoded, gateway_thread
 from tests.harness.real_redis import real_redis, redis_version
 from tests.harness.seeds import seeds
 from tests.harness.served_cluster import ServedCluster
@@ -22,6 +22,7 @@ from tests.harness.stores import StoreUnderTest
 from .random_commands import KEYS, Commands
 
 COMMANDS_PER_SEED = 1000
+COMMANDS_PER_PIPELINE = 50
 FAR_S = 10**14  # three million years
 # Only the code of these errors is compared. All others must have the words of Redis.
 OWN_WORDS = (b"SELECT", b"CLIENT", b"INCRBYFLOAT")
@@ -104,3 +105,30 @@ def test_the_gateway_answers_as_redis_does(
         for key in sorted(set(request) & set(KEYS)):
             compare(b"GET", key)
             compare(b"PTTL", key)
+
+
+@pytest.mark.parametrize("seed", seeds(1, 20))
+def test_the_gateway_answers_a_pipeline_as_redis_does(
+    gateway: Connection, redis: Connection, seed: int
+) -> None:
+    began = time.monotonic()
+    commands = Commands(seed)
+    # Left out are the commands whose differences the test above has to repair as it goes.
+    comparable = (
+        words
+        for words in iter(commands.draw, None)
+        if b"" not in words and words[0].upper() not in (b"SCAN", b"HELLO", b"INCRBYFLOAT")
+    )
+
+    for number in range(COMMANDS_PER_SEED // COMMANDS_PER_PIPELINE):
+        pipeline = [[b"SET", key, b"%d" % number] for key in KEYS[number % 2 :: 2]]
+        pipeline += [next(comparable) for _ in range(COMMANDS_PER_PIPELINE)]
+        pipeline += [[name, key] for key in KEYS for name in (b"GET", b"PTTL")]
+        for server in gateway, redis:
+            server.socket.sendall(b"".join(encoded(*words) for words in pipeline))
+
+        for words in pipeline:
+            ours = gateway.read()
+            theirs = redis.read()
+            slack_s = time.monotonic() - began
+            assert agree(words[0].upper(), ours, theirs, slack_s), (words, ours, theirs)

@@ -156,7 +156,7 @@ def test_the_very_next_command_of_an_abandoned_pipeline_is_dropped(
     cache: SlowCache, port: int, other: Connection
 ) -> None:
     with cache.held_up():
-        with begin(port, b"SET", b"a", b"1", behind=encoded(b"SET", b"b", b"old")):
+        with begin(port, b"SET", b"a", b"1", behind=encoded(b"MSET", b"b", b"old")):
             pass
         other.ask(b"SET", b"b", b"new")
     assert other.ask(b"INCR", b"a").text == b"2"
@@ -169,11 +169,36 @@ def test_an_abandoned_pipeline_is_dropped_before_any_reset_can_arrive(
 ) -> None:
     monkeypatch.setattr(server, "PATIENT_S", 0.0)
     with cache.held_up():
-        left = give_up(begin(port, b"SET", b"a", b"1", behind=encoded(b"SET", b"b", b"old")))
+        left = give_up(begin(port, b"SET", b"a", b"1", behind=encoded(b"MSET", b"b", b"old")))
         other.ask(b"SET", b"b", b"new")
     with left:
         while left.socket.recv(100):
             pass
+    assert other.ask(b"GET", b"b").text == b"new"
+
+
+def test_a_group_starts_no_further_command_once_its_client_has_left(
+    cache: SlowCache, port: int, other: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "PATIENT_S", 0.0)
+    behind = encoded(b"SET", b"b", b"old", b"XX")
+    with cache.held_up():
+        left = give_up(begin(port, b"SET", b"a", b"1", behind=behind))
+        other.ask(b"SET", b"b", b"new")
+    with left:
+        while left.socket.recv(100):
+            pass
+    assert [item.text for item in other.ask(b"MGET", b"a", b"b").items] == [b"1", b"new"]
+
+
+def test_a_bulk_write_of_a_pipeline_is_overtaken_at_none_of_its_keys(
+    cache: SlowCache, port: int, other: Connection
+) -> None:
+    with cache.held_up():
+        first = begin(port, b"SET", b"a", b"1", behind=encoded(b"SET", b"b", b"old"))
+        second = begin(port, b"SET", b"b", b"new")
+    with first, second:
+        assert [first.read().text, first.read().text, second.read().text] == [b"OK"] * 3
     assert other.ask(b"GET", b"b").text == b"new"
 
 
