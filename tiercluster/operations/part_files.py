@@ -156,6 +156,19 @@ class PartFile:
         checksum = system.pread(self.descriptor, CHECKSUM_BYTES, self._checksum_offset(start))
         self._verify_piece(start, piece, checksum)
 
+    def read_all(self) -> bytes:
+        """Read the whole part at once, which must not exceed 1 GiB. Raise like `read`."""
+        size_bytes = self._part.size_bytes
+        content = system.pread(self.descriptor, size_bytes, 0)
+        checksums_bytes = CHECKSUM_BYTES * len(self._piece_offsets)
+        checksums = system.pread(self.descriptor, checksums_bytes, size_bytes)
+
+        view = memoryview(content)
+        for index, start in enumerate(self._piece_offsets):
+            checksum = checksums[CHECKSUM_BYTES * index : CHECKSUM_BYTES * (index + 1)]
+            self._verify_piece(start, view[start : start + self._piece_offsets.step], checksum)
+        return content
+
     def map(self, is_writable: bool, *, touches: bool = False) -> memoryview:
         """Map the file's data into memory, and verify its checksums unless that was just done.
 
