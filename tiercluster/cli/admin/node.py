@@ -270,12 +270,11 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
 
 def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> None:
     """Raise Stop unless node ``new`` can replace the dead voter ``old`` without losing values."""
-    if old == new:
-        raise Stop(Code.REFUSED, f"{old} cannot replace itself: choose a node that is not a voter")
+    if old == new or not _is_half_replaced(admin, tier_map, new):
+        voter.check_keeps_voter_count(tier_map, old, new)
 
     old_member = proposals.find_member(tier_map, old)
     new_member = proposals.find_member(tier_map, new)
-    voter.check_keeps_voter_count(admin, tier_map, old, new)
     if old_member.state is NodeState.UP:
         text = (
             f"{old} is UP: stop it first, or run `voter replace {old} {new}` to move only its vote "
@@ -283,8 +282,7 @@ def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> N
         )
         raise Stop(Code.REFUSED, text)
 
-    neither_votes = not old_member.votes and not new_member.votes
-    if neither_votes and not _is_half_replaced(admin, tier_map, old):
+    if not old_member.votes and not new_member.votes:
         text = (
             f"{old} is not a voter: run `node remove {old}`, and `node join {new}` if {new} should "
             "be a voter"
@@ -298,11 +296,15 @@ def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> N
         raise Stop(Code.REFUSED, f"{loss}; to accept losing these values, run {override}")
 
 
-def _is_half_replaced(admin: Admin, tier_map: TierMap, old: str) -> bool:
-    """Return whether an interrupted `node replace` has already taken the vote of ``old``.
+def _is_half_replaced(admin: Admin, tier_map: TierMap, new: str) -> bool:
+    """Return whether an interrupted `node replace` may have given ``new`` its vote already.
 
-    That is so if the latest change of voters removed the node, and the node has had no event since.
+    That leaves an even number of voters, of which ``new`` was the last to be added. Removing a dead
+    voter from an even number never costs the cluster any tolerance of failures.
     """
+    if len(tier_map.voters) % 2:
+        return False
+
     since = tier_map.voters_since
-    events = [event for event in admin.events(max(since - 1, 0)) if event.ref == old]
-    return [(event.version, event.to_state) for event in events] == [(since, "NON_VOTER")]
+    events = admin.events(max(since - 1, 0))
+    return (since, new, "VOTER") in [(event.version, event.ref, event.to_state) for event in events]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple
 
 import click
 
@@ -123,13 +122,14 @@ def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: bool) -> None:
     """Transfer a vote from OLD to NEW.
 
-    OLD keeps its vote until NEW is voting, unless OLD is not UP.
+    OLD keeps its vote until NEW is voting, so there are never fewer voters than before.
 
     \b
     Example:
       tiercluster voter replace n3 n4
     """
     with open_admin(invocation_of(ctx)) as admin:
+        check_keeps_voter_count(admin.hello(), old, new)
         pass_vote(admin, old, new, timeout)
         _print_voters(admin.hello(), as_json, old=old)
 
@@ -241,58 +241,44 @@ def hand_over_vote(admin: Admin, old: str, timeout: float) -> bool:
     return True
 
 
-class _VoteChange(NamedTuple):
-    """A node to make a voter at the address ``raft``, or to remove as a voter if that is empty."""
-
-    node: str
-    raft: str
-
-
 def pass_vote(admin: Admin, old: str, new: str, timeout: float) -> None:
-    """Transfer a Raft vote from one node to another. This is safe to repeat if interrupted.
+    """Make ``new`` a Raft voter, and then remove ``old`` as one.
 
-    Nothing changes unless the new node answers. An old voter that is not UP is removed first,
-    because it would make every majority harder to reach.
+    In this order, no failure or interruption leaves fewer voters than before. That needs a ``new``
+    that is not a voter yet (`check_keeps_voter_count`).
     """
     tier_map = admin.hello()
-    check_keeps_voter_count(admin, tier_map, old, new)
-    is_old_up = proposals.find_member(tier_map, old).state is NodeState.UP
-    addition = _VoteChange(new, raft=_fetch_raft_address(admin, tier_map, new, timeout))
-    removal = _VoteChange(old, raft="")
+    if len(tier_map.voters) == MAX_VOTERS and not proposals.find_member(tier_map, new).votes:
+        raise Stop(
+            Code.REFUSED,
+            f"there are {MAX_VOTERS} voters, which is the limit: run `tiercluster voter remove "
+            f"{old}`, and then `tiercluster voter add {new}`",
+        )
 
-    must_remove_first = old == new or not is_old_up or len(tier_map.voters) == MAX_VOTERS
-    first, second = (removal, addition) if must_remove_first else (addition, removal)
-
-    intents = _change_vote(admin, first.node, first.raft, timeout)
+    raft = _fetch_raft_address(admin, tier_map, new, timeout)
+    intents = _change_vote(admin, new, raft, timeout)
     try:
-        _change_vote(admin, second.node, second.raft, timeout, also=intents)
+        _change_vote(admin, old, raft="", timeout=timeout, also=intents)
     except Stop as error:
-        progress = f"{new} is now a voter" if first.raft else f"{old} is no longer a voter"
-        voters = ", ".join(member.id for member in admin.hello().voters)
-        advice = f"{progress}, and the voters are {voters}: repeat the command to finish"
+        voters = [member.id for member in admin.hello().voters]
+        advice = f"the voters are now {', '.join(voters)}"
+        if old in voters:
+            advice += f": run `tiercluster voter remove {old}` to finish"
         raise Stop(error.code, f"{error.message}; {advice}") from error
 
 
-def check_keeps_voter_count(admin: Admin, tier_map: TierMap, old: str, new: str) -> None:
-    """Raise Stop if both nodes vote, so that a replacement would only remove a voter.
-
-    An interrupted replacement may finish. It has left an even number of voters, of which ``new``
-    was the last to be added.
-    """
-    do_both_vote = all(proposals.find_member(tier_map, node).votes for node in (old, new))
-    if old == new or not do_both_vote:
-        return
-
-    if len(tier_map.voters) % 2 == 0:
-        since = tier_map.voters_since
-        events = admin.events(max(since - 1, 0))
-        if (since, new, "VOTER") in [(e.version, e.ref, e.to_state) for e in events]:
-            return
-    raise Stop(
-        Code.REFUSED,
-        f"{new} is already a voter: choose a node that is not a voter, or run `tiercluster voter "
-        f"remove {old}` if you want one voter fewer",
-    )
+def check_keeps_voter_count(tier_map: TierMap, old: str, new: str) -> None:
+    """Raise Stop if replacing ``old`` by ``new`` would only remove a voter."""
+    old_member = proposals.find_member(tier_map, old)
+    new_member = proposals.find_member(tier_map, new)
+    if old == new:
+        raise Stop(Code.REFUSED, f"{old} cannot replace itself: choose a node that is not a voter")
+    if old_member.votes and new_member.votes:
+        raise Stop(
+            Code.REFUSED,
+            f"{new} is already a voter: choose a node that is not a voter, or run `tiercluster "
+            f"voter remove {old}` to finish an interrupted replacement or to have one voter fewer",
+        )
 
 
 def _fetch_raft_address(admin: Admin, tier_map: TierMap, node: str, timeout: float) -> str:

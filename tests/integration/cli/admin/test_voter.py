@@ -55,13 +55,23 @@ def test_a_voter_cannot_replace_another(
     assert "n3 is already a voter" in ran.err
 
 
-def test_a_replacement_that_has_only_added_the_new_voter_can_be_finished(
-    run: Run, cluster: StagedCluster
+@pytest.mark.parametrize("words", [("n1", "n4"), ("n1", "n2"), ("n1", "n1")])
+def test_a_replacement_never_just_removes_one_of_four_voters(
+    run: Run, cluster: StagedCluster, words: tuple[str, str]
 ) -> None:
     cluster.commit(replace(joined("n4"), raft=""))
     run("voter", "add", "n4")
-    assert run("voter", "replace", "n1", "n2").code == 6
-    assert run("voter", "replace", "n1", "n4", "--json").json["voters"] == ["n2", "n3", "n4"]
+    assert (run("voter", "replace", *words).code, len(cluster.map.voters)) == (6, 4)
+
+
+def test_no_voter_is_replaced_if_there_is_no_room_for_the_new_one(
+    run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(voter, "MAX_VOTERS", 3)
+    cluster.commit(replace(joined("n4"), raft=""))
+    ran = run("voter", "replace", "n1", "n4")
+    assert (ran.code, "`tiercluster voter remove n1`, and then" in ran.err) == (6, True)
+    assert [m.id for m in cluster.map.voters] == ["n1", "n2", "n3"]
 
 
 def test_a_node_that_does_not_run_gets_no_vote_and_nobody_loses_one(
@@ -180,25 +190,39 @@ def with_n3_dead_and_n4_unable_to_vote(run: Run, cluster: StagedCluster) -> None
     cluster.said["n4"] = {"voting": False}
 
 
-def test_a_replacement_that_ends_halfway_says_so_and_can_be_repeated(
-    run: Run, cluster: StagedCluster
-) -> None:
-    """A dead voter goes first, which needs no more of the others than the quorum did before."""
-    with_n3_dead_and_n4_unable_to_vote(run, cluster)
-    ran = run("voter", "replace", "n3", "n4", "--timeout", "0")
-    assert ran.code == 5
-    assert "n3 is no longer a voter, and the voters are n1, n2" in ran.err
-    cluster.said.clear()
-    assert run("voter", "replace", "n3", "n4", "--json").json["voters"] == ["n1", "n2", "n4"]
-
-
-def test_a_node_replacement_that_ends_halfway_is_finished_by_a_repeat(
-    run: Run, cluster: StagedCluster
+@pytest.mark.parametrize("noun", ["voter", "node"])
+def test_a_dead_voter_keeps_its_vote_if_the_new_one_cannot_vote(
+    run: Run, cluster: StagedCluster, noun: str
 ) -> None:
     with_n3_dead_and_n4_unable_to_vote(run, cluster)
-    assert "repeat the command" in run("node", "replace", "n3", "n4", "--timeout", "0").err
+    assert run(noun, "replace", "n3", "n4", "--timeout", "0").code == 5
+    assert [m.id for m in cluster.map.voters] == ["n1", "n2", "n3"]
+
     cluster.said.clear()
-    assert run("node", "replace", "n3", "n4", "--json").json["state"] == "LEFT"
+    assert run(noun, "replace", "n3", "n4").code == 0
+    assert [m.id for m in cluster.map.voters] == ["n1", "n2", "n4"]
+
+
+@pytest.mark.parametrize("finish", ["voter remove n3", "node replace n3 n4"])
+def test_a_replacement_that_ends_halfway_says_so_and_can_be_finished(
+    run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch, finish: str
+) -> None:
+    cluster.commit(replace(joined("n4"), raft=""))
+    cluster.commit(stopped("n3"))
+    applies = cluster.commit
+
+    def apply_until_the_removal(command: Command) -> None:
+        if isinstance(command, ChangeVoters) and command.node == "n3":
+            cluster.said = {node: {"voting": False} for node in ("n1", "n2")}
+        applies(command)
+
+    with monkeypatch.context() as patches:
+        patches.setattr(cluster, "commit", apply_until_the_removal)
+        ran = run("node", "replace", "n3", "n4", "--timeout", "0")
+    assert "now n1, n2, n3, n4: run `tiercluster voter remove n3` to finish" in ran.err
+
+    cluster.said.clear()
+    assert run(*finish.split()).code == 0
     assert [m.id for m in cluster.map.voters] == ["n1", "n2", "n4"]
 
 
