@@ -412,11 +412,12 @@ class LedgerTables:
         )
 
         # Rows that are no longer recent lose their stamp, which has protected them from eviction.
+        # One large value can make very many rows old, so this keeps the same pace as evictions.
         clear_old_stamps = """
             UPDATE entries SET stamp = 0 WHERE id IN (
                 SELECT id FROM entries WHERE stamp > 0 AND stamp < ? ORDER BY stamp LIMIT ?
             )"""
-        self._run(clear_old_stamps, (commit.oldest_newcomer, commit.max_rows + len(commit.puts)))
+        self._run(clear_old_stamps, (commit.oldest_newcomer, self._removable_rows))
 
     def _insert_entries(self, puts: list[Put], blocks: list[_Columns], commit: Commit) -> None:
         """Insert each new entry as a narrow row for the index, and a block with key and value."""

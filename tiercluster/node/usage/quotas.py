@@ -260,6 +260,10 @@ class Quotas(Job):
         self._now = now
         self._advance_shared_listing()
 
+        # Evictions wait for the disk, unless writes are outrunning them.
+        if self._store.ledger_index.has_enough_deletes and not self.is_ready(now):
+            return
+
         for account in self._accounts_over_quota(SLACKS_BEFORE_ROUND):
             if account not in self._rounds:
                 self._rounds[account] = self._run_round(account)
@@ -819,7 +823,9 @@ class _Entries:
 
     def _forget(self, rank: int, key: bytes) -> bool:
         """Evict an entry by its key, whatever its rank, and return True."""
-        self._store.forget(key, slot_of(key))
+        slot = slot_of(key)
+        self._store.ledger_index.forget_paced(key, slot)
+        self._store.forget(key, slot)
         return True
 
     def packed(self) -> Iterator[_Chunk]:
@@ -855,7 +861,7 @@ class _Entries:
             row_number = rank % _PROTECTED_RANK
             address = address_of(slot << ROW_BITS | row_number)
             # The row is only hidden until the disk has removed it, which keeps invariant I8.
-            return ledger_index.discard(slot, address, range(key_hash, key_hash + 1))
+            return ledger_index.discard_paced(slot, address, range(key_hash, key_hash + 1))
 
         return self._list_indexed(lambda: ledger_index.index, evict)
 

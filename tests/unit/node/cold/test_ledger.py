@@ -7,6 +7,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from math import inf
 from pathlib import Path
 from random import Random
@@ -60,6 +61,21 @@ def test_a_commit_sweeps_only_as_many_unchecked_rows_as_it_may(store: ColdStore)
     ]
     done = [result for result in results if isinstance(result, Committed)]
     assert [(len(result.swept), result.gaps) for result in done] == [(0, [0]), (1, [0]), (2, [])]
+
+
+def test_a_commit_ages_and_evicts_only_as_many_rows_as_it_may(
+    store: ColdStore, tmp_path: Path
+) -> None:
+    ids = range(16, 16 * 101, 16)
+    commit(
+        store, 2, puts=[Put(id, id, 1, 1, inf, 1, id, 1.0, b"%d" % id, 1, 0, VALUE) for id in ids]
+    )
+    result = commit(store, 3, oldest_newcomer=2**20, max_bytes=0, removals=(5, 2**20))
+    assert isinstance(result, Committed)
+    assert len(result.evicted) == 5
+
+    with closing(sqlite3.connect(tmp_path / "cold" / LEDGER)) as database:
+        assert database.execute("SELECT count(*) FROM entries WHERE stamp").fetchall() == [(95,)]
 
 
 def crashed(tmp_path: Path) -> Path:

@@ -387,7 +387,7 @@ class Purge(Job):
             tombstone.note_removed(record.key)
             store.parts.note_deleted(record.key)
             store.packed.forget(record.key, slot)
-            store.ledger_index.forget_cleared(record.key, slot)
+            store.ledger_index.forget_paced(record.key, slot)
 
     def _finish_task(self, scope: _Scope, now: float) -> None:
         """End a walk, and remove its tombstones. Those with unread entries are retried later."""

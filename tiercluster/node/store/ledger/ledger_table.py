@@ -100,13 +100,11 @@ class Cut:
     """Rows of a cleared namespace that have left the index, but are still on the disk.
 
     Attributes:
-        copied: The ids of the rows that had a copy in hot.
         released_count: How many of the leaf's first rows are already queued for deletion.
     """
 
     slot: int
     leaf: Leaf
-    copied: set[int]
     released_count: int = 0
 
     @property
@@ -368,8 +366,11 @@ class LedgerTable:
 
     @property
     def row_count(self) -> int:
-        """The number of rows, which is an estimate while the index is being loaded."""
-        return self.index.count + ceil(self._adopted_row_count * len(self.unloaded) / SLOTS)
+        """The number of rows, which is an estimate while the index is being loaded.
+
+        It includes the rows of a `Cut` until they are released.
+        """
+        return self.worths.count + ceil(self._adopted_row_count * len(self.unloaded) / SLOTS)
 
     @property
     def count(self) -> int:
@@ -380,7 +381,7 @@ class LedgerTable:
     def size_bytes(self) -> int:
         """The memory that this table uses, not counting the pending rows."""
         keys = self._copy_count + len(self.displaced) + len(self.versions)
-        return self.index.size_bytes + self.index.count * ROW_BYTES + keys * KEY_BYTES
+        return self.index.size_bytes + self.worths.count * ROW_BYTES + keys * KEY_BYTES
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -756,23 +757,17 @@ class LedgerTable:
         if not is_whole:
             return []
 
-        # Cut the namespace out of each slot's index, in whole sections (leaves).
-        removed_sections: list[Cut] = []
-        for slot in self.index.leaves.keys() & slots:
-            leaves = self.index.cut(slot, key_hashes)
-            if not leaves:
-                continue
-            copied_ids = {
-                row_id for row_id, key in self._copies[slot].items() if key.startswith(prefix)
-            }
-            removed_sections += [Cut(slot, leaf, copied_ids) for leaf in leaves]
-            for row_id in copied_ids:
-                self._drop_copy(row_id)
-        return removed_sections
+        # Cut the namespace out of each slot's index, in whole sections (leaves). All work for
+        # single rows is left to `release`, because this runs in one turn.
+        return [
+            Cut(slot, leaf)
+            for slot in self.index.leaves.keys() & slots
+            for leaf in self.index.cut(slot, key_hashes)
+        ]
 
     @property
     def has_enough_deletes(self) -> bool:
-        """Whether a clear must wait until the next commit is sent, to keep that commit short.
+        """Whether background work must wait until the next commit is sent, to keep that one short.
 
         It does not wait for a disk that takes no commits.
         """
@@ -789,14 +784,14 @@ class LedgerTable:
             expires = cut.leaf.expiries[cut.released_count]
             cut.released_count += 1
 
+            if not self.is_copied(row_id) and expires + self.index.shift_s > now:
+                live_count += 1
             if self._release_row(row_id):
                 self.pace.note_queued(_max_bytes(row_id))
-            if row_id not in cut.copied and expires + self.index.shift_s > now:
-                live_count += 1
         return live_count
 
-    def forget_cleared(self, key: bytes, slot: int) -> None:
-        """Delete the row of a key that a prefix delete has hidden, as background work."""
+    def forget_paced(self, key: bytes, slot: int) -> None:
+        """Like `forget`, for background work, which must wait while `has_enough_deletes`."""
         row = self.find(key, slot)
         if row is not None:
             self.pace.note_queued(_max_bytes(row[0]))
@@ -824,6 +819,11 @@ class LedgerTable:
             self.displace(key_in_hot)  # the copy in hot will get a new row
             return False
         return True
+
+    def discard_paced(self, slot: int, address: int, key_hashes: range) -> bool:
+        """Like `discard`, for background work, which must wait while `has_enough_deletes`."""
+        self.pace.note_queued(_max_bytes(id_at(address)))
+        return self.discard(slot, address, key_hashes)
 
     def discard_damaged(self, slot: int, address: int, key_hashes: range) -> bool:
         """Discard an unreadable row, and count it as damaged unless it was deleted meanwhile.
@@ -1187,6 +1187,8 @@ class LedgerTable:
         self.worths.remove(id)
         expires = self.index.pop(id >> ROW_BITS, key_hash, id & ROW_MASK)
         key_in_hot = self._drop_copy(id)
+        if expires == UNCHECKED:
+            return UNCHECKED, b""  # If a clear has cut the row out, its key may have a newer value.
         return expires, key_in_hot
 
 

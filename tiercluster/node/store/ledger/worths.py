@@ -132,6 +132,7 @@ class RowWorths:
     `Ranking`.
 
     Attributes:
+        count: The number of rows.
         valuable: The valuable rows, except manifests: a large value's parts are counted instead.
         lacking: The valuable rows that another holder may lack (`peers/replication/reconciler.py`).
     """
@@ -140,6 +141,7 @@ class RowWorths:
         self._by_band = Tally()
         ranking.use_rows(self._by_band)
         self._slots: dict[int, array[int]] = {}  # each in the order of the numbers
+        self.count = 0
         self.valuable = SlotTally()
         self.lacking = SlotTally()
 
@@ -204,6 +206,7 @@ class RowWorths:
 
     def _update_totals(self, slot: int, packed_row: int, count: int) -> None:
         """Add ``count`` rows like this packed one to all totals; a negative count removes them."""
+        self.count += count
         worth = packed_row & MAX_WORTH
         band = band_in(worth)  # the computing time saved per byte, on a logarithmic scale
         self._by_band.add(band, count * bytes_in(worth))

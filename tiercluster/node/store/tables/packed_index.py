@@ -72,6 +72,12 @@ class Leaf:
 
     def cut(self, start: int, stop: int) -> Leaf:
         """Remove the index entries from ``start`` up to ``stop``, and return them as a new leaf."""
+        if stop - start == len(self.key_hashes):
+            # Hand the columns over, so that clearing a large namespace copies little.
+            removed = Leaf(self.key_hashes[0], self.earliest, *self.columns)
+            self.key_hashes, self.locations, self.expiries, self.sizes = Leaf().columns
+            return removed
+
         span = slice(start, stop)
         removed = Leaf(
             first=self.key_hashes[start],

@@ -1,12 +1,16 @@
-"""Clears and expiry take only a small part of each commit, so other writes never wait long."""
+"""Clears, expiry and eviction take a small part of each turn and commit, so nobody waits long."""
 
 from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from itertools import pairwise
 
 import pytest
 
 from tests.unit.node.shard_world import key
-from tiercluster.cluster.protocol.messages import DeletePrefix
-from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.cluster.protocol.messages import DeletePrefix, Get, Mode, Store, Touch
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.cold_messages import ColdCommand, ColdCommit
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.store.entries import sweep
@@ -14,7 +18,10 @@ from tiercluster.node.store.ledger import pace
 from tiercluster.node.store.ledger.batches import Commit
 from tiercluster.node.store.ledger.pace import BYTES_PER_ROW, TARGET_S, RemovalPace
 from tiercluster.node.store.ledger.suspended import Baseline
-from tiercluster.tiermap import Tier
+from tiercluster.node.usage import quotas
+from tiercluster.tiermap import LimitNamespace, Tier
+from tiercluster.values.keys import namespaced_key
+from tiercluster.values.serialization import PERSISTENT
 
 from .world import Node
 
@@ -27,11 +34,17 @@ class WatchedNode(Node):
 
     def __init__(self) -> None:
         self.deletes: list[int] = []
+        self.row_counts: list[int] = []  # before each commit
         super().__init__()
+
+    @property
+    def largest_removal(self) -> int:
+        return max(before - after for before, after in pairwise(self.row_counts))
 
     def tell_cold(self, command: ColdCommand) -> bool:
         if isinstance(command, ColdCommit):
             self.deletes.append(len(Commit.decode(command.data, command.values).expiries))
+            self.row_counts.append(self.core.engine.store.ledger_index.row_count)
         return super().tell_cold(command)
 
 
@@ -64,6 +77,69 @@ def test_a_clear_waits_for_a_slow_disk_and_leaves_no_row(
 
     node.start()
     assert node.count("persistent_entries") == 0
+
+
+def count_calls(work: Callable[[], object]) -> int:
+    """Return how many functions, also built-in ones, are called during this work."""
+    events: list[str] = []
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    try:
+        work()
+    finally:
+        sys.setprofile(None)
+    return events.count("call") + events.count("c_call")
+
+
+def test_the_first_step_of_a_clear_does_no_work_for_single_rows() -> None:
+    def calls_to_clear(row_count: int) -> int:
+        node = Node()
+        for number in range(row_count):
+            node.set(f"{{one slot}}{number}", b"value")
+        ledger = node.core.engine.store.ledger_index
+        return count_calls(lambda: ledger.clear(NAMESPACE, range(SLOTS), is_whole=True))
+
+    calls_to_clear(1)  # fills the caches
+    assert calls_to_clear(50) == calls_to_clear(5)
+
+
+def test_a_clear_counts_each_key_once_and_hides_no_other_row(node: WatchedNode) -> None:
+    other = namespaced_key(b"other", b"row")
+    node.call(Store(int(Mode.SET), (other,), (4,), bytes([PERSISTENT]), (None,), ()), b"kept")
+    node.wait(0.5)
+    node.start()
+    for number in range(39):  # These also have a copy in hot.
+        node.set(f"row{number}", b"value")
+    node.wait(0.5)
+
+    node.hangs = (ColdCommit,)
+    node.send(DeletePrefix(NAMESPACE, 0))
+    (tombstone,) = node.core.engine.store.clears
+    assert node.call(Get((other,))).body == b"kept"
+    node.resume()
+    node.wait(5)
+    assert (tombstone.count, node.count("entries")) == (40, 1)
+
+
+def test_expired_rows_leave_a_few_at_a_time(node: WatchedNode) -> None:
+    for number in range(40):
+        node.call(Touch((key(f"row{number}"),), 1.0))
+    node.wait(0.5)
+    node.row_counts.clear()
+    node.wait(30)
+    assert (node.count("persistent_entries"), node.largest_removal) == (0, ALLOWED_ROWS)
+
+
+def test_a_lowered_quota_waits_for_a_slow_disk(
+    node: WatchedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quotas, "STEP_US", 20)  # so that a step has two rows
+    node.hangs = (ColdCommit,)
+    node.commit(LimitNamespace, namespace=b"", limit_bytes=500)
+    node.wait(0.5)
+    assert len(node.core.engine.store.ledger_index.expiries) <= 2 * ALLOWED_ROWS
+    node.resume()
+    node.wait(10)
+    assert node.count("persistent_entries") < 10
 
 
 def test_a_clear_does_not_wait_for_a_failed_disk(node: WatchedNode) -> None:
