@@ -28,7 +28,7 @@ from xxhash import xxh3_64_intdigest
 from zstandard import ZstdCompressor, ZstdDecompressor
 
 from tiercluster.common.clock import monotonic, unix_time
-from tiercluster.common.files import OpenFile, replace_file
+from tiercluster.common.files import OpenFile, replace_file, write_all
 from tiercluster.common.formats import check_formats
 from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.files import sync_data
@@ -65,6 +65,7 @@ OVERSIZED_LOG_DIVISOR: Final = 8  # if readers make it exceed 1/8 of the cache's
 SMALL_DATABASE_LOG_BYTES: Final = 4 * 2**20
 MIN_LOG_BYTES: Final = 2**17
 MAX_LOG_BYTES: Final = 128 * 2**20
+LOG_STEP_BYTES: Final = 2**19  # see `Database.extend_log`
 
 # For each file, the offset of the byte whose lock tells SQLite that the file is in use.
 # https://www.sqlite.org/walformat.html#locking_matrix
@@ -105,6 +106,7 @@ class Database:
         self.decompressor = ZstdDecompressor()
 
         self._boot = _hash_boot_id()
+        self._synced_commit = 0  # as last read from the file `synced`, where it only grows
         self._path = folders.directory.name / STORE_FOLDER / DATABASE_FILE
         self._log_path = f"{self._path}-wal"
         self._log_index_path = f"{self._path}-shm"
@@ -124,7 +126,7 @@ class Database:
         # Read the number of the last synced commit before opening the database. In the other order,
         # a commit by another process in between would look like one that the database has lost.
         self._synced_file = resources.enter_context(FileIO(store / SYNCED_FILE, "r+"))
-        synced_commit = self.read_synced_commit()
+        synced_commit = self._read_synced_commit()
 
         self._open_connection(resources)
         self._log_file = OpenFile(store / LOG_FILE, os.O_RDWR)  # `sync` may use it after `close`
@@ -227,16 +229,35 @@ class Database:
         """Wait until all commits so far are on disk. This needs no lock of any kind."""
         sync_data(self._log_file.descriptor)
 
-    def read_synced_commit(self) -> int:
+    def extend_log(self) -> None:
+        """Append zeros to a log that has grown, before a `sync`. This needs the directory's lock.
+
+        A sync takes three times as long if the file's size has changed. With the zeros, which
+        SQLite ignores and later overwrites, the size changes only once in many syncs.
+        """
+        size_bytes = self._log_file.stat().st_size
+        missing_bytes = -size_bytes % LOG_STEP_BYTES
+        max_bytes = min(self.log_limit_bytes, self.state.limit_bytes // LOG_SIZE_DIVISOR)
+        is_allowed = size_bytes + missing_bytes <= max_bytes
+        if missing_bytes and is_allowed and not self.is_disk_nearly_full:
+            with suppress(OSError):  # The commit has succeeded, and does not need the zeros.
+                write_all(self._log_file.descriptor, bytes(missing_bytes), size_bytes)
+
+    def is_synced(self, commit_number: int) -> bool:
+        """Return whether this commit is known to be on disk. This needs the directory's lock."""
+        return commit_number <= self._synced_commit or commit_number <= self._read_synced_commit()
+
+    def _read_synced_commit(self) -> int:
         """Return the number of the last commit that is known to be on disk."""
         self._synced_file.seek(0)
         contents = self._synced_file.read(PAGE_BYTES)
-        return int.from_bytes(verify_and_strip_checksum(contents))
+        self._synced_commit = int.from_bytes(verify_and_strip_checksum(contents))
+        return self._synced_commit
 
     def record_synced_commit(self, state: CacheState) -> None:
         """Record that the commit with this state is on disk. This needs the directory's lock."""
         is_same_database = state.id == self.state.id  # It may have been replaced since the commit.
-        if is_same_database and state.commit_number > self.read_synced_commit():
+        if is_same_database and not self.is_synced(state.commit_number):
             self._synced_file.seek(0)
             self._synced_file.write(_pack_commit_number(state.commit_number))
 

@@ -25,13 +25,12 @@ from io import FileIO
 from pathlib import Path
 from typing import Final, TypeVar
 
-from filelock import lock_descriptor
-
-from tiercluster.common.files import sync_directory
+from tiercluster.common.files import OpenFile, sync_directory
 from tiercluster.common.formats import record_formats
 from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
 from tiercluster.operations.local_directory import COPIES, TAGS, LocalDirectory
+from tiercluster.platforms import file_locks
 from tiercluster.platforms.cgroups import read_memory_limit
 from tiercluster.platforms.files import allocate
 from tiercluster.platforms.machines import is_in_memory
@@ -89,8 +88,8 @@ class CacheFolders:
         self.store = self._root / STORE_FOLDER
         self.files = self.store / "files"
         self._process_markers = self._root / "users"
-        self._lock_path = str(self._root / "lock")
-        self._lock_file: FileIO | None = None
+        self._lock_file: OpenFile | None = None  # It is opened at the first change.
+        self._is_locked = False
         self._identity = ProcessIdentity.for_this_process(self._root)
         self._is_tmpfs = is_in_memory(self._root)
 
@@ -101,16 +100,26 @@ class CacheFolders:
 
         The lock is reentrant. If another process holds it, `LockBusy` is raised at once.
         """
-        is_already_locked = self._lock_file is not None and not self._lock_file.closed
-        if is_already_locked:
+        if self._is_locked:
             return function()
 
-        # Closing the file releases the lock. That is C code, which Ctrl-C cannot skip.
-        with FileIO(self._lock_path, "a") as lock_file:
-            if not lock_descriptor(lock_file.fileno(), blocking=False):
+        descriptor = self._open_lock_file().descriptor
+        release = file_locks.releaser(descriptor)
+        try:
+            if not file_locks.try_exclusive(descriptor):
                 raise LockBusy
-            self._lock_file = lock_file
+            self._is_locked = True
             return function()
+        finally:
+            # Python runs no signal handler before this call, so Ctrl-C cannot leave the lock held.
+            self._is_locked = False
+            release()
+
+    def _open_lock_file(self) -> OpenFile:
+        """Return the open lock file. If a cleaner has removed it, other processes use a new one."""
+        if self._lock_file is None or self._lock_file.stat().st_nlink == 0:
+            self._lock_file = OpenFile(self._root / "lock")
+        return self._lock_file
 
     # --- links ----------------------------------------------------------------------------------
 

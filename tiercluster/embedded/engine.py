@@ -197,6 +197,13 @@ class Engine:
 
         return self.run(call_under_lock, timeout_s)
 
+    def folders(self, timeout_s: float) -> CacheFolders:
+        """Return the cache's folders, without checking that they are still in place.
+
+        That suffices to open a file that a read has just named, since no name is used twice.
+        """
+        return self._folders or self.run(lambda database: database.folders, timeout_s)
+
     # --- writing --------------------------------------------------------------------------------
 
     def write(
@@ -241,6 +248,8 @@ class Engine:
 
             transaction = Transaction(database)
             result = transaction.run(make_changes)
+            if transaction.needs_sync:
+                database.extend_log()
             return result, transaction
 
         return self.run_locked(run_transaction, timeout_s)

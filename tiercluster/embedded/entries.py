@@ -6,8 +6,8 @@ Everything here may raise `CorruptionError`, OSError and the errors of sqlite3.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Sequence
+from functools import cache, lru_cache
 from math import inf
 from typing import Any, Final, TypeVar
 
@@ -29,6 +29,7 @@ from tiercluster.values.serialization import (
     COST_SHIFT,
     COSTS_S,
     ENCODING,
+    ENVELOPE,
     PERSISTENT,
     RAW,
     head_of,
@@ -38,13 +39,13 @@ from tiercluster.values.serialization import (
 
 from . import value_files
 from .database import Database
-from .rows import CorruptionError, EntryHeader, parse_header
+from .rows import CorruptionError, EntryHeader, new_header, parse_header
 
 T = TypeVar("T")
 
 MAX_KEYS_PER_QUERY: Final = 128
 ROW_OVERHEAD_BYTES: Final = 100  # what an entry takes besides its key and its body
-MIN_BYTES_TO_COMPRESS: Final = 512
+MIN_BYTES_TO_COMPRESS: Final = 2048  # a smaller value takes little space beside its key and record
 # After this many incompressible values in a row, a transaction only tries a sample of the rest.
 MAX_COMPRESSION_FAILURES: Final = 4
 COMPRESSION_SAMPLE_INTERVAL: Final = 32
@@ -64,6 +65,13 @@ _EXPIRY_OR_NULL: Final = "nullif(?, 9e999)"  # infinity is stored as NULL
 _INSERT_ENTRY: Final = (
     f"INSERT INTO entries VALUES (?, ?, ?, {_EXPIRY_OR_NULL}, nullif(?, 0), ?, ?)"
 )
+_NEIGHBOURS: Final = """
+    SELECT * FROM (SELECT key, head FROM entries WHERE (is_claim, key) >= (0, ?1)
+        ORDER BY is_claim, key LIMIT 1)
+    UNION ALL
+    SELECT * FROM (SELECT key, head FROM entries WHERE (is_claim, key) < (0, ?1)
+        ORDER BY is_claim DESC, key DESC LIMIT 1)
+"""
 _ABOVE_ALL_KEYS: Final = b"\xff" * (MAX_NAMESPACE_BYTES + MAX_KEY_BYTES + 2)
 
 _log = logging.getLogger("tiercluster")
@@ -96,16 +104,20 @@ def _is_tag_token_key(key: bytes) -> bool:
 # --- reading --------------------------------------------------------------------------------------
 
 
-def _select_by_keys(database: Database, columns: str, keys: Sequence[bytes]) -> Iterator[Any]:
-    """Yield these columns of each entry that has one of the keys."""
+def _select_by_keys(database: Database, columns: str, keys: Sequence[bytes]) -> list[Any]:
+    """Return these columns of each entry that has one of the keys."""
+    rows = []
     for start in range(0, len(keys), MAX_KEYS_PER_QUERY):
         # Hot path: sqlite3 binds a bytearray faster than bytes.
         batch = list(map(bytearray, keys[start : start + MAX_KEYS_PER_QUERY]))
-        placeholders = "?" + ",?" * (len(batch) - 1)
-        yield from database.query(
-            f"SELECT {columns} FROM entries WHERE {USE_KEY_INDEX} AND key IN ({placeholders})",
-            batch,
-        )
+        rows += database.query(_query_by_keys(columns, len(batch)), batch)
+    return rows
+
+
+@cache
+def _query_by_keys(columns: str, key_count: int) -> str:
+    placeholders = ",".join("?" * key_count)
+    return f"SELECT {columns} FROM entries WHERE {USE_KEY_INDEX} AND key IN ({placeholders})"
 
 
 def read_headers(database: Database, keys: Sequence[bytes]) -> dict[bytes, EntryHeader]:
@@ -233,10 +245,8 @@ def verify_index_near(database: Database, key: bytes) -> None:
     A misdirected search ends next to the damaged key. So it is enough to read the headers of the
     two neighbouring entries, which verifies their checksums.
     """
-    next_entry = "(is_claim, key) >= (0, ?) ORDER BY is_claim, key LIMIT 1"
-    previous_entry = "(is_claim, key) < (0, ?) ORDER BY is_claim DESC, key DESC LIMIT 1"
-    select_headers(database, next_entry, key)
-    select_headers(database, previous_entry, key)
+    for neighbour_key, packed_header in database.query(_NEIGHBOURS, (bytearray(key),)):
+        parse_header(neighbour_key, packed_header)
 
 
 # --- changing -------------------------------------------------------------------------------------
@@ -277,13 +287,13 @@ class Transaction:
             self._write_pending_hits()
             result = make_changes(self)
             self._write_collected_changes()
-            sql.execute("UPDATE state SET packed = ?", (self.state.pack(),))
+            sql.execute("UPDATE state SET packed = ?", (bytearray(self.state.pack()),))
 
         # Ask for an fsync if any removal is not on disk yet, even an earlier commit's. Otherwise:
         # 1. Another process evicts a key's value, or deletes it and is killed before its sync.
         # 2. We write or delete that key. It has no entry, so we seem to remove nothing.
         # 3. A power cut undoes both commits, and the old value is back.
-        if self.state.last_removal_commit > database.read_synced_commit():
+        if not database.is_synced(self.state.last_removal_commit):
             self.needs_sync = True
         return result
 
@@ -368,10 +378,10 @@ class Transaction:
         if header.flags & PERSISTENT:
             self.needs_sync = True
 
-        new_header = header._replace(expires_at=expires_at)
+        changed_header = header._replace(expires_at=expires_at)
         self.database.query(
             f"UPDATE entries SET expires = {_EXPIRY_OR_NULL}, head = ? WHERE position = ?",
-            (expires_at, new_header.pack(), header.position),
+            (expires_at, changed_header.pack(), header.position),
         )
 
     def pin(self, header: EntryHeader, until: float) -> None:
@@ -390,7 +400,7 @@ class Transaction:
         attachment: Attachment | None = None,
         cost_s: float = 0.0,
     ) -> int:
-        """Store a new entry, and return its version. The caller must have removed any old entry.
+        """Store a new value, and return its version. The caller must have removed any old entry.
 
         Args:
             key: The encoded key.
@@ -418,30 +428,53 @@ class Transaction:
         body = self._compress_if_worthwhile(value)
         disk_bytes = _estimate_row_bytes(key, body) + file_bytes
 
-        # Hot path: keyword arguments would take twice as long.
-        header = EntryHeader(
-            self._allocate_position(disk_bytes),
-            state.last_version,
-            expires_at,
-            flags,
-            len(value),
-            xxh3_64_intdigest(body),
-            file_bytes,
-            attachment is not None,
-            value_prefix,
-            key,
+        header = new_header(
+            (
+                self._allocate_position(disk_bytes),
+                state.last_version,
+                expires_at,
+                flags,
+                len(value),
+                xxh3_64_intdigest(body),
+                file_bytes,
+                attachment is not None,
+                value_prefix,
+                key,
+            )
         )
-        is_placeholder = is_claim(value_prefix, flags)
-        self._new_entry_rows.append(
-            _build_entry_row(header, body, manifest, is_placeholder=is_placeholder)
-        )
-
-        # A placeholder gets no rank, because it must stay until its result has been computed.
-        if not is_placeholder:
-            self._add_eviction_rank(header, disk_bytes, cost_s)
+        self._new_entry_rows.append(_build_entry_row(header, body, manifest, is_placeholder=False))
+        self._add_eviction_rank(header, disk_bytes, cost_s)
         if attachment is not None:
             self._add_attachment(header, attachment)
         return header.version
+
+    def add_claim(self, key: bytes, placeholder: bytes, expires_at: float) -> int:
+        """Store the placeholder for a result that is being computed, and return its version.
+
+        It gets no rank for eviction, because it must stay until its result has been computed.
+        """
+        state = self.state
+        state.last_version += 1
+        if expires_at > self.now:
+            position = state.written_bytes + 1
+            state.written_bytes += _estimate_row_bytes(key, placeholder)
+            header = new_header(
+                (
+                    position,
+                    state.last_version,
+                    expires_at,
+                    ENVELOPE,
+                    len(placeholder),
+                    xxh3_64_intdigest(placeholder),
+                    0,  # It has neither files
+                    False,  # nor an attachment.
+                    placeholder,
+                    key,
+                )
+            )
+            row = _build_entry_row(header, placeholder, manifest=None, is_placeholder=True)
+            self._new_entry_rows.append(row)
+        return state.last_version
 
     def _allocate_position(self, disk_bytes: int) -> int:
         """Count the bytes of a new entry as written, and return the entry's row id.

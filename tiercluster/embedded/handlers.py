@@ -35,7 +35,6 @@ from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import (
     ENCODING,
-    ENVELOPE,
     INT,
     MAX_INT,
     MIN_INT,
@@ -112,11 +111,17 @@ def _split_into_batches(operation: Operation, max_bytes: float = inf) -> Iterato
 
     A transaction can change a key only once, so a repeated key starts a new slice.
     """
+    keys = operation.keys
+    total_bytes = operation.total_size() + len(keys) * INDEX_BYTES_PER_KEY
+    if total_bytes <= max_bytes and 0 < len(keys) == len(set(keys)) <= MAX_KEYS_PER_TRANSACTION:
+        yield slice(0, len(keys))
+        return
+
     batch_start = 0
     batch_bytes = 0
     batch_keys: set[bytes] = set()
 
-    for index, key in enumerate(operation.keys):
+    for index, key in enumerate(keys):
         is_full = len(batch_keys) == MAX_KEYS_PER_TRANSACTION or batch_bytes >= max_bytes
         if is_full or key in batch_keys:
             yield slice(batch_start, index)
@@ -128,7 +133,7 @@ def _split_into_batches(operation: Operation, max_bytes: float = inf) -> Iterato
         batch_bytes += operation.size(index) + INDEX_BYTES_PER_KEY
 
     if batch_keys:
-        yield slice(batch_start, len(operation.keys))
+        yield slice(batch_start, len(keys))
 
 
 # --- reads ----------------------------------------------------------------------------------------
@@ -210,7 +215,7 @@ def _claim_key(key: bytes, token: int, transaction: Transaction) -> int:
         return 0
 
     expires_at = transaction.expiry_time(CLAIM_S)
-    return transaction.add(key, claim_placeholder(token), ENVELOPE, expires_at)
+    return transaction.add_claim(key, claim_placeholder(token), expires_at)
 
 
 def _read_metadata(operation: PeekOp, database: Database) -> None:
@@ -246,7 +251,8 @@ def _handle_store(engine: Engine, operation: StoreOp, timeout_s: float) -> None:
 
     for batch in _split_into_batches(operation, max_batch_bytes):
         store_batch = partial(_store_batch, operation, batch)
-        batch_bytes = sum([len(value) + INDEX_BYTES_PER_KEY for value in operation.datas[batch]])
+        values = operation.datas[batch]
+        batch_bytes = sum(map(len, values)) + len(values) * INDEX_BYTES_PER_KEY
         try:
             operation.versions[batch] = engine.write(store_batch, timeout_s, size_bytes=batch_bytes)
         except LockTimeout as error:
@@ -289,9 +295,10 @@ def _store_value(
     expires_at = transaction.expiry_time(ttl_s)
     old_header = old_headers.get(key)
     is_compare_and_set = operation.mode is Mode.CAS
+    is_placeholder = is_claim(value, flags)
 
     if not _is_condition_met(operation, index, old_header):
-        if old_header is not None and not is_compare_and_set and is_claim(value, flags):
+        if old_header is not None and not is_compare_and_set and is_placeholder:
             # Protect the old entry from eviction. The caller has tried to store a placeholder, so
             # it is about to compute a result, which it can store only by replacing that entry.
             transaction.pin(old_header, until=expires_at)
@@ -299,9 +306,12 @@ def _store_value(
 
     if old_header is not None:
         transaction.remove(old_header, by_version=is_compare_and_set)
-    elif not is_claim(value, flags):
+    elif not is_placeholder:
         # Make sure that the key really has no entry, and that a corrupt index does not hide one.
         verify_index_near(transaction.database, key)
+
+    if is_placeholder:
+        return transaction.add_claim(key, value, expires_at)
 
     attachment = operation.attachments[index] if operation.attachments else None
     if attachment is not None and attachment.key in old_headers:

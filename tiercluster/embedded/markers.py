@@ -17,11 +17,11 @@ from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from filelock import lock_descriptor
 from xxhash import xxh3_64_hexdigest
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import OpenFile
+from tiercluster.platforms import file_locks
 from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.machines import host_name, is_own_disk, machine_id
 
@@ -51,7 +51,7 @@ class Marker:
         # Until the file is locked, another process may take it for abandoned and remove it.
         for _ in range(MAX_LOCK_ATTEMPTS):
             self._file = OpenFile(path)
-            is_locked = lock_descriptor(self._file.descriptor, blocking=False)
+            is_locked = file_locks.try_exclusive(self._file.descriptor)
             if is_locked and self._file.is_in_place:
                 return
 
@@ -125,7 +125,7 @@ def is_marker_held(path: Path) -> bool:
         with closing(OpenFile(path, os.O_RDONLY)) as file:
             # Treat the marker as held unless we can lock it and it is still the file at this path.
             # If it has been replaced since we opened it, we would remove a live process's marker.
-            have_lock = lock_descriptor(file.descriptor, blocking=False)
+            have_lock = file_locks.try_exclusive(file.descriptor)
             if not have_lock or not file.is_in_place:
                 return True
 

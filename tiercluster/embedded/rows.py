@@ -6,7 +6,9 @@ table ``ranks`` has none, because it only decides the order of eviction.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter
 from struct import Struct
 from typing import Any, Final, NamedTuple
@@ -37,7 +39,6 @@ CLOCK_JITTER_S: Final = 1.0  # how far two clocks may drift apart although neith
 _HEADER_FORMAT = Struct("<qqdBIQq?")  # the fields of `EntryHeader` up to `has_attachment`
 _VALUE_PREFIX_OFFSET = CHECKSUM_BYTES + _HEADER_FORMAT.size
 _STATE_FORMAT = Struct(f"<{ID_BYTES}sqQddd8q4d")  # the fields of `CacheState`
-_new_tuple = tuple.__new__
 
 
 class CorruptionError(Exception):
@@ -89,11 +90,14 @@ class EntryHeader(NamedTuple):
         return add_checksum(fixed_size_fields + self.value_prefix, self.key)
 
 
+# Hot path: given a tuple of the fields, this takes a third of the time of the constructor.
+new_header: Callable[[tuple[Any, ...]], EntryHeader] = partial(tuple.__new__, EntryHeader)
+
+
 def parse_header(key: Any, stored: Any) -> EntryHeader:
     """Parse the result of `EntryHeader.pack`. Raise `CorruptionError` if its checksum is wrong."""
-    # Hot path: this takes half as long as the constructor of a named tuple.
     fields = _HEADER_FORMAT.unpack_from(verify_and_strip_checksum(stored, key))
-    return _new_tuple(EntryHeader, (*fields, stored[_VALUE_PREFIX_OFFSET:], key))
+    return new_header((*fields, stored[_VALUE_PREFIX_OFFSET:], key))
 
 
 @dataclass(slots=True, eq=False, repr=False)

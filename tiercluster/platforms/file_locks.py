@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 if sys.platform == "win32":
@@ -20,6 +22,15 @@ def take(fd: int, mode: int) -> None:
     fcntl.flock(fd, mode | fcntl.LOCK_NB)
 
 
+def try_exclusive(fd: int) -> bool:
+    """Take the exclusive lock without waiting, and return whether that succeeded."""
+    try:
+        take(fd, EXCLUSIVE)
+    except BlockingIOError:
+        return False
+    return True
+
+
 def wait_for(fd: int, mode: int) -> None:
     """Take the lock, however long others hold it."""
     fcntl.flock(fd, mode)
@@ -28,6 +39,11 @@ def wait_for(fd: int, mode: int) -> None:
 def release(fd: int) -> None:
     """End the lock, also for the children that have inherited it."""
     fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+def releaser(fd: int) -> Callable[[], None]:
+    """Return a function like `release`. On POSIX it runs no Python code, which Ctrl-C could end."""
+    return partial(fcntl.flock, fd, fcntl.LOCK_UN)
 
 
 def for_folder(folder: Path) -> tuple[Path, int]:

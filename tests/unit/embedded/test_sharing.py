@@ -251,3 +251,38 @@ def test_an_expired_value_stays_so_after_a_restart_with_the_clock_set_back(
     monkeypatch.setattr(database, "boot_id", lambda: "another")
     with tiercluster.local(place) as cache:
         assert cache.get("key") is None
+
+
+def test_a_lock_file_that_a_cleaner_removes_is_replaced_for_all(
+    cache: Client, place: Path, waits: list[int]
+) -> None:
+    cache.set("key", 1)
+    lock = store_of(place).with_name("lock")
+    lock.unlink()
+    lock.touch()  # as the next process would
+    with stopped_writer(place), pytest.raises(Unavailable, match="Ctrl-Z"):
+        cache.set("key", 2)
+
+
+def test_an_interrupted_change_releases_the_lock(cache: Client, place: Path) -> None:
+    def interrupted(_: object) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        engine.get_engine(place).write(interrupted, timeout_s=1)
+    with open(store_of(place).with_name("lock")) as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    assert cache.set("key", 1)
+
+
+def test_the_log_seldom_grows_between_two_syncs(place: Path) -> None:
+    sizes = set()
+    with tiercluster.local(place, size="1GiB") as cache:
+        for number in range(10):
+            cache.set(f"{number}", number, persist=True)
+            sizes.add((store_of(place) / "cache.db-wal").stat().st_size)
+        copy = shutil.copytree(place, place.with_name("copy"))
+
+    assert sizes == {database.LOG_STEP_BYTES}
+    with tiercluster.local(copy) as recovered:
+        assert recovered.get("9") == 9
