@@ -13,7 +13,7 @@ from tiercluster.platforms.portable import system
 class OpenFile:
     """An open file, by default created if need be. It is closed with its last reference."""
 
-    def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
+    def __init__(self, path: Path | str, flags: int = os.O_RDWR | os.O_CREAT) -> None:
         self.path = path
         self._open: list[int] = []
         self.descriptor = system.open(path, flags, 0o600)
@@ -31,7 +31,7 @@ class OpenFile:
     def is_in_place(self) -> bool:
         """Whether the path still leads to this file, which was not removed, moved or replaced."""
         try:
-            return os.path.samestat(self.stat(), self.path.stat())
+            return os.path.samestat(self.stat(), os.stat(self.path))
         except OSError:
             return False
 

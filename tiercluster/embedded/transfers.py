@@ -19,7 +19,7 @@ from tiercluster.errors import TierclusterError, ValueTooLarge
 from tiercluster.operations.buffers import fill_new_buffer
 from tiercluster.operations.interface import Commit, Download, NotKept, PartGone
 from tiercluster.operations.part_files import DamagedFile
-from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
+from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, out_of_memory, pieces
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
@@ -35,6 +35,7 @@ from .value_files import PartReader
 
 MAX_VALUE_SHARE: Final = 0.8  # the largest share of the cache that one value may take
 MAX_OPEN_PARTS: Final = 16  # how many files a reader opens ahead of its position
+MAX_READ_BYTES: Final = 2**30  # that one system call is sure to read
 
 NO_SPACE_MESSAGE = "the disk has too little space for the value"
 NOT_WORTH_MESSAGE = (
@@ -241,10 +242,12 @@ class FileDownload(Download):
         size_bytes = self.manifest.size_bytes
         reader = yield from self._get_reader(0)
 
+        is_one_plain_file = size_bytes <= self.manifest.part_bytes and not reader.is_compressed
+        if is_one_plain_file and not is_writable and size_bytes <= MAX_READ_BYTES:
+            return (yield from self._run_file_read(FileWork(reader.part_file.read_all)))
+
         # Copying a small file is as fast, and Linux allows a process only 65,530 mappings.
-        is_worth_mapping = is_writable and size_bytes > bytes_of(piece_count=1)
-        is_single_file = size_bytes <= self.manifest.part_bytes
-        if is_worth_mapping and is_single_file and not reader.is_compressed:
+        if is_one_plain_file and is_writable and size_bytes > bytes_of(piece_count=1):
             map_file = partial(reader.part_file.map, is_writable)
             return (yield from self._run_file_read(FileWork(map_file)))
 
@@ -279,15 +282,18 @@ class FileDownload(Download):
                 del self._readers[oldest_number]  # Dropping a reader closes its file.
 
             open_part = partial(self._open_part, part_number)
-            self._readers[part_number] = yield from run_with_database(open_part)
+            self._readers[part_number] = yield from run_with_engine(open_part)
         return self._readers[part_number]
 
-    def _open_part(self, part_number: int, database: Database) -> PartReader:
+    def _open_part(self, part_number: int, engine: Engine, timeout_s: float) -> PartReader:
         part = self.manifest.part(self._key, part_number)
+        folders = engine.folders(timeout_s)
         try:
-            return PartReader(database.folders, part)
+            return PartReader(folders, part)
         except (FileNotFoundError, DamagedFile):
             raise PartGone(GONE_MESSAGE) from None
+        except OSError as error:
+            raise engine.to_public_error(error) from error
 
     def _run_file_read(self, read: FileWork) -> Procedure[Buffer]:
         """Run a read of the value's files, and delete them if they turn out to be damaged.
@@ -304,6 +310,8 @@ class FileDownload(Download):
                 lambda database: value_files.remove(database.folders, self.manifest)
             )
             raise PartGone(GONE_MESSAGE) from None
+        except MemoryError:
+            raise out_of_memory(self.manifest.size_bytes) from None
         except OSError as error:
             reraise_if_from_signal_handler(error)
             entries.warn_of_unreadable_value(f"its file cannot be read: {error.strerror}")

@@ -140,8 +140,8 @@ class PartReader:
     """
 
     def __init__(self, folders: CacheFolders, part: Part) -> None:
-        path = folders.files / part.name
-        file_stat = path.lstat()
+        path = f"{folders.files}/{part.name}"  # Hot path: pathlib would take as long as the read.
+        file_stat = os.lstat(path)
         if not stat.S_ISREG(file_stat.st_mode):
             raise DamagedFile(f"{part.name} is a link, a pipe or a device")
 
