@@ -95,7 +95,7 @@ def is_cached(fd: int, start: int, size_bytes: int) -> bool:
     """Return whether a range of a file is in the page cache, without starting to read it.
 
     ``start`` is a multiple of the page size. The result is False if the system cannot tell.
-    Only nodes may call this: it needs mincore(2), which a user's systemd unit usually forbids.
+    Ask `allows_mincore` first, because systemd's usual filter kills a caller of mincore(2).
     """
     if sys.platform == "win32":
         return False

@@ -51,6 +51,7 @@ from tiercluster.operations.part_files import DamagedFile, PartFile, file_bytes
 from tiercluster.operations.parts import RELAYED_PIECES, SUFFIX, Part, bytes_of, pieces, read_part
 from tiercluster.platforms.files import drop_cached, stop_readahead, sync_file
 from tiercluster.platforms.memory import is_cached, uncleared
+from tiercluster.platforms.system_calls import allows_mincore
 
 from .directory import NAME
 from .disk import FairSemaphore, Flusher, Operations
@@ -667,7 +668,8 @@ class _Transfer:
         Bytes that are in the page cache do not have to wait for a permit.
         """
         read_semaphore = self._workers.read_semaphore
-        if read_semaphore.is_full and is_cached(file.descriptor, start, size_bytes):
+        may_look = read_semaphore.is_full and allows_mincore()
+        if may_look and is_cached(file.descriptor, start, size_bytes):
             yield
             return
         with read_semaphore.taken() as admitted:
