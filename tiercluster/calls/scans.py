@@ -62,7 +62,10 @@ class KeyScan:
         unconfirmed = self._api.unconfirmed
         if unconfirmed.pending:
             encoded_keys = [key for key in encoded_keys if not unconfirmed.hides(key)]
-        return [self._api.space.text(key) for key in encoded_keys]
+
+        # Hot path: this is `Space.text`, without two calls for each key.
+        start = len(self._api.space.prefix)
+        return [key[start:].decode("utf-8", "surrogateescape") for key in encoded_keys]
 
     def encoded_keys(self) -> Procedure[list[bytes]]:
         """Fetch the next page of keys that match the pattern, up to the scan's limit."""

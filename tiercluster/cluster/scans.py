@@ -24,7 +24,7 @@ from tiercluster.cluster.session.operations import (
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.operations.interface import Namespaces
-from tiercluster.operations.key_slots import slot_of, slots_with
+from tiercluster.operations.key_slots import slots_of, slots_with
 from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.selectors import prefix_of
 from tiercluster.operations.steps import Pause, Procedure
@@ -71,33 +71,34 @@ class SlotCursor:
         if not _has_same_owners(latest_router, router):
             return []  # Slots have moved, so we cannot tell which ones this page covers.
 
-        covered_slots = {first_slot} | self._unstarted_slots_of(node, router)
-        keys = [
+        keys = operation.page.keys
+        end = _END_CURSOR if operation.page.cursor < 0 else operation.page.cursor
+        covered_slots = {first_slot} | self._unstarted_slots_of(node, router, end)
+        self._advance(covered_slots, end)
+        return [
             key
-            for key in operation.page.keys
-            if slot_of(key) in covered_slots and key.startswith(self._prefix)
+            for key, slot in zip(keys, slots_of(keys), strict=True)
+            if slot in covered_slots and key.startswith(self._prefix)
         ]
-        self._advance(covered_slots, operation.page.cursor)
-        return keys
 
-    def _unstarted_slots_of(self, node: str, router: Router) -> set[int]:
-        """Return the node's slots of which no keys have been listed yet.
+    def _unstarted_slots_of(self, node: str, router: Router, end: int) -> set[int]:
+        """Return the node's slots before the cursor ``end`` of which no keys have been listed yet.
 
         A page may continue into these. It may also run into slots that were already begun at a
         former owner, but would repeat their keys.
         """
-        return {
-            slot
-            for slot, cursor in self._cursors.items()
-            if cursor == _start_of(slot) and router.owner(slot) == node
-        }
+        slots = set()
+        for slot, cursor in self._cursors.items():  # in ascending order
+            start = _start_of(slot)
+            if start >= end:
+                break
+            if cursor == start and router.owner(slot) == node:
+                slots.add(slot)
+        return slots
 
     def _advance(self, slots: set[int], cursor: int) -> None:
-        """Record that the keys of these slots were listed up to ``cursor``; -1 means all keys."""
-        if cursor < 0:
-            cursor = _END_CURSOR
+        """Record that the keys of these slots were listed up to ``cursor``."""
         current_slot = cursor >> POSITION_BITS
-
         for slot in slots:
             if slot < current_slot:  # The slot is finished.
                 del self._cursors[slot]

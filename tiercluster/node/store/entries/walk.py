@@ -3,15 +3,17 @@
 A `Listing` describes one page and collects its entries.
 
 The order is by *position*: the slot, then the key's hash in the index. That does not depend on the
-tier or the node, so a key that exists throughout is on exactly one page, however it moves. Only the
-entries of the prefix's namespace are read.
+tier or the node, so a key that exists throughout is on exactly one page, however it moves. Within a
+page, the entries are in no particular order. Only those of the prefix's namespace are read.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import merge, nsmallest
+from itertools import chain, compress
 from math import inf
 from operator import itemgetter
 
@@ -20,7 +22,7 @@ from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.tier_index import COLD, GONE, HOT
 from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
 from tiercluster.node.store.tiers.entry import Entry
-from tiercluster.node.store.tiers.hot import bucket_of
+from tiercluster.node.store.tiers.hot import Snapshot, bucket_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
 from .entry_store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
@@ -45,7 +47,8 @@ class Listing:
         max_entries: The page ends at this many entries, or at ``max_bytes``, even within a slot.
         target_entries: It also ends after the slot in which it reaches this many entries.
         end: The position at which it has ended.
-        hot: The page's entries in the hot tier at one moment, including expired and hidden ones.
+        in_hot: The page's entries in the hot tier at one moment, including expired and hidden ones.
+        hot_slots: The slot of each of these.
         lower_tiers: Its entries in the other tiers at that moment.
         fetched: What was read of ``lower_tiers``.
     """
@@ -60,16 +63,22 @@ class Listing:
     may_skip_failed_tiers: bool = True
     until: int = END  # the position at which the page ends at the latest
     max_bytes: int = field(default_factory=lambda: PORTION_BYTES)
-    skips: Container[object] = ()  # the addresses of entries to leave out
+    skips: Container[object] = ()  # the addresses, or keys in hot, of entries to leave out
     # Also list the on-disk records of persistent entries that are in the hot tier.
     with_copied: bool = False
     end: int = END
     attempts_left: int = MAX_ROUNDS
-    hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
+    in_hot: Snapshot = field(default_factory=Snapshot)
+    hot_slots: list[int] = field(default_factory=list)
     lower_tiers: list[NeedsFetch] = field(default_factory=list)
     fetched: Fetched = field(default_factory=dict)
     unloaded: list[int] = field(default_factory=list)  # slots whose rows in the ledger are unknown
     hidden: set[int] = field(default_factory=set)  # slots with entries that cannot be read
+
+    @property
+    def hot(self) -> Iterator[tuple[int, Entry]]:
+        """The page's entries in the hot tier, each with its slot."""
+        return zip(self.hot_slots, self.in_hot.entries(), strict=True)
 
 
 class Walk:
@@ -101,7 +110,8 @@ class Walk:
             else:
                 then(now)
 
-        self._choose_entries(listing, now)
+        hot_positions = self._choose_entries(listing, now)
+        listing.in_hot = self._store.hot.snapshot(hot_positions)
         listing.end = min(listing.end, listing.until)
 
         unread = [
@@ -116,20 +126,24 @@ class Walk:
         )
         self._reads.start(reading, now)
 
-    def _choose_entries(self, listing: Listing, now: float) -> None:
+    def _choose_entries(self, listing: Listing, now: float) -> list[int]:
         """Choose the entries of a page from the indexes, and set the position at which it ends.
 
         No block is read here. A page never ends between two entries with the same key hash.
+
+        Returns:
+            Where the hot tier's arrays have the entries that ``listing.hot_slots`` describes.
         """
         store = self._store
         ledger = store.ledger_index
         prefix = listing.prefix
         namespace_hashes = store.hashes.hash_range_of(prefix)
-        with_copied = listing.with_copied or store.is_out_of_service(HOT)
         # A backfill's page is limited by its values, which the owner is about to ask for.
         counts_keys_only = listing.metadata_only and bool(prefix)
+        enough_entries = min(listing.target_entries, listing.max_entries)
 
-        listing.hot = []
+        hot_positions: list[int] = []
+        listing.hot_slots = []
         listing.lower_tiers = []
         listing.unloaded = []
         listing.end = END
@@ -137,58 +151,79 @@ class Walk:
         size_bytes = 0
         checked_key_count = 0
 
-        for slot in listing.slots:
+        # Hot path: these loops run for every slot and entry of a scan, so they make few calls.
+        first_index = bisect_left(listing.slots, listing.first >> KEY_HASH_BITS)
+        for slot in listing.slots[first_index:]:
             slot_start = slot << KEY_HASH_BITS
             positions = store.directory.positions[slot]
             is_unloaded = slot in ledger.unloaded or slot in ledger.restoring
             is_in_lower_tiers = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
             )
-            is_before_page = listing.first >= slot_start + namespace_hashes.stop
-            if is_before_page or not (positions or is_in_lower_tiers):
+            if not (positions or is_in_lower_tiers):
                 continue
 
+            unlisted_hashes = namespace_hashes
+            if listing.first > slot_start:
+                first_hash = max(namespace_hashes.start, listing.first - slot_start)
+                unlisted_hashes = range(first_hash, namespace_hashes.stop)
+                if not unlisted_hashes:
+                    continue
+
             # End the page before this slot if it is long enough, or the slot is still loading.
-            has_enough = (
-                entry_count >= min(listing.target_entries, listing.max_entries)
-                or checked_key_count >= PAGE_CHECKS
-            )
+            has_enough = entry_count >= enough_entries or checked_key_count >= PAGE_CHECKS
             if has_enough or (is_unloaded and store.is_loading and slot_start > listing.first):
                 listing.end = slot_start
-                return
+                break
             if is_unloaded:
                 listing.unloaded.append(slot)
 
-            first_hash = max(namespace_hashes.start, listing.first - slot_start)
-            unlisted_hashes = range(first_hash, namespace_hashes.stop)
-            hot_keys, covered_hashes = bucket_of(
+            bucket, covered_hashes = bucket_of(
                 store.directory.positions, slot, unlisted_hashes, store.hashes.hash_of
             )
-            checked_key_count += len(hot_keys)
-            in_hot = self._first_hot_candidates(listing, hot_keys, first_hash)
-            in_blocks: Iterable[_Candidate] = store.packed.index.entries(slot, covered_hashes)
-            in_ledger: Iterable[_Candidate] = ledger.rows(slot, covered_hashes, with_copied)
+            checked_key_count += len(bucket)
+            hot_keys = [key for key in bucket if key.startswith(prefix)]
+            if listing.skips:
+                hot_keys = [key for key in hot_keys if key not in listing.skips]
+            in_lower_tiers = None
+            if is_in_lower_tiers:
+                in_lower_tiers = self._lower_tier_candidates(listing, slot, covered_hashes)
 
-            # Hot path: this loop runs for every entry of a scan, so it has no helper functions.
+            # The order of keys matters only in a slot in which the page may begin or end.
+            is_whole_slot_on_page = (
+                in_lower_tiers is None
+                and listing.metadata_only
+                and covered_hashes == namespace_hashes
+                and entry_count + len(hot_keys) <= listing.max_entries
+                and size_bytes < listing.max_bytes
+                and slot_start + namespace_hashes.stop <= listing.until
+            )
+            if is_whole_slot_on_page:
+                entry_count += len(hot_keys)
+                hot_positions += map(positions.__getitem__, hot_keys)
+                listing.hot_slots += [slot] * len(hot_keys)
+                continue
+
             previous_hash = -1
-            candidates = merge(in_hot, in_blocks, in_ledger, key=itemgetter(0))
+            in_hot = self._first_hot_candidates(listing, hot_keys, unlisted_hashes.start)
+            candidates = merge(in_hot, in_lower_tiers or (), key=itemgetter(0))
             for key_hash, key_or_address, expires in candidates:
                 is_full = entry_count >= listing.max_entries or size_bytes >= listing.max_bytes
                 if (
                     is_full and key_hash != previous_hash
                 ) or slot_start + key_hash >= listing.until:
                     listing.end = slot_start + key_hash
-                    return
+                    return hot_positions
                 if key_or_address in listing.skips:
                     continue
 
                 entry_count += 1
                 previous_hash = key_hash
                 if isinstance(key_or_address, bytes):
-                    entry = store.hot.entry(positions[key_or_address])
-                    listing.hot.append((slot, entry))
+                    hot_positions.append(positions[key_or_address])
+                    listing.hot_slots.append(slot)
                     if not listing.metadata_only:
-                        size_bytes += len(entry.value)
+                        size_bytes += len(store.hot.values[positions[key_or_address]])
                 elif expires > store.expired_before(slot, now):
                     tier_index, _, block_bytes = store.locate(key_or_address)
                     size_bytes += read_bytes(block_bytes, counts_keys_only)
@@ -198,15 +233,31 @@ class Walk:
             # A slot with very many keys is listed one bucket at a time.
             if covered_hashes.stop < namespace_hashes.stop:
                 listing.end = slot_start + covered_hashes.stop
-                return
+                break
+        return hot_positions
+
+    def _lower_tier_candidates(
+        self, listing: Listing, slot: int, key_hashes: range
+    ) -> Iterator[_Candidate] | None:
+        """Return a slot's entries outside the hot tier, sorted by hash; None if there are none."""
+        store = self._store
+        sources: list[Iterator[_Candidate]] = []
+        if slot in store.packed.index.leaves:
+            sources.append(store.packed.index.entries(slot, key_hashes))
+        if slot in store.ledger_index.index.leaves:
+            with_copied = listing.with_copied or store.is_out_of_service(HOT)
+            sources.append(store.ledger_index.rows(slot, key_hashes, with_copied))
+
+        candidates = sources[0] if len(sources) == 1 else merge(*sources, key=itemgetter(0))
+        first = next(candidates, None)
+        return None if first is None else chain((first,), candidates)
 
     def _first_hot_candidates(
         self, listing: Listing, hot_keys: Iterable[bytes], first_hash: int
     ) -> list[_Candidate]:
         """Return the hot keys that may be on the page, sorted by hash from ``first_hash`` on."""
         hash_of = self._store.hashes.hash_of
-        prefix = listing.prefix
-        hashed_keys = [(hash_of(key), key) for key in hot_keys if key.startswith(prefix)]
+        hashed_keys = [(hash_of(key), key) for key in hot_keys]
         candidates: list[_Candidate] = [
             (key_hash, key, 0.0) for key_hash, key in hashed_keys if key_hash >= first_hash
         ]
@@ -309,7 +360,7 @@ class Walk:
         """
         store = self._store
         may_skip_failed_tiers = listing.may_skip_failed_tiers
-        is_hot_out = bool(listing.hot) and store.is_out_of_service(HOT)
+        is_hot_out = bool(listing.hot_slots) and store.is_out_of_service(HOT)
         if not may_skip_failed_tiers and (is_hot_out or OUT in listing.fetched.values()):
             return None
 
@@ -332,6 +383,8 @@ class Walk:
             elif record.key.startswith(listing.prefix) and self._is_still_stored(record, slot, now):
                 keys.append(record.key)
 
+        if not listing.lower_tiers:
+            return keys
         # Remove duplicates, because a persistent entry may be both in the hot tier and on disk.
         return list(dict.fromkeys(keys))
 
@@ -341,19 +394,17 @@ class Walk:
         If the hot tier is out of service, the slots of its entries are added to ``listing.hidden``.
         """
         store = self._store
-        is_hot_out = store.is_out_of_service(HOT)
-        slots = [slot for slot, _ in listing.hot]
-        hot_keys = [entry.key for _, entry in listing.hot]
-        positions = store.visible_positions(hot_keys, slots, now)
+        positions = store.visible_positions(listing.in_hot.keys, listing.hot_slots, now)
+        keys = list(compress(listing.in_hot.keys, positions))
+        if len(keys) == len(positions):
+            return keys
 
-        keys = []
+        # While the page was read, an entry may have got a new expiry and been demoted, even by a
+        # drain that has since closed the hot tier. So check where the invisible ones are now.
+        is_hot_out = store.is_out_of_service(HOT)
         for (slot, entry), position in zip(listing.hot, positions, strict=True):
             if position:
-                keys.append(entry.key)
                 continue
-
-            # While the page was read, the entry may have got a new expiry and been demoted, even by
-            # a drain that has since closed the hot tier. So check where it is now.
             if store.tier_of(entry.key, slot, now) != HOT:
                 if self._is_still_stored(entry.record, slot, now):
                     keys.append(entry.key)

@@ -11,8 +11,8 @@ from __future__ import annotations
 import gc
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.settings import TierSettings
@@ -33,6 +33,19 @@ BUCKET_KEYS = 1024  # a larger bucket is split
 # Hashed in one step, also for splits: buckets fill up at about the same time.
 KEYS_SORTED_PER_STEP = 1000
 KEPT_S = 30.0  # how long the buckets are kept after their last use
+
+
+class Snapshot(NamedTuple):
+    """Some entries of the hot tier at one moment, as one column for each field of `Entry`."""
+
+    keys: Sequence[bytes] = ()
+    versions: Sequence[int] = ()
+    flags: Sequence[int] = ()
+    expires: Sequence[float] = ()
+    values: Sequence[bytes] = ()
+
+    def entries(self) -> Iterator[Entry]:
+        return map(Entry, *self)
 
 
 class HotTier:
@@ -77,6 +90,12 @@ class HotTier:
         version = self.versions[position]
         fields = key, version, self.flags[position], self.expires[position], self.values[position]
         return tuple.__new__(Entry, fields)  # half the time of a named tuple's own constructor
+
+    def snapshot(self, positions: Sequence[int]) -> Snapshot:
+        """Return a snapshot of the entries at these positions, without an object for each."""
+        columns: Sequence[Sequence[Any]]
+        columns = self.policy.keys, self.versions, self.flags, self.expires, self.values
+        return Snapshot(*([column[position] for position in positions] for column in columns))
 
     def check_write(self, values: Iterable[bytes]) -> Failure | None:
         """Return the failure that would prevent storing these values, or None if there is none."""
