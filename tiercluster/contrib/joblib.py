@@ -1,6 +1,10 @@
 """`joblib.Memory` on the cluster, also for scikit-learn's ``Pipeline(memory=)``.
 
 A call has two entries: its output, and then its metadata, for which the other callers wait.
+
+The output is stored in a tuple of one item, with the client's pickle serializer, which does not
+copy large arrays. An output that is stored as bytes is in joblib's own format. That is used with
+``compress``, and with a custom serializer.
 """
 
 # Why this is more than a store backend: docs/design/values.md#adapters.
@@ -14,6 +18,7 @@ import math
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any, Self
 
@@ -22,18 +27,28 @@ from joblib import memory
 from joblib._store_backends import CacheWarning, StoreBackendBase
 
 from tiercluster import Client
-from tiercluster.client.setup import api_of
+from tiercluster.calls.api import Api
+from tiercluster.client.setup import api_of, runner_of, with_codec
 from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.calls.single_flight import single_flight_lock
+from tiercluster.memoize.calls.single_flight import (
+    LockState,
+    Outcome,
+    Status,
+    first_read_deadline,
+    load_missing,
+    single_flight_lock,
+)
 from tiercluster.memoize.reach.reach import fingerprint
+from tiercluster.operations.steps import Just, Procedure
 
-from .settings import Location, client_for_bytes, is_directory
+from .settings import Location, client_for_bytes, is_directory, without
 from .signing import SignedCodec
 
 ROOT = "joblib/"  # of all keys, so that a client can be shared
 MAX_NAME = 200  # characters of a function's name in a key; a longer one is hashed
+MAX_FUNCTIONS = 1024  # for which the hash of the code is remembered
 OUTPUT = "output"
 METADATA = "metadata"
 _WHY_RUN = (
@@ -115,6 +130,11 @@ class TierclusterMemory(joblib.Memory):
         return self
 
 
+@lru_cache(MAX_FUNCTIONS)
+def _hash_code(*codes: object) -> str:
+    return fingerprint(list(codes))
+
+
 class _KeyedByCode(memory.MemorizedFunc):
     """A cached joblib function whose cache keys include a hash of its code.
 
@@ -128,7 +148,7 @@ class _KeyedByCode(memory.MemorizedFunc):
         # 3. All new workers take that for the result of the new code.
         codes = [getattr(func, "__code__", None) for func in (self.func, inspect.unwrap(self.func))]
         arguments = super()._get_args_id(*args, **kwargs)
-        return joblib.hash((self.func_code_info[0], fingerprint(codes), arguments))
+        return joblib.hash((self.func_code_info[0], _hash_code(*codes), arguments))
 
     def _before_call(self, args: Any, kwargs: Any) -> None:
         switches.check_run_allowed(self.func_id, _WHY_RUN)
@@ -166,11 +186,9 @@ class MemorizedFunc(_KeyedByCode):
         compute_and_store = super()._call
         own_result = None
 
-        def compute() -> Any:
+        def compute() -> None:
             nonlocal own_result
             own_result = compute_and_store(call_id, args, kwargs, shelving)
-            _output, metadata = own_result
-            return metadata
 
         self.store_backend.once(call_id, compute)
         if own_result is not None:
@@ -183,6 +201,30 @@ class MemorizedFunc(_KeyedByCode):
             if self.store_backend.find(call_id):
                 return self._get_memorized_result(call_id), {}
         return compute_and_store(call_id, args, kwargs, shelving)
+
+
+class _MetadataLoader:
+    """The `Loader` of a single flight, for a function that stores its own output and metadata."""
+
+    def __init__(self, api: Api, key: str, compute_and_store: Callable[[], None]) -> None:
+        self.api = api
+        self.encoded_key = api.space.encode_key(key)
+        self._compute_and_store = compute_and_store
+
+    def read(self) -> Procedure[Just | None]:
+        return self.api.cached(self.encoded_key)
+
+    def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
+        yield from lock_state.compute_timed(self._compute_and_store)
+        if not lock_state.is_exclusive:  # Nobody waits for us.
+            return Outcome(None, Status.NOT_STORED)
+
+        stored = yield from self.api.best_effort(self.api.lookup(self.encoded_key), fallback=None)
+        return Outcome(None, Status.NOT_STORED if stored is None else Status.STORED)
+
+    def can_prepare(self) -> Procedure[bool]:
+        yield from ()  # Nothing is claimed before the function runs.
+        return True
 
 
 @StoreBackendBase.register
@@ -200,6 +242,18 @@ class ResultStore:
         self._persist = api_of(client).persists(None, cost_s=math.inf)
         self.location = f"tiercluster:{client.namespace}"
 
+    def __getstate__(self) -> dict[str, Any]:
+        return without(vars(self), "_pickling_client")
+
+    @cached_property
+    def _pickling_client(self) -> Client | None:
+        """The client with the pickle serializer; None if it has a custom one, which must stay."""
+        codec = api_of(self._client).values
+        is_signed_built_in = isinstance(codec, SignedCodec) and codec.has_built_in_serializer
+        if not codec.is_built_in and not is_signed_built_in:
+            return None
+        return with_codec(self._client, codec.with_serializer("pickle"))
+
     def _why_unusable(self) -> str:
         """Return why this process lacks the signing secret; empty if nothing is missing.
 
@@ -209,18 +263,16 @@ class ResultStore:
         codec = api_of(self._client).values
         return codec.why_unusable() if isinstance(codec, SignedCodec) else ""
 
-    def once(self, call_id: CallId, load: Callable[[], object]) -> None:
-        """Compute a result, unless another caller is computing it; then wait for that caller.
-
-        ``load`` must compute and store the result, and return its metadata.
-        """
+    def once(self, call_id: CallId, compute_and_store: Callable[[], None]) -> None:
+        """Compute a result, unless another caller is computing it; then wait for that caller."""
         if self._why_unusable():
-            load()
+            compute_and_store()
             return
-        key = _key(call_id, METADATA)
-        self._client.get_or_set(
-            key, lambda: json.dumps(load()).encode(), lock=self._lock, persist=self._persist
-        )
+
+        api = api_of(self._client)
+        loader = _MetadataLoader(api, _key(call_id, METADATA), compute_and_store)
+        load = load_missing(loader, single_flight_lock(self._lock), first_read_deadline(api))
+        runner_of(self._client)(api.circuit_breaker.guard(load))
 
     def find(self, call_id: CallId) -> dict[str, Any]:
         """Return the metadata of a cached result, or {} if the result is absent.
@@ -228,7 +280,7 @@ class ResultStore:
         Metadata whose output is gone is deleted, or `once` would mistake it for a cached result.
         """
         item = None
-        with suppress(SerializationError):  # not signed with our secret; `once` replaces it
+        with suppress(SerializationError):  # not signed with our secret; a new run replaces it
             item = self._client.gets(_key(call_id, METADATA))
         if item is None:
             return {}
@@ -241,7 +293,11 @@ class ResultStore:
         return {}
 
     def load_item(self, call_id: CallId, **_: object) -> Any:
-        stored = self._client.get(_key(call_id, OUTPUT))
+        client = self._pickling_client or self._client
+        stored = client.get(_key(call_id, OUTPUT))
+        if isinstance(stored, tuple):
+            (output,) = stored
+            return output
         if not isinstance(stored, bytes):
             raise KeyError(f"the result {_key(call_id)} was cleared or evicted, or has expired")
         return joblib.load(io.BytesIO(stored))
@@ -254,16 +310,21 @@ class ResultStore:
             return
 
         try:
-            pickled = io.BytesIO()
-            joblib.dump(item, pickled, compress=self._compress)
-            key = _key(call_id, OUTPUT)
-            if not self._client.set(key, pickled.getvalue(), persist=self._persist):
+            if not self._store_output(_key(call_id, OUTPUT), item):
                 warnings.warn("the cluster did not store the result", CacheWarning, stacklevel=2)
         except Exception as error:  # noqa: BLE001 - pickle raises anything; the result is returned
             # Remove any older output, which would otherwise be paired with the new metadata.
             with suppress(TierclusterError):
                 self.clear_item(call_id)
             warnings.warn(f"the result was not cached: {error!r}", CacheWarning, stacklevel=2)
+
+    def _store_output(self, key: str, output: object) -> bool:
+        if self._pickling_client is not None and not self._compress:
+            return self._pickling_client.set(key, (output,), persist=self._persist)
+
+        pickled = io.BytesIO()
+        joblib.dump(output, pickled, compress=self._compress)
+        return self._client.set(key, pickled.getvalue(), persist=self._persist)
 
     def get_metadata(self, call_id: CallId) -> dict[str, Any]:
         with suppress(SerializationError):

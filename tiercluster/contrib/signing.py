@@ -6,6 +6,9 @@ that only the application knows, a value is checked before any serializer sees i
     signature of (key, flags, value) | flags of the value | value
 
 Zeros after the flags keep the arrays of a value in sections aligned.
+
+That signature is an HMAC, which is slow for megabytes. So a pickle with large arrays is signed as
+the result of a cached function is (`values/signed.py`), and long bytes as if they were its array.
 """
 
 # Why this is a codec and no serializer: docs/design/values.md#adapters.
@@ -14,29 +17,46 @@ from __future__ import annotations
 
 import hmac
 import os
+import pickle
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from tiercluster.calls.failures import NotSigned
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.common.credentials import credentials_in, hmac_key_in
+from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.errors import SerializationError
+from tiercluster.values import sections, signed
+from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.pieces import Piece, view_of
 from tiercluster.values.sections import ALIGNMENT, Buffer
 from tiercluster.values.serialization import (
     IN_SECTIONS,
     INT,
+    MIN_PICKLE_SECTION_BYTES,
+    RAW,
     Encoding,
     Large,
     Serializer,
     ValueCodec,
     as_entry,
 )
-from tiercluster.values.signed import VARIABLE, Secret, checked_secrets, find_secret
+from tiercluster.values.signed import (
+    VARIABLE,
+    Binding,
+    Pickled,
+    Secret,
+    checked_secrets,
+    find_secret,
+)
 
 K = TypeVar("K")
 SIGNATURE_BYTES = 32
 ALGORITHM = "sha256"
+
+# The result of `signed.sign` begins with this header of its first section. No HMAC looks like it.
+_SECTIONS_START = sections.join([[bytes(SIGNATURE_BYTES)]])[0]
+_NOT_SIGNED = "the value was not signed for this key with any hmac_key of this client"
 
 
 class SignedCodec(ValueCodec):
@@ -56,8 +76,9 @@ class SignedCodec(ValueCodec):
             secrets = _OptionSecret(checked_secrets(secrets))
         self._secret: Secret = secrets
         self._serializer = serializer
-        self._plain = ValueCodec(serializer)
-        self.max_entry_bytes = self._plain.max_entry_bytes
+        # With this limit, the serializer's buffers are never joined before they are signed.
+        self._plain = ValueCodec(serializer).with_limit(0)
+        self.max_entry_bytes = MAX_VALUE_BYTES
         self.name = f"signed {self._plain.name}"
 
     def __copy__(self) -> SignedCodec:
@@ -73,6 +94,10 @@ class SignedCodec(ValueCodec):
             "a client with hmac_key cannot be pickled, because that would expose the secret: "
             f"create it in each process, or put the secret in {VARIABLE}"
         )
+
+    @property
+    def has_built_in_serializer(self) -> bool:
+        return self._plain.is_built_in
 
     def why_unusable(self) -> str:
         """Return why the secret is unavailable in this process; empty if it is available."""
@@ -92,6 +117,12 @@ class SignedCodec(ValueCodec):
         buffers, flags = self._plain.encode_buffers(value)
         if flags == INT:  # its owner must be able to increment it
             return buffers, flags
+
+        with_arrays = _as_pickle_with_arrays(buffers, flags)
+        if with_arrays is not None:
+            signed_buffers = signed.sign(with_arrays, self._secret, _binding(encoded_key))
+            return signed_buffers, int(Encoding.CUSTOM)
+
         body = (bytes((flags,)).ljust(_start_of_value(flags), b"\0"), *buffers)
         return (_signature(self._secret.keys()[0], encoded_key, body), *body), int(Encoding.CUSTOM)
 
@@ -105,6 +136,8 @@ class SignedCodec(ValueCodec):
         """Verify a value's signature and decode it; NotSigned if no secret matches."""
         if flags == INT:  # Counters are not signed, because the nodes increment them.
             return self._plain.decode(data, flags)
+        if data[: len(_SECTIONS_START)] == _SECTIONS_START:
+            return self._decode_with_arrays(data, encoded_key)
 
         signature = data[:SIGNATURE_BYTES]
         body = memoryview(data)[SIGNATURE_BYTES:]
@@ -113,7 +146,28 @@ class SignedCodec(ValueCodec):
             if hmac.compare_digest(signature, _signature(secret, encoded_key, (body,))):
                 value_flags = body[0]
                 return self._plain.decode(body[_start_of_value(value_flags) :], value_flags)
-        raise NotSigned("the value was not signed for this key with any hmac_key of this client")
+        raise NotSigned(_NOT_SIGNED)
+
+    def _decode_with_arrays(self, data: Buffer, encoded_key: bytes) -> Any:
+        """Verify and decode a value that `signed.sign` has signed. Its arrays are not copied."""
+        self._secret.keys()  # A missing secret has an error of its own.
+        try:
+            stream, arrays = signed.verify(data, self._secret, _binding(encoded_key))
+        except SerializationError:
+            raise NotSigned(_NOT_SIGNED) from None
+
+        if not stream:
+            return self._plain.decode(arrays[0], RAW)
+        if self._serializer != "pickle":
+            raise SerializationError(
+                f"the value was written with pickle; this client reads {self._plain.name}"
+            )
+
+        try:
+            return pickle.loads(stream, buffers=arrays)  # noqa: S301 - its signature is valid
+        except Exception as error:  # raised by the value's own classes, or by an import
+            raise_wrapped_interrupt(error)
+            raise SerializationError(f"the stored value cannot be deserialized: {error}") from error
 
     def decode_many(
         self,
@@ -157,13 +211,34 @@ def _inherited_keys() -> tuple[bytes, ...]:
     return secret.keys() if secret else ()
 
 
+def _as_pickle_with_arrays(buffers: Sequence[Piece], flags: int) -> Pickled | None:
+    """Return the pickle and the large arrays of an encoded value; None if it has no such arrays."""
+    if flags == Encoding.PICKLE_SECTIONS:
+        # Each section is a single buffer, which follows a header.
+        stream, *arrays = cast(Sequence[Buffer], buffers[1::2])
+        return Pickled(bytes(stream), arrays)
+    if flags == RAW and len(buffers[0]) >= MIN_PICKLE_SECTION_BYTES:
+        return Pickled(stream=b"", arrays=[view_of(buffers[0])])
+    return None
+
+
+def _binding(encoded_key: bytes) -> Binding:
+    """Return what a signature covers besides the value.
+
+    No encoded key begins with 0xFF. So a cached function never accepts what an adapter has signed,
+    nor the other way round.
+    """
+    assert encoded_key, "a signature must cover the key"
+    return Binding(b"\xff" + encoded_key, trace=b"")
+
+
 def _start_of_value(flags: int) -> int:
     return ALIGNMENT - SIGNATURE_BYTES if flags in IN_SECTIONS else 1
 
 
 def _signature(secret: bytes, encoded_key: bytes, body: Iterable[Piece]) -> bytes:
     assert encoded_key, "a signature must cover the key"
-    signed = hmac.new(secret, b"%d:%b" % (len(encoded_key), encoded_key), ALGORITHM)
+    mac = hmac.new(secret, b"%d:%b" % (len(encoded_key), encoded_key), ALGORITHM)
     for buffer in body:
-        signed.update(view_of(buffer))
-    return signed.digest()
+        mac.update(view_of(buffer))
+    return mac.digest()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import pickle
 import threading
@@ -114,6 +115,45 @@ def test_a_result_of_which_a_part_is_gone_or_spoilt_is_computed_again(
     count()
     client.set(entry(client, kind), stored, ttl=0 if stored is None else None)
     assert [count(), count()] == [2, 2]
+
+
+@pytest.mark.parametrize("hmac_key", [None, SECRET])
+@pytest.mark.parametrize("count", [10, 20_000, 400_000])
+def test_arrays_come_back_equal_writable_and_as_copies(
+    tmp_path: Path, nodes: str, client: Client, hmac_key: str | None, count: int
+) -> None:
+    numpy = pytest.importorskip("numpy")
+
+    def tables(count: int) -> list[Any]:
+        table = numpy.arange(count, dtype="f8").reshape(2, -1)
+        return [table, table.T.copy(order="F"), table[:, ::2], b"bytes"]
+
+    for location in tmp_path, nodes:
+        options = {"namespace": client.namespace, "hmac_key": hmac_key}
+        cached = TierclusterMemory(location, verbose=0, **options).cache(tables)
+        shelved = cached.call_and_shelve(count)
+        for array in shelved.get()[:3]:
+            array += 1
+        assert all(map(numpy.array_equal, shelved.get(), tables(count)))
+
+
+def test_an_output_in_the_format_of_joblib_is_read(client: Client, memory: Any) -> None:
+    count = counted(memory)
+    count()
+    pickled = io.BytesIO()
+    joblib.dump("from an earlier release", pickled)
+    client.set(entry(client, "output"), pickled.getvalue())
+    assert count() == "from an earlier release"
+
+
+def test_a_custom_serializer_gets_every_output(nodes: str, client: Client) -> None:
+    class Reversing:
+        dumps = loads = staticmethod(lambda data: data[::-1])
+
+    with Client(nodes, namespace=client.namespace, serializer=Reversing(), timeout=30.0) as given:
+        count = counted(TierclusterMemory(given, verbose=0))
+        assert count() == count() == 1
+        assert joblib.load(io.BytesIO(given.get(entry(client, "output")))) == 1
 
 
 def test_a_result_that_cannot_be_pickled_is_returned_with_a_warning(memory: Any) -> None:
