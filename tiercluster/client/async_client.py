@@ -38,20 +38,6 @@ from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.common.event_loops import in_thread, take_turn
 from tiercluster.common.units import Duration
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.calls.batches import batch_caching
-from tiercluster.memoize.calls.cached_calls import (
-    BatchedOptions,
-    CachedOptions,
-    Caching,
-    KeywordOptions,
-    function_and_ttl,
-)
-from tiercluster.memoize.calls.get_or_set import get_or_set
-from tiercluster.memoize.catalog import catalog
-from tiercluster.memoize.catalog.reports import FunctionStats
-from tiercluster.memoize.hashing.fingerprints import HashBy
-from tiercluster.memoize.inputs.depends_on import Dependency
-from tiercluster.memoize.keys.function_keys import KeyMaker, Version
 from tiercluster.operations.interface import AsyncConnection
 from tiercluster.operations.operations import Mode, Operation
 from tiercluster.operations.steps import (
@@ -70,14 +56,21 @@ from tiercluster.values.serialization import DEFAULT, TTL, Default, Serializer, 
 
 from .background import EVENTS_POLL_INTERVAL_S, EVENTS_RETRY_DELAY_S
 from .files import AsyncFile
-from .functions import AsyncCachedFunction, wrap_function
 from .setup import BaseClient
 
+# The methods that need `memoize` import it themselves. It is more than half of the client's code,
+# and a program that only stores values should not wait for it.
 if TYPE_CHECKING:
     from tiercluster.cluster.session.event_loop import Loops
+    from tiercluster.memoize.calls.cached_calls import BatchedOptions, CachedOptions, KeywordOptions
+    from tiercluster.memoize.catalog.reports import FunctionStats
+    from tiercluster.memoize.hashing.fingerprints import HashBy
+    from tiercluster.memoize.inputs.depends_on import Dependency
+    from tiercluster.memoize.keys.function_keys import KeyMaker, Version
     from tiercluster.tiermap import Event
 
     from .cluster import ClusterCalls
+    from .functions import AsyncCachedFunction
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -307,6 +300,8 @@ class AsyncClient(BaseClient[AsyncConnection]):
         ``default`` may also be a coroutine function. A background thread renews the lock, even
         while the event loop is blocked. See `Client.get_or_set`.
         """
+        from tiercluster.memoize.calls.get_or_set import get_or_set  # noqa: PLC0415
+
         procedure = get_or_set(self._api, key, default, ttl, lock, tags, persist=persist)
         return await self._run(procedure)
 
@@ -334,6 +329,8 @@ class AsyncClient(BaseClient[AsyncConnection]):
 
     async def clear(self) -> int:
         """Delete all keys of this client's namespace. See `Client.clear`."""
+        from tiercluster.memoize.catalog import catalog  # noqa: PLC0415
+
         return await self._run_with_fallback(catalog.delete_namespace(self._api), fallback=0)
 
     # --- cached functions -----------------------------------------------------------------------
@@ -390,8 +387,12 @@ class AsyncClient(BaseClient[AsyncConnection]):
             fetching
             (42, 42)
         """
-        function, ttl = function_and_ttl(function_or_ttl, ttl)
-        caching = Caching(
+        from tiercluster.memoize.calls import cached_calls  # noqa: PLC0415
+
+        from .functions import AsyncCachedFunction, wrap_function  # noqa: PLC0415
+
+        function, ttl = cached_calls.function_and_ttl(function_or_ttl, ttl)
+        caching = cached_calls.Caching(
             ttl=ttl,
             key=key,
             cache_none=cache_none,
@@ -436,6 +437,10 @@ class AsyncClient(BaseClient[AsyncConnection]):
 
         See `Client.batched`.
         """
+        from tiercluster.memoize.calls.batches import batch_caching  # noqa: PLC0415
+
+        from .functions import AsyncCachedFunction, wrap_function  # noqa: PLC0415
+
         caching = batch_caching(function, batch_size, progress, options)
 
         decorator = partial(wrap_function, AsyncCachedFunction, self, caching)

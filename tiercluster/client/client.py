@@ -38,20 +38,6 @@ from tiercluster.calls.files import open_file
 from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.common.units import Duration
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.calls.batches import batch_caching
-from tiercluster.memoize.calls.cached_calls import (
-    BatchedOptions,
-    CachedOptions,
-    Caching,
-    KeywordOptions,
-    function_and_ttl,
-)
-from tiercluster.memoize.calls.get_or_set import get_or_set
-from tiercluster.memoize.catalog import catalog
-from tiercluster.memoize.catalog.reports import FunctionStats
-from tiercluster.memoize.hashing.fingerprints import HashBy
-from tiercluster.memoize.inputs.depends_on import Dependency
-from tiercluster.memoize.keys.function_keys import KeyMaker, Version
 from tiercluster.operations.interface import AsyncConnection, Connection
 from tiercluster.operations.operations import GetOp, Mode, Operation
 from tiercluster.operations.steps import Compute, Pause, Procedure, Resume, Step, run
@@ -66,13 +52,20 @@ from tiercluster.values.serialization import (
 )
 
 from .files import as_file
-from .functions import AsyncCachedFunction, CachedFunction, Decorator, wrap_function
 from .setup import BaseClient, clone_client, connection_of
 
+# The methods that need `memoize` import it themselves. It is more than half of the client's code,
+# and a program that only stores values should not wait for it.
 if TYPE_CHECKING:
+    from tiercluster.memoize.calls.cached_calls import BatchedOptions, CachedOptions, KeywordOptions
+    from tiercluster.memoize.catalog.reports import FunctionStats
+    from tiercluster.memoize.hashing.fingerprints import HashBy
+    from tiercluster.memoize.inputs.depends_on import Dependency
+    from tiercluster.memoize.keys.function_keys import KeyMaker, Version
     from tiercluster.tiermap import Event
 
     from .cluster import EventWatcher
+    from .functions import AsyncCachedFunction, CachedFunction, Decorator
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -704,6 +697,8 @@ class Client(BaseClient[Connection]):
             tags: Tags for the stored value, as for `set`.
             persist: Whether the value survives a crash, as for `set`.
         """
+        from tiercluster.memoize.calls.get_or_set import get_or_set  # noqa: PLC0415
+
         return self._run(get_or_set(self._api, key, default, ttl, lock, tags, persist=persist))
 
     # --- the whole namespace --------------------------------------------------------------------
@@ -786,6 +781,8 @@ class Client(BaseClient[Connection]):
         Returns:
             The number of keys deleted, as for `delete_prefix`.
         """
+        from tiercluster.memoize.catalog import catalog  # noqa: PLC0415
+
         return self._run_with_fallback(catalog.delete_namespace(self._api), fallback=0)
 
     # --- cached functions -----------------------------------------------------------------------
@@ -900,8 +897,12 @@ class Client(BaseClient[Connection]):
             persist: Whether results survive a crash. With None, the client's ``persist`` applies.
                 By default, a result that took a second or more to compute survives.
         """
-        function, ttl = function_and_ttl(function_or_ttl, ttl)
-        caching = Caching(
+        from tiercluster.memoize.calls import cached_calls  # noqa: PLC0415
+
+        from .functions import CachedFunction, wrap_function  # noqa: PLC0415
+
+        function, ttl = cached_calls.function_and_ttl(function_or_ttl, ttl)
+        caching = cached_calls.Caching(
             ttl=ttl,
             key=key,
             cache_none=cache_none,
@@ -986,6 +987,10 @@ class Client(BaseClient[Connection]):
             ValueError: A call raises it if the length of the result, or of a ``split`` argument,
                 differs from the number of items.
         """
+        from tiercluster.memoize.calls.batches import batch_caching  # noqa: PLC0415
+
+        from .functions import CachedFunction, wrap_function  # noqa: PLC0415
+
         caching = batch_caching(function, batch_size, progress, options)
 
         decorator = partial(wrap_function, CachedFunction, self, caching)

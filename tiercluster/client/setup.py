@@ -22,15 +22,13 @@ from tiercluster.calls.results import Stats
 from tiercluster.common.credentials import credentials_or_default, hmac_key_in
 from tiercluster.common.units import Duration
 from tiercluster.errors import NeedsCluster
-from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.reports import (
     FUNCTION_HEADINGS,
     FunctionStats,
     Table,
     summary_html,
 )
-from tiercluster.memoize.hashing.fingerprints import HashBy, StandsFor
-from tiercluster.memoize.keys.project_options import checked_project_options
+from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.operations.interface import AsyncConnection, Connection, Counts, Store
 from tiercluster.operations.operations import Patience
 from tiercluster.operations.options import (
@@ -53,6 +51,8 @@ from .background import DeleteRetrier, HitReporter, LockKeeper, Prober
 from .sharing import GroupMembership, is_in_streamlit
 
 if TYPE_CHECKING:
+    from tiercluster.memoize.hashing.fingerprints import HashBy
+
     from .cluster import ClusterCalls
 
 C = TypeVar("C", bound=Connection | AsyncConnection)
@@ -147,13 +147,7 @@ class BaseClient(StandsFor, Generic[C]):
             persist=persist,
         )
         secret = find_secret(hmac_key, os.environ, hmac_key_in(credentials_text))
-        project = checked_project_options(untracked, hash_by)
-        options = replace(
-            options,
-            secret=secret,
-            untracked=tuple(sorted(project.untracked)),
-            hash_by=project.hash_by,
-        )
+        options = _with_project_options(replace(options, secret=secret), untracked, hash_by)
         options = _with_local_defaults(options)
         self._set_up_connection_and_threads(options)
 
@@ -419,6 +413,8 @@ class BaseClient(StandsFor, Generic[C]):
 
     def _list_functions(self) -> Procedure[list[FunctionStats]]:
         """List the cached functions, after reporting our own hits so that they are included."""
+        from tiercluster.memoize.catalog.listings import Listing  # noqa: PLC0415 - seldom needed
+
         yield from self._hit_reporter.flush(self._options.timeout)
         function_stats = yield from Listing(self._api).stats()
         return Table(FUNCTION_HEADINGS, function_stats)
@@ -447,6 +443,19 @@ class BaseClient(StandsFor, Generic[C]):
             map_version=max(counts.map_version for counts in counts_per_connection),
             unconfirmed=len(self._pending_invalidations),
         )
+
+
+def _with_project_options(
+    options: Options, untracked: Sequence[str], hash_by: HashBy | None
+) -> Options:
+    """Validate the arguments that apply to all cached functions, and add them to the options."""
+    if untracked == () and hash_by is None:  # Most clients need not load the code that checks them.
+        return options
+
+    from tiercluster.memoize.keys.project_options import checked_project_options  # noqa: PLC0415
+
+    project = checked_project_options(untracked, hash_by)
+    return replace(options, untracked=tuple(sorted(project.untracked)), hash_by=project.hash_by)
 
 
 def _with_local_defaults(options: Options) -> Options:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from tiercluster.platforms.clocks import read_unix_time, read_uptime
 
@@ -28,3 +29,7 @@ unix_time: Callable[[], float] = read_unix_time
 
 cpu_time: Callable[[], float] = partial(time.thread_time)
 """Seconds in which this thread has computed. Other threads and a busy machine do not add to it."""
+
+IMPORTED_AT_NS: Final = time.time_ns()
+"""When this process began to use tiercluster, in Unix nanoseconds. It stands for the start of the
+process in modules that are imported only later."""

@@ -78,6 +78,23 @@ def test_a_local_miss_and_hit_import_no_cluster_and_no_sockets(tmp_path: Path) -
         assert not heavy & words
 
 
+VALUES_ONLY = """
+import sys, tiercluster
+
+with tiercluster.local(sys.argv[1], on_error="raise") as cache:
+    cache.set("a", cache.get("a", 1))
+tiercluster.AsyncClient()
+print(*sys.modules)
+"""
+
+
+@pytest.mark.slow
+def test_a_program_that_only_stores_values_does_not_load_cached_functions(tmp_path: Path) -> None:
+    modules = python_output("-c", VALUES_ONLY, str(tmp_path)).split()
+    heavy = ("calls", "code", "inputs", "keys", "reach", "hashing.fingerprints")
+    assert not {f"tiercluster.memoize.{name}" for name in heavy}.intersection(modules)
+
+
 @pytest.mark.alone
 def test_the_import_stays_within_its_budget() -> None:
     costs = [python_output("-c", IMPORT_COST, PYTHONPATH=str(ROOT)) for _ in range(ATTEMPTS)]

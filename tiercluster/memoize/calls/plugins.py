@@ -28,6 +28,7 @@ from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from tiercluster.common.clock import IMPORTED_AT_NS
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import SerializationError
@@ -65,7 +66,7 @@ from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.values.classes import SCRIPT, attributes, module_of
 
 _IMPORT_STATEMENT_OPCODE = dis.opmap["IMPORT_NAME"]
-_PROCESS_START_NS = time.time_ns()
+_PROCESS_START_NS = IMPORTED_AT_NS
 
 Namespace = dict[str, Any]  # the globals of a module
 

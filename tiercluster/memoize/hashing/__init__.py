@@ -9,6 +9,7 @@ callables          how to identify functions, and the objects that decorators wr
 type_hints         what a type hint consists of
 bookkeeping        the attributes of libraries' objects that are left out
 clients, secrets   which settings of an API client are hashed, and which credentials are not
+stand_ins          clients and cached functions, which name a value to hash in their place
 constants          the values that were declared not to change
 iterators          keeps a ``hash_by`` rule from using up an iterator
 references         the files and environment variables that an object names

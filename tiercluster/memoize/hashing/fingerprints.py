@@ -78,6 +78,7 @@ from .models import is_model, is_torch_module, model_state, with_sorted_indices
 from .references import DataPath, data_path_in, possible_references, variables_in
 from .secrets import masked_attributes, may_hold_secret
 from .set_order import SetSorter
+from .stand_ins import StandsFor as StandsFor
 from .states import (
     State,
     find_singletons,
@@ -116,18 +117,6 @@ _INERT_CLASSES = (
     r"|asyncio\.locks\.(Lock|Semaphore)|concurrent\.futures\._base\.Executor"
     r"|multiprocessing\.pool\.Pool|joblib\.parallel\.Parallel"
 )
-
-
-class StandsFor:
-    """Base class for clients and cached functions, which may be arguments or closure variables.
-
-    Their attributes (sockets, threads) have no fingerprint, so `_stands_for` supplies a value to
-    use instead. The name of the class is included, too: moving or renaming a subclass changes the
-    keys of cached functions.
-    """
-
-    def _stands_for(self) -> object:
-        raise NotImplementedError
 
 
 class Scope(NamedTuple):

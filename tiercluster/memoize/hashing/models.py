@@ -12,7 +12,6 @@ import json
 import os
 import re
 import sys
-import time
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
 from copy import copy
@@ -21,6 +20,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from tiercluster.common.clock import IMPORTED_AT_NS
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.portable import system
@@ -55,7 +55,6 @@ _TOKENIZER_SOURCES = (
 )
 _WORD_FLAG_IDS = range(64)  # spaCy numbers the other attributes of a word from there on
 _IMAGE_INTERNALS = ("fp", "_fp", "png", "map", "_decoder", "_im", "_exif")
-_IMPORTED_AT = time.time()
 
 # In Protocol Buffers, as ONNX writes it: the length of the name of a file with further weights.
 _WEIGHTS_FILE = re.compile(rb"\n\x08location\x12([\x80-\xff]?[\x00-\x7f])")
@@ -353,7 +352,7 @@ def _hash_loaded_file(path: Path) -> bytes:
     with path.open("rb") as file:
         file_digest = digest(iter(file.read1, b""))
 
-    if path.stat().st_mtime >= _IMPORTED_AT:
+    if path.stat().st_mtime_ns >= IMPORTED_AT_NS:
         return os.urandom(len(file_digest))
     return file_digest
 
