@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
@@ -13,13 +13,14 @@ from tiercluster.errors import TierclusterError
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import Key
 
-from .catalog import add_hits, record_last_uses
-from .entry_keys import CatalogKeys
+# Every client has a `Hits`, so this module imports the catalog only once there are hits to report.
+if TYPE_CHECKING:
+    from .entry_keys import CatalogKeys
 
 MAX_COUNTED_KEYS: Final = 256  # keys of one function whose costs are looked up for one report
 _OTHER_KEYS = ""  # collects the hits beyond MAX_COUNTED_KEYS keys; no real key is empty
 
-_FunctionVersion = tuple[CatalogKeys, str]
+_FunctionVersion = tuple["CatalogKeys", str]
 
 
 class Hits:
@@ -31,7 +32,7 @@ class Hits:
 
     def __init__(self, *, persists_uses: bool = False) -> None:
         self._persists_uses = persists_uses
-        self.pending = defaultdict[CatalogKeys, Counter[Key]](Counter)
+        self.pending: defaultdict[CatalogKeys, Counter[Key]] = defaultdict(Counter)
         self._overheads_s = defaultdict[_FunctionVersion, float](float)
 
     def report_soon(self) -> None:
@@ -60,13 +61,18 @@ class Hits:
         with fork_lock():
             pending, self.pending = self.pending, defaultdict(Counter)
             overheads_s, self._overheads_s = self._overheads_s, defaultdict(float)
+        if not pending:
+            return
+
+        from .catalog import add_hits  # noqa: PLC0415
+
         deadline = monotonic() + timeout_s
 
         # Report the code versions first, in case time runs out. That matters more than the counts,
         # because pruning deletes the results of versions that seem unused.
         yield from self._report_versions_in_use(overheads_s.keys(), deadline)
 
-        overhead_by_function = defaultdict[CatalogKeys, float](float)
+        overhead_by_function = defaultdict["CatalogKeys", float](float)
         for (function, _version), overhead_s in overheads_s.items():
             overhead_by_function[function] += overhead_s
 
@@ -80,6 +86,8 @@ class Hits:
         self, versions: Iterable[_FunctionVersion], deadline: float
     ) -> Procedure[None]:
         """Store the current time as the last use of these code versions, ignoring failures."""
+        from .catalog import record_last_uses  # noqa: PLC0415
+
         # Each namespace gets its own write, because the client's rights may differ between them.
         keys_by_namespace = defaultdict[bytes, list[bytes]](list)
         for function, version in versions:
