@@ -6,8 +6,9 @@ A value is cut into *frames* of 256 KiB, which are compressed independently with
     frames    for each frame: its stored length in 4 bytes, and then its stored bytes
     index     the stored length of each frame again, for readers that seek
 
-A frame that does not shrink is stored as it is, and is recognized by its length. An entry holds
-all three sections. For a value in files, the manifest holds the header, and the files the rest.
+A frame that does not shrink is stored as it is, and is recognized by its length. A frame of small
+numbers is compressed as `byte_planes`, and begins with a marker. An entry holds all three sections.
+For a value in files, the manifest holds the header, and the files the rest.
 
 The reasons are in docs/design/large-values.md#compression.
 """
@@ -29,6 +30,8 @@ from tiercluster.platforms.proc import usable_cores
 from tiercluster.values.pieces import Buffer, Deferred, Piece, view_of
 from tiercluster.values.serialization import COMPRESSED, COMPRESSION_HEADER, ENVELOPE, MANIFEST
 
+from . import byte_planes
+
 FRAME_BYTES: Final = 2**18  # before compression; the last frame of a value may be shorter
 LENGTH: Final = Struct(">I")
 HEADER_BYTES: Final = COMPRESSION_HEADER.size
@@ -47,6 +50,7 @@ MAX_SAMPLES: Final = 32
 DEFERRED_SAMPLE_STEP: Final = 8  # a deferred piece must be encoded, so only every n-th is sampled
 
 _MIN_BYTES_PER_FRAME = 2 * LENGTH.size + 1  # its length, one byte, and its item in the index
+_PLANES_MARKER = b"P"  # Zstandard's own output never begins with this
 _MAX_WINDOW_BYTES = FRAME_BYTES  # the most memory that a frame may ask Zstandard for
 _DAMAGED_MESSAGE = (
     "the stored value is damaged (it cannot be decompressed): delete or overwrite its key"
@@ -142,18 +146,39 @@ def pack_frame(data: Buffer, *, samples_first: bool = False) -> bytes:
     """
     stored = data
     if not samples_first or _stored_share(memoryview(data)[:MIN_SAMPLE_BYTES]) < MAX_STORED_SHARE:
-        compressed = _contexts.compressor.compress(data)
+        compressed = _compress(data)
         if len(compressed) < MAX_STORED_SHARE * len(data):
             stored = compressed
     return b"".join((LENGTH.pack(len(stored)), stored))
+
+
+def _compress(data: Buffer) -> bytes:
+    planes = byte_planes.split(data)
+    if planes is None:
+        return _contexts.compressor.compress(data)
+    return _PLANES_MARKER + _contexts.compressor.compress(planes)
 
 
 def unpack_frame(stored: memoryview, into: memoryview) -> None:
     """Fill ``into`` from the stored bytes of a frame, or raise `Damaged` if they do not fit it."""
     if len(stored) == len(into):
         into[:] = stored
-        return
+    elif stored[: len(_PLANES_MARKER)] == _PLANES_MARKER:
+        _decompress_planes(stored[len(_PLANES_MARKER) :], into)
+    else:
+        _decompress(stored, into)
 
+
+def _decompress_planes(stored: memoryview, into: memoryview) -> None:
+    try:
+        if not 0 < frame_content_size(stored) <= len(into):  # This much will be allocated.
+            raise Damaged
+        into[:] = byte_planes.join(_contexts.decompressor.decompress(stored), len(into))
+    except (ZstdError, ValueError):
+        raise Damaged from None
+
+
+def _decompress(stored: memoryview, into: memoryview) -> None:
     try:
         if frame_content_size(stored) != len(into):
             raise Damaged

@@ -377,9 +377,10 @@ def parts() -> tuple[bytes, ...]:
 
 
 def compressed_values() -> tuple[bytes, ...]:
-    """One frame, one that is stored as it is, and several."""
+    """One frame, one that is stored as it is, several, and one of byte planes."""
     text = b"".join(b"%d;" % number for number in range(200))
     values = (text, random.Random(1).randbytes(30), bytes(2 * FRAME_BYTES) + text)
+    values += (numpy.arange(2100).tobytes(),)
     procedures = [compress([value], Encoding.RAW) for value in values]
     return tuple(b"".join(run(steps, lambda step: step.function())) for steps in procedures)
 

@@ -151,6 +151,11 @@ MALFORMED = {
     "a frame that is cut off": with_frames(FRAME, ZEROS[:-1]),
     "a frame of nothing": with_frames(2 * FRAME, ZEROS, b""),
     "not Zstandard": with_frames(FRAME, b"plain text"),
+    "planes of more than declared": with_frames(FRAME, b"P" + zstandard.compress(bytes(100 * MIB))),
+    "planes of less than declared": with_frames(FRAME, b"P" + zstandard.compress(bytes(FRAME - 1))),
+    "planes without a size": with_frames(FRAME, b"P" + UNSIZED),
+    "planes that are cut off": with_frames(FRAME, b"P" + ZEROS[:-1]),
+    "planes of nothing": with_frames(FRAME, b"P"),
     "a huge size": with_frames(2**60, ZEROS),
     **{
         f"nested encoding {flags}": bytes([flags]) + with_frames(FRAME, ZEROS)[1:]
