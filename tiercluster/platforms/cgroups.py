@@ -15,11 +15,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from .clocks import read_uptime
+
 # Version 1 reports "no limit" as a number just below 2**63, which depends on the page size.
 _UNLIMITED_BYTES: Final = 2**62
 # In memory.stat of version 1: the lowest limit of the group and those above it. ECS sets a task's
 # limit on a group that its containers cannot see.
 _INHERITED_LIMIT: Final = "hierarchical_memory_limit"
+UNLIMITED_FOR_S: Final = 5.0  # how long `read_memory_if_limited` believes that there is no limit
+
+_unlimited_until = [0.0]  # by `read_uptime`
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +94,18 @@ def read_memory_limit(root: Path = Path("/")) -> MemoryLimit | None:
         used_bytes=lowest.used_bytes,
         free_bytes=min(limit.free_bytes for limit in limits),
     )
+
+
+def read_memory_if_limited() -> MemoryLimit | None:
+    """Like `read_memory_limit`, but at almost no cost in a process that has no limit."""
+    now = read_uptime()
+    if now < _unlimited_until[0]:
+        return None
+
+    memory = read_memory_limit()
+    if memory is None:
+        _unlimited_until[0] = now + UNLIMITED_FOR_S
+    return memory
 
 
 def _own_groups(root: Path) -> Iterator[tuple[Path, _Version]]:

@@ -13,7 +13,7 @@ import weakref
 from typing import Any, Final
 
 from tiercluster.common.units import short_size
-from tiercluster.platforms.cgroups import read_memory_limit
+from tiercluster.platforms.cgroups import read_memory_if_limited
 
 from .classes import WouldBeLost
 
@@ -31,7 +31,7 @@ def require_memory(size_bytes: int) -> None:
     if size_bytes < MIN_CHECKED_BYTES:
         return
 
-    memory = read_memory_limit()
+    memory = read_memory_if_limited()
     if memory is not None and memory.free_bytes < size_bytes + RESERVE_BYTES:
         raise ShortOfMemory(
             "encoding or decoding it would exceed this process's memory limit of "

@@ -258,7 +258,7 @@ def test_a_value_that_would_not_fit_into_memory_is_refused_before_its_download(
     assert nodes.set("k", bytes(5 * MiB))
     monkeypatch.setattr(compressed, "RESERVE_BYTES", MiB)
     limit = headroom.RESERVE_BYTES + MiB
-    monkeypatch.setattr(headroom, "read_memory_limit", lambda: MemoryLimit(limit, 0, limit))
+    monkeypatch.setattr(headroom, "read_memory_if_limited", lambda: MemoryLimit(limit, 0, limit))
     with pytest.raises(SerializationError, match="memory limit"):
         nodes.get("k")
     assert not any(map(is_read, nodes.steps))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from tiercluster.platforms import cgroups
 from tiercluster.platforms.cgroups import MemoryLimit, read_memory_limit
 
 V1_UNLIMITED = 9223372036854771712
@@ -100,3 +102,11 @@ def test_a_counter_that_lags_does_not_hide_what_is_used_below(
     add_v1_group(tmp_path, "pod", limit=3000, processes=500)
     add_v1_group(tmp_path, "pod/app", limit=V1_UNLIMITED, processes=own_group)
     assert read_memory_limit(tmp_path) == MemoryLimit(3000, used_bytes=2048, free_bytes=952)
+
+
+def test_only_the_absence_of_a_limit_is_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = [MemoryLimit(1000, used_bytes, 1000 - used_bytes) for used_bytes in (1, 2)]
+    monkeypatch.setattr(cgroups, "read_memory_limit", Mock(side_effect=[None, *limits]))
+    monkeypatch.setattr(cgroups, "_unlimited_until", [0.0])
+    monkeypatch.setattr(cgroups, "read_uptime", Mock(side_effect=[1.0, 2.0, 10.0, 10.0]))
+    assert [cgroups.read_memory_if_limited() for _ in range(4)] == [None, None, *limits]

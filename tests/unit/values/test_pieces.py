@@ -34,7 +34,7 @@ def long_texts() -> list[str]:
 @pytest.fixture
 def full_container(monkeypatch: pytest.MonkeyPatch) -> None:
     memory = MemoryLimit(512 * MIB, used_bytes=500 * MIB, free_bytes=12 * MIB)
-    monkeypatch.setattr(headroom, "read_memory_limit", lambda: memory)
+    monkeypatch.setattr(headroom, "read_memory_if_limited", lambda: memory)
 
 
 @pytest.mark.parametrize(
