@@ -8,13 +8,14 @@ A column is an ordinary value: the rules of `shapes` hold for it, and it may be 
 
 from __future__ import annotations
 
+import gc
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from datetime import UTC, date, datetime
 from functools import partial, reduce
-from itertools import accumulate, compress, count, pairwise, repeat
-from operator import attrgetter, iadd, is_, itemgetter, setitem
+from itertools import accumulate, chain, compress, count, pairwise, repeat
+from operator import attrgetter, countOf, iadd, is_, itemgetter, setitem
 from typing import Any, Final, NamedTuple
 
 from .allowed import (
@@ -205,8 +206,15 @@ def _all_have_keys(rows: list[Any], keys: list[Any]) -> bool:
     """Return whether every dict has exactly these keys, in order, and all are short strings."""
     if not _are_short_strings(keys) or set(map(len, rows)) != {len(keys)}:
         return False
-    all_keys = concatenated(rows)
-    return have_one_type(all_keys) and all_keys == keys * len(rows)
+    return _have_only_str_keys(rows) and countOf(map(list, rows), keys) == len(rows)
+
+
+def _have_only_str_keys(rows: list[Any]) -> bool:
+    """Return whether all keys of equally long dicts have exactly the type `str`."""
+    # Hot path: CPython shows a dict's keys to the garbage collector only if one of them has ever
+    # had another type. Counting what it shows takes a quarter of the time of looking at each key.
+    has_shown_only_values = len(gc.get_referents(*rows)) == len(rows) * len(rows[0])
+    return has_shown_only_values or are_strings(chain.from_iterable(rows))
 
 
 def _join_dicts(cls: type, keys: Any, *columns: Any) -> list[Any]:

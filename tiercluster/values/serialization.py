@@ -361,7 +361,7 @@ class _CborSerializer:
 
 # --- Pickle ---------------------------------------------------------------------------------------
 
-MIN_PICKLE_SECTION_BYTES: Final = 64 * 1024  # A smaller buffer is cheaper to copy.
+MIN_PICKLE_SECTION_BYTES: Final = 16 * 1024  # A smaller buffer is cheaper to copy.
 
 
 class _PickleSerializer:

@@ -94,7 +94,7 @@ from .columns import (
     unpack_numbers,
 )
 from .headroom import MIN_CHECKED_BYTES, require_memory
-from .long_cbor import Encoder, without_copy
+from .long_cbor import MAX_WHOLE_BYTES, Encoder, without_copy
 from .pieces import Piece
 from .sections import Section
 from .sharing import ITEMS_PER_OBJECT, MIN_TRACKED_BYTES, SharedParts
@@ -397,12 +397,22 @@ class _Converter:
 
         joined = join_strings(items)
         if joined is None:
-            return None
+            return self._as_unchanged_strings(items)
         self._shared.count_bytes(len(joined))
         self._joined_chars += len(joined)
         if self._joined_chars > MAX_KEPT_CHARS:
             return _named(_STRINGS_MARKER, join_strings_later(items, joined))
         return _named(_STRINGS_MARKER, joined)
+
+    def _as_unchanged_strings(self, strings: list[str]) -> list[str] | None:
+        """Count the strings as `convert` would; None if it would have to replace one."""
+        long_strings = [string for string in strings if len(string) >= MIN_TRACKED_BYTES]
+        if max(map(len, long_strings), default=0) > MAX_WHOLE_BYTES:
+            return None
+
+        for string in long_strings:
+            self._shared.count_string(string)
+        return strings
 
     def _as_columns(self, items: list[Any], width: int, depth_left: int) -> Any:
         """Convert objects of one class to columns; None if they are not similar enough."""

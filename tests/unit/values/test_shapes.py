@@ -396,3 +396,13 @@ def test_a_tag_of_cbor_comes_back_as_that_tag(tag: int) -> None:
 def test_a_range_comes_back_with_its_own_bounds() -> None:
     for value in (range(9, 1, -2), range(1, 1), range(2**70)):
         assert repr(CBOR.decode(*CBOR.encode(value))) == repr(value)
+
+
+@pytest.mark.parametrize("position", [0, 50, 99])
+def test_a_key_that_only_equals_a_string_is_not_stored_as_one_among_many_dicts(
+    position: int,
+) -> None:
+    rows: list[dict[Any, int]] = [{"x": 1, "y": 2} for _ in range(100)]
+    rows[position] = {"x": 1, Text("y"): 2}
+    with pytest.raises(SerializationError, match="changing its type"):
+        there_and_back(rows)

@@ -644,12 +644,13 @@ def _encode_repeated_objects(cells: Any) -> list[Any] | None:
     block_count = math.ceil(len(cells) / CODED_BLOCK_CELLS)
     for block in numpy.array_split(cells, block_count):
         require_memory(8 * block.nbytes)
-        codes, addresses = factorize(numpy.frombuffer(block.tobytes(), numpy.intp))
+        # Without a hint, pandas would allocate a table with room for every cell.
+        codes, addresses = factorize(numpy.frombuffer(block, numpy.intp), size_hint=MIN_CODED_CELLS)
         if len(addresses) > len(block) * 0.8:
             return None
 
-        positions = numpy.empty(len(addresses), numpy.intp)
-        positions[codes] = numpy.arange(len(block))  # a cell that holds each distinct object
+        positions = numpy.empty(len(addresses), numpy.int32)  # of a cell with each distinct object
+        positions[codes] = numpy.arange(len(block), dtype=numpy.int32)
         distinct = block.take(positions).tolist()
         if not _are_repeatable(distinct) or repeats_long_texts(distinct, block, MAX_REPEATED_CHARS):
             return None
