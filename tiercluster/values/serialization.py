@@ -109,6 +109,7 @@ class Encoding(IntEnum):
     PICKLE_SECTIONS = 10
     SIGNED = 11  # a pickle that only a cached function loads: see `signed`
     COMPRESSED = 12  # another encoding, compressed; occurs only inside an envelope
+    SIGNED_SECTIONS = 13  # an adapter's pickle with arrays: see `contrib/signing.py`
 
 
 # As plain integers, for the fast path.
@@ -118,7 +119,9 @@ ENVELOPE: Final = int(Encoding.ENVELOPE)
 MANIFEST: Final = int(Encoding.MANIFEST)
 SIGNED: Final = int(Encoding.SIGNED)
 COMPRESSED: Final = int(Encoding.COMPRESSED)
-IN_SECTIONS: Final = frozenset((int(Encoding.CBOR_SECTIONS), int(Encoding.PICKLE_SECTIONS), SIGNED))
+IN_SECTIONS: Final = frozenset(
+    map(int, (Encoding.CBOR_SECTIONS, Encoding.PICKLE_SECTIONS, Encoding.SIGNED_SECTIONS, SIGNED))
+)
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
 
 PERSISTENT: Final = 0x80  # in the flags of an entry that must survive a crash
