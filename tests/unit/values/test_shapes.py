@@ -404,5 +404,5 @@ def test_a_key_that_only_equals_a_string_is_not_stored_as_one_among_many_dicts(
 ) -> None:
     rows: list[dict[Any, int]] = [{"x": 1, "y": 2} for _ in range(100)]
     rows[position] = {"x": 1, Text("y"): 2}
-    with pytest.raises(SerializationError, match="changing its type"):
+    with pytest.raises(CannotWrite, match="Text"):
         there_and_back(rows)
