@@ -4,7 +4,7 @@ Work is done in small batches, each followed by a pause (a *rest*) that grows wi
 clients. Each kind of work has its own `Throttle`.
 
     no requests          large steps, one after the other
-    a trickle of them    small steps, with short rests
+    a trickle of them    steps of few bytes but many entries, with short rests
     clients wait         small steps, and rests that leave background work MIN_SHARE of the time
 
 As in Ceph's mClock, the cost of a step follows from its bytes and entries, and a small share is
@@ -177,7 +177,14 @@ class Throttle:
 
     def step(self, now: float) -> Step:
         """Return the limits for the next batch of work; they are lower if clients are active."""
-        return step_of(is_small=self._budget.has_clients(now))
+        if not self._budget.has_clients(now):
+            return step_of(is_small=False)
+
+        # Each step waits for a disk, a peer and a tick. In the smallest steps, these waits would
+        # keep small values from using the time that a few clients leave.
+        small_step = step_of(is_small=True)
+        entries = round(small_step.entries * self._budget.share(now) / MIN_SHARE)
+        return small_step._replace(entries=min(entries, PORTION_ENTRIES))
 
     def rest_s(self, work_s: float, now: float) -> float:
         """Return the seconds to pause after ``work_s`` seconds of work, at the current load."""

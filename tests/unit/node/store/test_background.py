@@ -62,6 +62,13 @@ def test_steps_are_small_from_the_first_request_until_the_node_is_idle_again() -
     assert throttle.allows(idle_at)
 
 
+def test_a_trickle_of_requests_limits_the_bytes_of_a_step_but_not_its_entries() -> None:
+    budget = BackgroundBudget()
+    for request in range(100):
+        budget.note_request(request / 20)
+    assert budget.throttle().step(5.0) == (PORTION_ENTRIES, SMALL_STEP_BYTES)
+
+
 def test_no_rest_is_longer_than_the_limit() -> None:
     budget = BackgroundBudget()
     budget.note_request(0.0, work_s=1.0)
