@@ -26,7 +26,7 @@ FORMATS: Final[Mapping[str, int]] = {
     "copies": 1,  # cluster/large/disk_cache.py
     "embedded": 1,  # embedded/rows.py, embedded/value_files.py
     "hashes": 1,  # node/store/tables/key_hashes.py, and their secret in the map
-    "index": 7,  # node/cold/{directory,marker}.py, node/maintenance/{saved_index,missed_changes}.py
+    "index": 8,  # node/cold/{directory,marker}.py, node/maintenance/{saved_index,missed_changes}.py
     "ledger": 4,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
     "map": 4,  # tiermap/{*encoding,format3}.py, node/workers/saved_map.py
     "parts": 1,  # operations/part_files.py

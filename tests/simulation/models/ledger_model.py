@@ -70,6 +70,10 @@ class Ledger(LedgerTables):
         self._read_state()
         return committed
 
+    def erase_versions(self) -> None:
+        """Make all rows look like the small ones of release 0.1.0."""
+        self._run("UPDATE entries SET version = 0")
+
     # --- for the checkers -------------------------------------------------------------------------
 
     def rows(self) -> list[Put]:

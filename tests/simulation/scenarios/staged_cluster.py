@@ -19,9 +19,7 @@ from tests.simulation.worlds.world import World, small_ring
 from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.errors import TierclusterError
-from tiercluster.node.cold import ledger
 from tiercluster.node.peers.replication import backfill
-from tiercluster.node.store.ledger import ledger_table
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Procedure
 from tiercluster.tiermap import Tier
@@ -49,8 +47,6 @@ class Cluster(World):
         stack.enter_context(small_ring(seed))
         stack.enter_context(self._caps())
         stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
-        for module in ledger_table, ledger:
-            stack.enter_context(patch.object(module, "CHECKED_BYTES", SMALL))
         self._join()
         options = cluster_options("", None, "cbor", 1.0, "raise")
         self.api = Api(options, Space(b"mine"), Traced(self.loop))

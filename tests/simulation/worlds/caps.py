@@ -36,7 +36,6 @@ CAPS = {
     "store.entries.tiering.MAX_DEMOTED": 8,
     "store.entries.walk.PAGE": 16,
     "store.entries.walk.PAGE_CHECKS": 24,
-    "store.ledger.batches.CHECKED_BYTES": 800,
     "store.ledger.orphans.PAGE_ROWS": 4,
     "store.ledger.ledger_table.MAX_DEFERRED": 12,
     "store.ledger.ledger_table.MAX_DISPLACED": 32,

@@ -11,7 +11,6 @@ from tests.simulation.checkers.durability import DURABLE_S
 from tests.simulation.checkers.promises import Violation
 from tests.simulation.models.node_model import SimNode
 from tiercluster.node.common.cold_messages import ColdKill
-from tiercluster.node.store.ledger import batches
 from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS, FaultPlan
 from tiercluster.operations.operations import DeleteOp
 from tiercluster.tiermap import TIERS, Tier
@@ -344,23 +343,22 @@ class Crashes:
         return self._spared(node, absence())
 
     def _spared(self, node: SimNode, absence: Work) -> Work:
-        """Check that after its absence a node is not sent the large values that it still has."""
-        before = _large_things(node) if self._is_judged and not self._excuses.faulty else {}
+        """Check that after its absence a node is not sent the values that it still has."""
+        before = _durable_things(node) if self._is_judged and not self._excuses.faulty else {}
         yield from absence
         yield from self._until(self._is_complete)
         yield DURABLE_S
-        for name, place in _large_things(node).items():
+        for name, place in _durable_things(node).items():
             self._checkers.reached.update(["kept after a crash"] * (name in before))
             if before.get(name, place) is not place:
                 raise Violation(SPARED, f"{node.name} has stored {name} again")
 
 
-def _large_things(node: SimNode) -> dict[object, object]:
-    """Return the synced files and large rows of the node's ledger, keyed by their identity."""
+def _durable_things(node: SimNode) -> dict[object, object]:
+    """Return the synced files and the rows of the node's ledger, keyed by their identity."""
     ledger = node.disk.ledger
     files = node.disk.files
     if ledger is None:
         return {}
-    rows = [put for put in ledger.rows() if len(put.value) >= batches.CHECKED_BYTES]
     synced = {name: files[name] for name in ledger.synced_files() if name in files}
-    return {**synced, **{(put.key, put.version): put for put in rows}}
+    return {**synced, **{(put.key, put.version): put for put in ledger.rows()}}

@@ -26,7 +26,6 @@ from tiercluster.common.files import sync_directory, write_all
 from tiercluster.errors import SerializationError
 from tiercluster.node.common.blocks import KEY_AT, Packer, Record, preamble_for
 from tiercluster.node.store.ledger.batches import (
-    CHECKED_BYTES,
     ROW_BITS,
     ROW_MASK,
     WORTH_BITS,
@@ -95,7 +94,8 @@ _SLOT_INDEX = f"""
     SELECT word, (hash << {ROW_BITS}) | (id & {ROW_MASK}),
         CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
     FROM entries WHERE {_IN_SLOT} ORDER BY word, id"""
-_SLOT_VERSIONS = f"SELECT id, version FROM entries WHERE {_IN_SLOT} AND version"
+# Release 0.1.0 stored 0 in place of the version of a value below 8 KiB.
+_SLOT_VERSIONS = f"SELECT version FROM entries WHERE {_IN_SLOT} ORDER BY id"
 _SLOT_WORTHS = f"""
     SELECT ((id & {ROW_MASK}) << {WORTH_BITS}) | (worth & {_WORTH_MASK})
     FROM entries WHERE {_IN_SLOT} ORDER BY id"""
@@ -272,17 +272,17 @@ class LedgerTables:
             for typecode, column in zip(_INDEX_TYPECODES, columns, strict=False)
         ]
 
-        # Also read the versions of the large values, and each row's usage statistics (its worth).
-        versions = {}
+        # Also read each row's version and usage statistics (its worth).
+        versions = array("q")
         worths = array("q")
         if current_rows:
-            versions = dict(self._run(_SLOT_VERSIONS, parameters))
+            versions.extend(chain.from_iterable(self._run(_SLOT_VERSIONS, parameters)))
             worths.extend(chain.from_iterable(self._run(_SLOT_WORTHS, parameters)))
 
         slot_rows = SlotRows(
             slot=slot,
             columns=packed_columns,
-            versions=versions,
+            versions=versions.tobytes(),
             replaced=replaced_ids,
             worths=worths.tobytes(),
         )
@@ -424,9 +424,7 @@ class LedgerTables:
         entry_rows = []
         block_rows = []
         for put, block in zip(puts, blocks, strict=True):
-            # The index keeps only the versions of large values, and only recent writes get a
-            # stamp, which protects them from eviction. The columns hold 0 otherwise.
-            version = put.version if len(put.value) >= CHECKED_BYTES else 0
+            # Only recent writes get a stamp, which protects them from eviction.
             stamp = put.stamp if put.stamp >= commit.oldest_newcomer else 0
             entry_rows.append(
                 (
@@ -435,7 +433,7 @@ class LedgerTables:
                     put.check,
                     put.size,
                     put.expires,
-                    version,
+                    put.version,
                     commit.number,
                     put.worth,
                     stamp,

@@ -20,6 +20,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import FoundLedger, SlotRows
+from tiercluster.node.store.ledger.worths import version_column_of
 from tiercluster.operations.parts import read_part
 from tiercluster.tiermap import Loss
 from tiercluster.values.keys import is_internal
@@ -99,7 +100,7 @@ class MissedChanges(NamedTuple):
         # CBOR has turned the nested records into lists.
         return plain._replace(
             ledger=FoundLedger._make(plain.ledger),
-            slots=[SlotRows._make(fields) for fields in plain.slots],
+            slots=[_decode_slot(fields) for fields in plain.slots],
         )
 
     def belong_to(self, ledger: FoundLedger) -> bool:
@@ -127,6 +128,15 @@ class MissedChanges(NamedTuple):
         ledger_index.requeue_missed_changes(self.gaps, self.expiries, self.deferred)
         if self.unsaved:
             ledger_index.missing.lost[Loss.GIVEN_UP] += self.unsaved
+
+
+def _decode_slot(fields: Sequence[object]) -> SlotRows:
+    """Rebuild a slot's index. Index format 7 had only the versions of large rows, by id."""
+    rows = SlotRows._make(fields)
+    versions: object = rows.versions
+    if isinstance(versions, dict):
+        return rows._replace(versions=version_column_of(rows.worths, versions, rows.slot))
+    return rows
 
 
 def _count_unsaved(store: EntryStore, owned_slots: Container[int], now: float) -> int:

@@ -225,6 +225,9 @@ class Backfill(Job):
 
     def _step_limits(self, job: _BackfillJob, now: float) -> Step:
         """Return how much the job may copy in one step, which is less while clients are served."""
+        if self.background.has_clients(now):
+            return self._throttle.step(now)
+        # If the receiver has clients, this node cannot tell how many.
         return step_of(is_small=self._competes_with_clients(job, now))
 
     def _charge_for_step(self, job: _BackfillJob, now: float) -> None:
@@ -424,7 +427,7 @@ class Backfill(Job):
             may_skip_failed_tiers=self.skips_failed_tiers(now),
             until=check.end,
             max_bytes=limits.size_bytes,
-            skips=check.shared_addresses,
+            skips=check.shared,
         )
         self.walk.keys(listing, partial(self._on_keys_listed, job, listing.fetched), now)
 

@@ -31,6 +31,7 @@ from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
 from tiercluster.node.store.entries.versions import Versions, spans
 from tiercluster.node.store.entries.walk import END
+from tiercluster.node.store.ledger.ledger_table import id_at
 
 from .positions import join_page_end, join_position, split_page_end, split_position
 from .sender import ReplicationSender
@@ -48,8 +49,8 @@ class Check:
     - ``first``, ``end``: the positions in ``slots`` between which the page lies.
     - ``replica_versions``: by slot, the versions that the replica ``node`` has.
     - ``position``: how far the owner's disk has been compared with the offer.
-    - ``shared_addresses``: the addresses, on the owner's disk, of the entries that need not be
-      sent.
+    - ``shared``: the entries that need not be sent: their addresses on the owner's disk, and the
+      keys of those that also have a copy in its hot tier.
     """
 
     node: str
@@ -58,7 +59,7 @@ class Check:
     end: int
     replica_versions: dict[int, set[int]]
     position: int
-    shared_addresses: set[int] = field(default_factory=set)
+    shared: set[int | bytes] = field(default_factory=set)
 
     def replica_has(self, slot: int, version: int) -> bool:
         return version in self.replica_versions.get(slot, ())
@@ -175,7 +176,7 @@ class Checks:
     ) -> list[SharedEntry]:
         """Return the live entries in part of a slot that the replica has in the same version.
 
-        Their disk addresses are added to ``check.shared_addresses``, which the backfill skips.
+        They are also added to ``check.shared``, which the backfill skips.
         """
         # Only an entry's key can show whether a prefix delete has removed it, and keys are not read
         # here. So leave out every entry whose hash is in the range of a prefix delete.
@@ -185,12 +186,16 @@ class Checks:
             if tombstone.slots[slot]
         }
 
+        ledger = self.store.ledger_index
         shared_entries: list[SharedEntry] = []
         for key_hash, address, expires, version in self.versions.entries(slot, key_hashes):
             is_live = expires > now and not any(key_hash in hashes for hashes in cleared_ranges)
             if is_live and check.replica_has(slot, version):
                 shared_entries.append((slot, version, expires))
-                check.shared_addresses.add(address)
+                check.shared.add(address)
+                key_in_hot = ledger.key_of_copy(id_at(address)) if address < 0 else None
+                if key_in_hot is not None:
+                    check.shared.add(key_in_hot)
 
         return shared_entries
 

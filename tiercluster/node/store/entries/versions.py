@@ -1,18 +1,18 @@
 """Reads the versions of entries on disk, so a slot's owner can say which are still current.
 
-The index has no versions, so the compressed blocks must be read, one *page* of entries at a time.
-Pages follow the *scan position*, a number made of an entry's slot (high bits) and key hash (low
-bits).
+The versions are listed one *page* of entries at a time. Pages follow the *scan position*, a number
+made of an entry's slot (high bits) and key hash (low bits).
 
-The index has no versions. The version of a large value is in the `LogTable`. A block of several
-entries is read once, when a page first needs it, and all its versions are remembered until no
-page has been asked for in a while. Of the ledger's rows, only the large ones have known versions.
+The versions of the ledger's rows are in memory, and so is that of a block with a single entry
+(`LogTable`). A block of several entries is read once, when a page first needs it, and all its
+versions are remembered until no page has been asked for in a while.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from heapq import merge
 from itertools import islice
 from typing import NamedTuple
 
@@ -128,7 +128,9 @@ class Versions(Job):
                 return _PagePlan(slot_start, entry_counts, bytes_to_read)
 
             previous_hash = -1
-            for key_hash, address, _ in packed.index.entries(slot, key_hashes):
+            in_blocks = packed.index.entries(slot, key_hashes)
+            in_ledger = ledger.rows(slot, key_hashes, with_copied=True)
+            for key_hash, address, _ in merge(in_blocks, in_ledger):
                 is_full = (
                     entries_on_page >= PAGE
                     or entries_to_read >= PAGE
@@ -139,6 +141,8 @@ class Versions(Job):
                     return _PagePlan(end_position, entry_counts, bytes_to_read)
                 entries_on_page += 1
                 previous_hash = key_hash
+                if address < 0:
+                    continue  # A row of the ledger needs no read.
 
                 _, serial, block_bytes = packed.locate(address)  # the serial is 0 unless on disk
                 is_new_disk_block = serial and serial not in entry_counts
@@ -146,11 +150,6 @@ class Versions(Job):
                     entry_counts[serial] = log.counts[serial - log.first]
                     entries_to_read += entry_counts[serial]
                     bytes_to_read += block_bytes
-
-            # Persistent entries (in the ledger) need no read, but count towards the page's size.
-            if ledger.versions:
-                leaves = ledger.index.leaves.get(slot, ())
-                entries_on_page += sum([len(leaf.key_hashes) for leaf in leaves])
 
         return _PagePlan(until, entry_counts, bytes_to_read)
 
@@ -200,10 +199,8 @@ class Versions(Job):
                 yield key_hash, address, expires, version
 
         ledger = self._store.ledger_index
-        if not (self._is_readable and ledger.versions):
-            return
         for key_hash, address, expires in ledger.rows(slot, key_hashes, with_copied=True):
-            version = ledger.versions.get(id_at(address), 0)
+            version = ledger.worths.version_of(id_at(address))
             if version:
                 yield key_hash, address, expires, version
 

@@ -20,7 +20,6 @@ ROW_BITS = 40
 ROW_MASK = (1 << ROW_BITS) - 1
 MANIFEST_BIT = 8  # of a row's number, above the bits for its size (`ledger_table.py`)
 WORTH_BITS = 17  # below a row's number, in `worths.py`
-CHECKED_BYTES = 8192  # the version of a value this large is in memory, for `replication/check.py`
 PAGE_PARTS = 1024
 
 Removed = Sequence[tuple[int, int, bytes]]  # the id, the key hash and the key of each row
@@ -169,14 +168,14 @@ class SlotRows(NamedTuple):
 
     Attributes:
         columns: The bytes of the arrays of a `packed_index.Leaf`.
-        versions: The versions of the large rows, by id.
+        versions: The bytes of an array with a version for each row in ``worths``; 0 if unknown.
         replaced: The ids of the rows that are left out because their keys have newer rows.
         worths: The bytes of the slot's array in `RowWorths`.
     """
 
     slot: int
     columns: Sequence[bytes]
-    versions: Mapping[int, int]
+    versions: bytes
     replaced: Sequence[int]
     worths: bytes
 

@@ -43,7 +43,7 @@ from tiercluster.tiermap import Loss
 from tiercluster.values.keys import is_bookkeeping, is_token
 from tiercluster.values.serialization import is_manifest
 
-from .batches import CHECKED_BYTES, MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
+from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
 from .pace import RemovalPace
 from .suspended import Baseline, ChangedKeys, Suspension
 from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
@@ -59,7 +59,7 @@ PENDING_OVERHEAD_BYTES = 400  # of memory for a pending entry, beside its key an
 ROW_OVERHEAD_BYTES = 120  # of the disk for a row, beside its key and value
 ROW_LOG_BYTES = 6 * 4096  # of SQLite's log for a new row: its pages, and those of a row that goes
 MIN_ROWS = 16  # see `max_rows`
-KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
+KEY_BYTES = 110  # of memory for a copy or a displaced key
 
 # The last bits of a row's number say how large it is at most: 512 B, 2 KiB, and so on to 8 MiB.
 _SIZE_BITS = 3
@@ -218,7 +218,6 @@ class LedgerTable:
         self._rows = Rows(PackedIndex(_make_full_range_counter(), self._hashes))
         self.index = self._rows.index
         self.worths = RowWorths(self._budget.ranking)
-        self.versions: dict[int, int] = {}  # of the large rows, by id
         self._copies = defaultdict[int, dict[int, bytes]](dict)  # keys in hot, by slot and row id
         self._copy_count = 0
 
@@ -380,7 +379,7 @@ class LedgerTable:
     @property
     def size_bytes(self) -> int:
         """The memory that this table uses, not counting the pending rows."""
-        keys = self._copy_count + len(self.displaced) + len(self.versions)
+        keys = self._copy_count + len(self.displaced)
         return self.index.size_bytes + self.worths.count * ROW_BYTES + keys * KEY_BYTES
 
     # --- reading ----------------------------------------------------------------------------------
@@ -424,6 +423,11 @@ class LedgerTable:
     def is_copied(self, id: int) -> bool:
         """Return whether the persistent entry with this row id is also cached in the hot tier."""
         return id in self._copies.get(id >> ROW_BITS, ())
+
+    def key_of_copy(self, id: int) -> bytes | None:
+        """Return the key of a row that has a copy in hot; None for any other row."""
+        copies = self._copies.get(id >> ROW_BITS)
+        return copies.get(id) if copies else None
 
     def locate(self, address: int) -> tuple[TierIndex, int, int]:
         """Return a row's tier, its serial for a disk read (0 if in memory), and its maximum size.
@@ -543,7 +547,7 @@ class LedgerTable:
 
         worth = worth_of(record)
         self.index.put(key, slot, number, expires, size_bytes)
-        self.worths.add(row_id, worth)
+        self.worths.add(row_id, worth, version)
         if self.missing.slots:  # a displaced entry may have outlived its old row
             self.missing.note_changed(key, slot)
 
@@ -572,8 +576,6 @@ class LedgerTable:
             value,
         )
         budget.add_pending(size_bytes + PENDING_OVERHEAD_BYTES)
-        if len(value) >= CHECKED_BYTES:
-            self.versions[row_id] = version
         return row_id
 
     def take_too_large(self) -> dict[bytes, int]:
@@ -649,7 +651,6 @@ class LedgerTable:
         """Queue the deletion of a row that has left the index. Return whether it may be on disk."""
         self._drop_copy(row_id)
         self._drop_pending(row_id)
-        self.versions.pop(row_id, None)
         self.worths.remove(row_id)
 
         may_be_on_disk = row_id & ROW_MASK <= self.last_sent
@@ -812,7 +813,7 @@ class LedgerTable:
 
         self._queue_expiry(row_id, UNCHECKED)
         self.last_hiding_commit = self.commit
-        self.versions.pop(row_id, None)
+        self.worths.forget_version(row_id)
 
         key_in_hot = self._drop_copy(row_id)
         if key_in_hot:
@@ -1065,8 +1066,7 @@ class LedgerTable:
         self.wanted.discard(slot)
 
         self.index.load(slot, rows.columns)
-        self.versions.update(rows.versions)
-        self.worths.load(slot, rows.worths)
+        self.worths.load(slot, rows.worths, rows.versions)
         for row_id in rows.replaced:  # their keys have newer rows
             self._release_row(row_id)
 
@@ -1088,15 +1088,11 @@ class LedgerTable:
         for put in list(self.pending.values()):
             self.forget(put.key, put.id >> ROW_BITS)
 
-        versions_by_slot = defaultdict[int, dict[int, int]](dict)
-        for row_id, version in self.versions.items():
-            versions_by_slot[row_id >> ROW_BITS][row_id] = version
-
         return [
             SlotRows(
                 slot=slot,
                 columns=self._serialize_index(slot),
-                versions=versions_by_slot[slot],
+                versions=self.worths.version_column(slot),
                 replaced=(),
                 worths=self.worths.column(slot),
             )
@@ -1183,7 +1179,6 @@ class LedgerTable:
             The row's expiry, or UNCHECKED if the index had no such row; and the key of its copy in
             hot, or empty bytes.
         """
-        self.versions.pop(id, None)
         self.worths.remove(id)
         expires = self.index.pop(id >> ROW_BITS, key_hash, id & ROW_MASK)
         key_in_hot = self._drop_copy(id)

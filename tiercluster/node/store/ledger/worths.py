@@ -4,7 +4,8 @@ The entry's eviction priority is derived from these, and is stored only on the d
 
     number of the row (40 bits) | lacks a copy (1) | size (8) | class of its cost (3) | hits (5)
 
-The last 16 bits are the row's *worth*. They mean the same on every node.
+The last 16 bits are the row's *worth*. They mean the same on every node. Each row's version is kept
+beside that number, so that a backfill can compare rows without reading them.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 
 from tiercluster.node.common.blocks import Record
@@ -32,7 +33,7 @@ from tiercluster.values.serialization import COST, COST_SHIFT, COSTS_S, is_manif
 
 from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, WORTH_BITS
 
-ROW_BYTES = 9  # includes the arrays' spare capacity
+ROW_BYTES = 18  # includes the arrays' spare capacity
 MAX_WORTH = 0xFFFF
 
 _LACKS_COPY = MAX_WORTH + 1
@@ -141,6 +142,7 @@ class RowWorths:
         self._by_band = Tally()
         ranking.use_rows(self._by_band)
         self._slots: dict[int, array[int]] = {}  # each in the order of the numbers
+        self._versions: dict[int, array[int]] = {}  # by slot, in the same order
         self.count = 0
         self.valuable = SlotTally()
         self.lacking = SlotTally()
@@ -149,6 +151,11 @@ class RowWorths:
         """Return the packed size, cost and hits of the entry with this id; 0 if it is absent."""
         rows, position = self._search(id)
         return rows[position] & MAX_WORTH if position >= 0 else 0
+
+    def version_of(self, id: int) -> int:
+        """Return a row's version; 0 if the row is absent, or its version is not known."""
+        _, position = self._search(id)
+        return self._versions[id >> ROW_BITS][position] if position >= 0 else 0
 
     def rows_in(self, slot: int) -> Iterator[tuple[int, int]]:
         """Yield the id and the packed size, cost and hits of a slot's entries, the oldest first."""
@@ -166,20 +173,24 @@ class RowWorths:
 
     # --- changes ----------------------------------------------------------------------------------
 
-    def add(self, id: int, worth: int) -> None:
+    def add(self, id: int, worth: int, version: int) -> None:
         """Add a row, whose number must be higher than that of any other."""
-        rows = self._slots.get(id >> ROW_BITS)
+        slot = id >> ROW_BITS
+        rows = self._slots.get(slot)
         if rows is None:
-            rows = self._slots[id >> ROW_BITS] = array("Q")
+            rows = self._slots[slot] = array("Q")
+            self._versions[slot] = array("q")
         rows.append((id & ROW_MASK) << WORTH_BITS | worth)
-        self._update_totals(id >> ROW_BITS, rows[-1], 1)
+        self._versions[slot].append(version)
+        self._update_totals(slot, rows[-1], 1)
 
-    def load(self, slot: int, column: bytes) -> None:
-        """Load the packed sizes, costs and hits of an empty slot from a serialized array."""
+    def load(self, slot: int, column: bytes, versions: bytes) -> None:
+        """Load an empty slot from the serialized arrays of its packed rows and their versions."""
         if not column:
             return
         rows = array("Q", column)
         self._slots[slot] = rows
+        self._versions[slot] = array("q", versions)
 
         # Hot path: a restart loads every row. Rows that differ only in their numbers are counted
         # together, and `map` strips those numbers without a loop in Python.
@@ -190,6 +201,15 @@ class RowWorths:
     def column(self, slot: int) -> bytes:
         """Serialize a slot's array, in the form that `load` takes."""
         return bytes(self._slots.get(slot, _NO_ROWS))
+
+    def version_column(self, slot: int) -> bytes:
+        """Serialize a slot's versions, in the form that `load` takes."""
+        return bytes(self._versions.get(slot, _NO_ROWS))
+
+    def forget_version(self, id: int) -> None:
+        """Make an existing row's version unknown, so that no backfill can unhide the row."""
+        _, position = self._search(id)
+        self._versions[id >> ROW_BITS][position] = 0
 
     def change(self, id: int, worth: int) -> None:
         """Replace the packed size, cost and hits of an existing row."""
@@ -202,6 +222,7 @@ class RowWorths:
         """Forget a row, if it is present."""
         rows, position = self._search(id)
         if position >= 0:
+            del self._versions[id >> ROW_BITS][position]
             self._update_totals(id >> ROW_BITS, rows.pop(position), -1)
 
     def _update_totals(self, slot: int, packed_row: int, count: int) -> None:
@@ -262,6 +283,12 @@ class RowWorths:
             if packed_row & _LACKS_COPY
         ]
         return lacking_rows, len(rows)
+
+
+def version_column_of(column: bytes, versions_by_id: Mapping[int, int], slot: int) -> bytes:
+    """Serialize the versions of the rows in a slot's ``column``, with 0 for the unknown ones."""
+    row_ids = (slot << ROW_BITS | row >> WORTH_BITS for row in array("Q", column))
+    return array("q", [versions_by_id.get(row_id, 0) for row_id in row_ids]).tobytes()
 
 
 _NO_ROWS = array("Q")
