@@ -325,12 +325,22 @@ def test_being_marked_out_of_sync_in_the_middle_costs_no_entries() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("other", [{"founded": "another"}, {"recovery": "r1"}, {"version": 0}])
+@pytest.mark.parametrize("other", [{"recovery": "r1"}, {"version": 0}])
 def test_the_disk_of_another_history_is_emptied(other: dict[str, object]) -> None:
     cluster = Returning()
     cluster.map = replace(cluster.map, **other)  # type: ignore[arg-type]
     cluster.start()
     assert not cluster["n1"].cold.blocks
+
+
+@pytest.mark.slow
+def test_the_disk_of_another_cluster_is_neither_emptied_nor_served() -> None:
+    cluster = Returning()
+    blocks = dict(cluster["n1"].cold.blocks)
+    cluster.map = replace(cluster.map, founded="another")
+    cluster.start()
+    assert cluster["n1"].cold.blocks == blocks != {}
+    assert cluster["n1"].counter("kept_entries") == 0
 
 
 def test_the_disk_of_a_node_that_is_not_to_be_backfilled_is_emptied() -> None:
