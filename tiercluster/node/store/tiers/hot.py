@@ -12,6 +12,7 @@ import gc
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from tiercluster.node.common.failures import Failure, FailureKind
@@ -93,9 +94,19 @@ class HotTier:
 
     def snapshot(self, positions: Sequence[int]) -> Snapshot:
         """Return a snapshot of the entries at these positions, without an object for each."""
-        columns: Sequence[Sequence[Any]]
-        columns = self.policy.keys, self.versions, self.flags, self.expires, self.values
-        return Snapshot(*([column[position] for position in positions] for column in columns))
+        if not positions:
+            return Snapshot()
+
+        # Hot path: `itemgetter` is several times as fast as a loop. The extra position makes it
+        # return a tuple even for one entry.
+        pick = itemgetter(*positions, 0)
+        return Snapshot(
+            keys=pick(self.policy.keys)[:-1],
+            versions=pick(self.versions)[:-1],
+            flags=pick(self.flags)[:-1],
+            expires=pick(self.expires)[:-1],
+            values=pick(self.values)[:-1],
+        )
 
     def check_write(self, values: Iterable[bytes]) -> Failure | None:
         """Return the failure that would prevent storing these values, or None if there is none."""
