@@ -15,6 +15,7 @@ import inspect
 import io
 import json
 import math
+import time
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -73,7 +74,7 @@ class TierclusterMemory(joblib.Memory):
         lock: The same as for `Client.get_or_set`. By default one caller computes a result
             while the others wait.
         **options: Any argument of `Client`, ``url`` and ``hmac_key``. ``timeout`` defaults to 10 s.
-            All results are persistent, unless the client has ``persist=False``.
+            In a cluster, all results are persistent, unless the client has ``persist=False``.
 
     Raises:
         ValueError: An argument has an invalid value.
@@ -153,6 +154,20 @@ class _KeyedByCode(memory.MemorizedFunc):
     def _before_call(self, args: Any, kwargs: Any) -> None:
         switches.check_run_allowed(self.func_id, _WHY_RUN)
         super()._before_call(args, kwargs)
+
+    def _after_call(
+        self, call_id: CallId, args: Any, kwargs: Any, shelving: bool, output: Any, started: float
+    ) -> Any:
+        """Store a result as joblib does, but tell the store how long it took to compute."""
+        cost_s = time.time() - started
+        self.store_backend.dump_item(call_id, output, cost_s=cost_s)
+        if self._verbose > 0:
+            self._print_duration(cost_s)
+
+        metadata = self._persist_input(cost_s, call_id, args, kwargs)
+        if shelving:
+            return self._get_memorized_result(call_id, metadata), metadata
+        return output, metadata
 
     def _write_func_code(self, func_code: str, first_line: int) -> None:
         pass
@@ -238,8 +253,6 @@ class ResultStore:
         self._client = client
         self._lock = lock
         self._compress = compress
-        # Users of joblib expect every result to last, so each counts as costly.
-        self._persist = api_of(client).persists(None, cost_s=math.inf)
         self.location = f"tiercluster:{client.namespace}"
 
     def __getstate__(self) -> dict[str, Any]:
@@ -253,6 +266,16 @@ class ResultStore:
         if not codec.is_built_in and not is_signed_built_in:
             return None
         return with_codec(self._client, codec.with_serializer("pickle"))
+
+    def _persists(self, cost_s: float) -> bool:
+        """Return whether a result that took this long to compute is stored as persistent.
+
+        Users of joblib expect every result to outlast a restart, so in a cluster each counts as
+        costly. A local cache keeps all results on disk, and persisting one only adds an fsync.
+        """
+        api = api_of(self._client)
+        is_cluster = api.store.directory is None
+        return api.persists(None, cost_s=math.inf if is_cluster else cost_s)
 
     def _why_unusable(self) -> str:
         """Return why this process lacks the signing secret; empty if nothing is missing.
@@ -302,7 +325,7 @@ class ResultStore:
             raise KeyError(f"the result {_key(call_id)} was cleared or evicted, or has expired")
         return joblib.load(io.BytesIO(stored))
 
-    def dump_item(self, call_id: CallId, item: object, **_: object) -> None:
+    def dump_item(self, call_id: CallId, item: object, cost_s: float = 0.0, **_: object) -> None:
         """Pickle and store a function's output. A failure causes a warning, not an exception."""
         obstacle = self._why_unusable()
         if obstacle:
@@ -310,7 +333,7 @@ class ResultStore:
             return
 
         try:
-            if not self._store_output(_key(call_id, OUTPUT), item):
+            if not self._store_output(_key(call_id, OUTPUT), item, self._persists(cost_s)):
                 warnings.warn("the cluster did not store the result", CacheWarning, stacklevel=2)
         except Exception as error:  # noqa: BLE001 - pickle raises anything; the result is returned
             # Remove any older output, which would otherwise be paired with the new metadata.
@@ -318,13 +341,13 @@ class ResultStore:
                 self.clear_item(call_id)
             warnings.warn(f"the result was not cached: {error!r}", CacheWarning, stacklevel=2)
 
-    def _store_output(self, key: str, output: object) -> bool:
+    def _store_output(self, key: str, output: object, persist: bool) -> bool:
         if self._pickling_client is not None and not self._compress:
-            return self._pickling_client.set(key, (output,), persist=self._persist)
+            return self._pickling_client.set(key, (output,), persist=persist)
 
         pickled = io.BytesIO()
         joblib.dump(output, pickled, compress=self._compress)
-        return self._client.set(key, pickled.getvalue(), persist=self._persist)
+        return self._client.set(key, pickled.getvalue(), persist=persist)
 
     def get_metadata(self, call_id: CallId) -> dict[str, Any]:
         with suppress(SerializationError):
@@ -332,9 +355,10 @@ class ResultStore:
         return {}
 
     def store_metadata(self, call_id: CallId, metadata: dict[str, Any]) -> None:
+        persist = self._persists(metadata["duration"])
         with suppress(TierclusterError):  # the caller must get its result
             self._client.set(
-                _key(call_id, METADATA), json.dumps(metadata).encode(), persist=self._persist
+                _key(call_id, METADATA), json.dumps(metadata).encode(), persist=persist
             )
 
     def clear_item(self, call_id: CallId) -> None:

@@ -120,8 +120,9 @@ class SignedCodec(ValueCodec):
 
         with_arrays = _as_pickle_with_arrays(buffers, flags)
         if with_arrays is not None:
-            signed_buffers = signed.sign(with_arrays, self._secret, _binding(encoded_key))
-            return signed_buffers, int(Encoding.CUSTOM)
+            # A local cache maps a value in sections into memory, and compresses any other.
+            encoding = Encoding.CUSTOM if flags == RAW else Encoding.SIGNED_SECTIONS
+            return signed.sign(with_arrays, self._secret, _binding(encoded_key)), int(encoding)
 
         body = (bytes((flags,)).ljust(_start_of_value(flags), b"\0"), *buffers)
         return (_signature(self._secret.keys()[0], encoded_key, body), *body), int(Encoding.CUSTOM)

@@ -7,6 +7,7 @@ import io
 import os
 import pickle
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from inspect import signature
 from pathlib import Path
@@ -128,13 +129,13 @@ def test_arrays_come_back_equal_writable_and_as_copies(
         table = numpy.arange(count, dtype="f8").reshape(2, -1)
         return [table, table.T.copy(order="F"), table[:, ::2], b"bytes"]
 
-    for location in tmp_path, nodes:
-        options = {"namespace": client.namespace, "hmac_key": hmac_key}
-        cached = TierclusterMemory(location, verbose=0, **options).cache(tables)
-        shelved = cached.call_and_shelve(count)
-        for array in shelved.get()[:3]:
-            array += 1
-        assert all(map(numpy.array_equal, shelved.get(), tables(count)))
+    options: Any = {"namespace": client.namespace, "hmac_key": hmac_key, "timeout": 30.0}
+    with local(tmp_path, **options) as on_disk, Client(nodes, **options) as on_nodes:
+        for given in on_disk, on_nodes:
+            shelved = TierclusterMemory(given, verbose=0).cache(tables).call_and_shelve(count)
+            for array in shelved.get()[:3]:
+                array += 1
+            assert all(map(numpy.array_equal, shelved.get(), tables(count)))
 
 
 def test_an_output_in_the_format_of_joblib_is_read(client: Client, memory: Any) -> None:
@@ -310,6 +311,20 @@ def test_results_are_persistent_unless_that_is_turned_off(nodes: str, persist: b
     with Client(nodes, namespace=f"persist-{persist}", persist=persist, timeout=30.0) as client:
         counted(TierclusterMemory(client, verbose=0))()
         assert persistence(client, *client.scan()) == [persist is None] * 2
+
+
+@pytest.mark.parametrize("cost_s", [0, 60])
+def test_a_local_cache_waits_for_its_disk_only_after_a_costly_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cost_s: int
+) -> None:
+    now = time.time
+
+    def compute() -> None:
+        monkeypatch.setattr(time, "time", lambda: now() + cost_s)
+
+    with local(tmp_path) as client:
+        TierclusterMemory(client, verbose=0).cache(compute)()
+        assert persistence(client, *client.scan()) == [cost_s > 0] * 2
 
 
 def test_a_bare_word_is_a_directory_whose_results_are_signed(
