@@ -167,7 +167,7 @@ class Call:
         combined = copy(self)
 
         # The arguments, and the hashes by which a mutation of them is detected.
-        item_arguments = [item.arguments[0] for item in items if item.arguments]
+        item_arguments = [argument for item in items for argument in item.arguments[:1]]
         combined.arguments = [*self.arguments, *item_arguments]
         combined.hashed = [hashes for call in calls for hashes in call.hashed]
 

@@ -51,6 +51,7 @@ from .errors import ImportedLate, NoKey, UntestedPython
 from .external_inputs import ExternalInputs
 from .key_settings import KeySettings
 from .library_inputs import LibraryInputs
+from .plain_items import PlainItemCall, PlainItems
 
 # The answers of `DefaultKeys.slowest_input` that do not name a value.
 CODE: Final = "its code"
@@ -380,6 +381,32 @@ class DefaultKeys:
                 call.inputs = {**shared.inputs, item_symbol: fingerprint.digest}
 
             self.calls.add(ref(call, forget_call))  # list it as a call in progress
+
+    def calls_of_plain_items(
+        self, shared: Call, name: str, items: Sequence[Any], arguments_of: Callable[[int], Any]
+    ) -> list[Call] | None:
+        """Return the calls of `complete_items` if all items are strings or numbers; else None.
+
+        This may read files. `PlainItems` describes the arguments.
+        """
+        if not self._primitive_types().issuperset(map(type, items)):
+            return None
+        if not shared.key:
+            self.complete(shared)
+
+        fingerprint = self.arguments.new_description().fingerprint_argument
+        digests = [fingerprint(item).digest_without_caches for item in items]
+        plain_items = PlainItems(shared, name, items, digests, arguments_of)
+        key_suffix = str(shared.key).removeprefix(shared.group)
+
+        calls: list[Call] = []
+        for index, digest in enumerate(digests):
+            group = self.arguments.key_prefix([shared.group, digest])
+            calls.append(PlainItemCall(plain_items, index, group, group + key_suffix))
+
+        forget_call = self.calls.discard
+        self.calls.update([ref(call, forget_call) for call in calls])  # they are in progress
+        return calls
 
     def are_item_keys_current(self, old_shared: Call, shared: Call, items: Iterable[Any]) -> bool:
         """Return whether `complete_items` is sure to give the same calls as for ``old_shared``.
