@@ -54,6 +54,10 @@ class KeyScan:
         has_reached_limit = self._remaining is not None and self._remaining <= 0
         return self._cursor.is_done or has_reached_limit
 
+    def skip(self, stem: bytes) -> None:
+        """Let later pages leave out the keys with this encoded stem (`operations/stems.py`)."""
+        self._cursor.skip(stem)
+
     def page(self) -> Procedure[list[str]]:
         """Return the next keys. A page may be empty although the scan is not done."""
         encoded_keys = yield from self.encoded_keys()

@@ -27,6 +27,7 @@ from tiercluster.operations.interface import Namespaces
 from tiercluster.operations.key_slots import slots_of, slots_with
 from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.selectors import prefix_of
+from tiercluster.operations.stems import MAX_SKIPPED_STEMS
 from tiercluster.operations.steps import Pause, Procedure
 
 POLL_S = 0.02
@@ -46,10 +47,15 @@ class SlotCursor:
         # The position in each slot that is not finished yet.
         self._cursors = {slot: _start_of(slot) for slot in slots_with(prefix)}
         self._router: Router | None = None
+        self._skipped_stems: tuple[bytes, ...] = ()
 
     @property
     def is_done(self) -> bool:
         return not self._cursors
+
+    def skip(self, stem: bytes) -> None:
+        if stem not in self._skipped_stems and len(self._skipped_stems) < MAX_SKIPPED_STEMS:
+            self._skipped_stems += (stem,)
 
     def page(self, most: int) -> Procedure[list[bytes]]:
         """Fetch up to ``most`` more keys from the owner of the first unfinished slot.
@@ -65,7 +71,9 @@ class SlotCursor:
         if node is None:
             raise Unavailable(_NO_SERVING_MEMBER)
 
-        operation = ScanOp(node, self._prefix, cursor, limit=min(most, MAX_SCAN_PAGE))
+        operation = ScanOp(
+            node, self._prefix, cursor, min(most, MAX_SCAN_PAGE), self._skipped_stems
+        )
         latest_router = yield from _ask_owner(router, operation)
         self._router = latest_router
         if not _has_same_owners(latest_router, router):

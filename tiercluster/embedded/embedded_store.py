@@ -249,6 +249,10 @@ class _Cursor:
         self._start = prefix
         self._end = prefix_upper_bound(prefix)
 
+    def skip(self, stem: bytes) -> None:
+        if self._start.startswith(stem):
+            self._start = prefix_upper_bound(stem)
+
     def page(self, most: int) -> Procedure[list[bytes]]:
         """Return up to ``most`` further keys, and move the cursor past them."""
 

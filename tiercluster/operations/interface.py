@@ -116,6 +116,9 @@ class Cursor(Protocol):
     @property
     def is_done(self) -> bool: ...
 
+    def skip(self, stem: bytes) -> None:
+        """Let later pages leave out the keys with this stem (`stems.py`)."""
+
     def page(self, most: int) -> Procedure[list[bytes]]:
         """Return the next keys. A page may be empty although the scan is not done.
 

@@ -21,6 +21,7 @@ from tiercluster.operations.operations import FoundIn as FoundIn
 from tiercluster.operations.operations import Mode as Mode
 from tiercluster.operations.operations import Use as Use
 from tiercluster.operations.selectors import EVERYTHING, MAX_SELECTOR_BYTES, selection_of
+from tiercluster.operations.stems import MAX_SKIPPED_STEMS
 from tiercluster.tiermap.types import Address
 from tiercluster.values.limits import (
     MAX_COST_S,
@@ -951,11 +952,13 @@ class Scan(Fields):
     Attributes:
         prefix: An encoded prefix, which begins with a namespace.
         cursor: Where to continue. It means the same on all nodes: ``(slot << 24) + hash``.
+        skipped_stems: The keys with these stems may be left out; see `operations/stems.py`.
     """
 
     prefix: Prefix
     cursor: int
     limit: int
+    skipped_stems: Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_SKIPPED_STEMS)] = ()
 
 
 @message

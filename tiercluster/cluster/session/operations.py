@@ -391,8 +391,15 @@ class NodeOp(ClusterOp):
 class ScanOp(NodeOp):
     """One page of one member's keys."""
 
-    def __init__(self, node: str, prefix: bytes, cursor: int, limit: int) -> None:
-        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit))
+    def __init__(
+        self,
+        node: str,
+        prefix: bytes,
+        cursor: int,
+        limit: int,
+        skipped_stems: tuple[bytes, ...] = (),
+    ) -> None:
+        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, skipped_stems))
 
     @property
     def page(self) -> Page:

@@ -24,6 +24,7 @@ from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.node.store.tiers.hot import tidy_crowded
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.selectors import prefix_of
+from tiercluster.operations.stems import stem_of
 
 from .clears import MAX_TOMBSTONES, Tombstone
 from .entry_store import OUT, EntryStore
@@ -186,8 +187,12 @@ class ExpirySweep(Job):
 class _Scope(NamedTuple):
     """The tombstones with the same scope are purged by one walk."""
 
-    namespace: bytes
+    prefix: bytes  # the stem of the tombstone's prefix, or else its namespace
     slot_count: int  # the number of slots that the tombstone's prefix spans
+
+
+def _scope_of(prefix: bytes) -> _Scope:
+    return _Scope(stem_of(prefix) or namespace_of(prefix), slot_count=len(slots_with(prefix)))
 
 
 @dataclass(slots=True)
@@ -206,7 +211,7 @@ class Purge(Job):
         tombstone --a walk of its namespace begins--> counted --nothing was left unread--> gone
                             ^----- later, or when there are too many tombstones --'
 
-    One walk serves all tombstones that its namespace had when it began. Namespaces take turns, a
+    One walk serves all tombstones that its stem or namespace had when it began. Walks take turns, a
     page each. Tombstones of a single slot have walks of their own, or they would pile up behind a
     long walk. The deletes of persistent entries wait for the disk (`ledger/pace.py`).
 
@@ -275,14 +280,14 @@ class Purge(Job):
         """Start background scans that remove the entries of the prefix deletes that are due.
 
         Each prefix delete is represented by a tombstone. Tombstones share one scan if they have the
-        same *scope*: the same namespace, and the same number of slots in which the prefix can
-        occur. A scope whose scan is still running is skipped.
+        same *scope*: the same stem or namespace, and the same number of slots in which the prefix
+        can occur. A scope whose scan is still running is skipped.
         """
         due_by_scope: dict[_Scope, list[Tombstone]] = {}
         are_all_due = self._should_discard_unreadable
         for tombstone in self._store.clears:
             if tombstone.due <= now or are_all_due:
-                scope = _Scope(namespace_of(tombstone.prefix), len(slots_with(tombstone.prefix)))
+                scope = _scope_of(tombstone.prefix)
                 if scope not in self._tasks:
                     due_by_scope.setdefault(scope, []).append(tombstone)
 
@@ -315,7 +320,7 @@ class Purge(Job):
                 return
 
         self._is_reading = True
-        prefix = task.tombstones[0].prefix if len(task.tombstones) == 1 else scope.namespace
+        prefix = task.tombstones[0].prefix if len(task.tombstones) == 1 else scope.prefix
         # List the disk's copies of hot entries too, as an entry may leave the hot tier meanwhile.
         listing = Listing(
             prefix, task.slots, task.position, max_entries=KEYS_PER_PURGE_PAGE, with_copied=True

@@ -934,6 +934,7 @@ class Verbs:
             slots=self._owned_slots_for(args.prefix),
             first=(slot << KEY_HASH_BITS) | key_hash,
             target_entries=min(max(args.limit, 1), PAGE),
+            skipped_stems=args.skipped_stems,
         )
         self.walk.keys(listing, send_page, now)
         return None

@@ -4,7 +4,8 @@ A `Listing` describes one page and collects its entries.
 
 The order is by *position*: the slot, then the key's hash in the index. That does not depend on the
 tier or the node, so a key that exists throughout is on exactly one page, however it moves. Within a
-page, the entries are in no particular order. Only those of the prefix's namespace are read.
+page, the entries are in no particular order. Only those of the prefix's namespace are read, and
+only those with its stem if it has one (`operations/stems.py`).
 """
 
 from __future__ import annotations
@@ -20,9 +21,12 @@ from operator import itemgetter
 from tiercluster.node.common.blocks import Record, read_bytes
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.tier_index import COLD, GONE, HOT
+from tiercluster.node.store.ledger.ledger_table import id_at
 from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
+from tiercluster.node.store.tables.packed_index import StemFilter, has_stem, lacks_stems
 from tiercluster.node.store.tiers.entry import Entry
 from tiercluster.node.store.tiers.hot import Snapshot, bucket_of
+from tiercluster.operations.stems import stem_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
 from .entry_store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
@@ -30,7 +34,7 @@ from .lookup import MAX_ROUNDS, Listed, Replicas
 
 END = 1 << 80  # the position after all slots
 PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
-PAGE_CHECKS = 20_000  # keys of hot whose prefix is checked; a page completes its last bucket
+PAGE_CHECKS = 20_000  # keys whose prefix or stem is checked; a page completes its last bucket
 
 # A key hash; then either a key of the hot tier and 0.0, or an entry's address and its expiry.
 _Candidate = tuple[int, bytes | int, float]
@@ -64,6 +68,7 @@ class Listing:
     until: int = END  # the position at which the page ends at the latest
     max_bytes: int = field(default_factory=lambda: PORTION_BYTES)
     skips: Container[object] = ()  # the addresses, or keys in hot, of entries to leave out
+    skipped_stems: tuple[bytes, ...] = ()  # of keys that may be left out
     # Also list the on-disk records of persistent entries that are in the hot tier.
     with_copied: bool = False
     end: int = END
@@ -79,6 +84,13 @@ class Listing:
     def hot(self) -> Iterator[tuple[int, Entry]]:
         """The page's entries in the hot tier, each with its slot."""
         return zip(self.hot_slots, self.in_hot.entries(), strict=True)
+
+    def stem_filter(self) -> StemFilter | None:
+        """Return the test that spares reading most unwanted entries, if there is one."""
+        stem = stem_of(self.prefix)
+        if stem is not None:
+            return has_stem(stem)
+        return lacks_stems(self.skipped_stems) if self.skipped_stems else None
 
 
 class Walk:
@@ -108,6 +120,7 @@ class Walk:
                     del listing.fetched[address]
                 self.read(listing, then, now)
             else:
+                self._learn_stems(listing)
                 then(now)
 
         hot_positions = self._choose_entries(listing, now)
@@ -126,6 +139,25 @@ class Walk:
         )
         self._reads.start(reading, now)
 
+    def _learn_stems(self, listing: Listing) -> None:
+        """Tell the indexes the stems of the entries that were read only because they lack them."""
+        if listing.stem_filter() is None:
+            return
+
+        store = self._store
+        stem = stem_of(listing.prefix) or b""
+        for slot, address in listing.lower_tiers:
+            record = listing.fetched[address]
+            if not isinstance(record, Record):
+                continue
+            if record.key.startswith(stem) and not record.key.startswith(listing.skipped_stems):
+                continue
+
+            if address < 0:
+                store.ledger_index.index.learn_stem(record.key, slot, id_at(address))
+            else:
+                store.packed.index.learn_stem(record.key, slot, address)
+
     def _choose_entries(self, listing: Listing, now: float) -> list[int]:
         """Choose the entries of a page from the indexes, and set the position at which it ends.
 
@@ -141,6 +173,7 @@ class Walk:
         # A backfill's page is limited by its values, which the owner is about to ask for.
         counts_keys_only = listing.metadata_only and bool(prefix)
         enough_entries = min(listing.target_entries, listing.max_entries)
+        stems = listing.stem_filter()
 
         hot_positions: list[int] = []
         listing.hot_slots = []
@@ -185,9 +218,14 @@ class Walk:
             hot_keys = [key for key in bucket if key.startswith(prefix)]
             if listing.skips:
                 hot_keys = [key for key in hot_keys if key not in listing.skips]
+            if listing.skipped_stems:
+                hot_keys = [key for key in hot_keys if not key.startswith(listing.skipped_stems)]
             in_lower_tiers = None
             if is_in_lower_tiers:
-                in_lower_tiers = self._lower_tier_candidates(listing, slot, covered_hashes)
+                in_lower_tiers = self._lower_tier_candidates(listing, slot, covered_hashes, stems)
+                if stems is not None:
+                    checked_key_count += store.packed.index.count_in(slot)
+                    checked_key_count += ledger.index.count_in(slot)
 
             # The order of keys matters only in a slot in which the page may begin or end.
             is_whole_slot_on_page = (
@@ -237,16 +275,16 @@ class Walk:
         return hot_positions
 
     def _lower_tier_candidates(
-        self, listing: Listing, slot: int, key_hashes: range
+        self, listing: Listing, slot: int, key_hashes: range, stems: StemFilter | None
     ) -> Iterator[_Candidate] | None:
         """Return a slot's entries outside the hot tier, sorted by hash; None if there are none."""
         store = self._store
         sources: list[Iterator[_Candidate]] = []
         if slot in store.packed.index.leaves:
-            sources.append(store.packed.index.entries(slot, key_hashes))
+            sources.append(store.packed.index.entries(slot, key_hashes, stems))
         if slot in store.ledger_index.index.leaves:
             with_copied = listing.with_copied or store.is_out_of_service(HOT)
-            sources.append(store.ledger_index.rows(slot, key_hashes, with_copied))
+            sources.append(store.ledger_index.rows(slot, key_hashes, with_copied, stems))
 
         candidates = sources[0] if len(sources) == 1 else merge(*sources, key=itemgetter(0))
         first = next(candidates, None)

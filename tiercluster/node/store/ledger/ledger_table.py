@@ -33,7 +33,13 @@ from tiercluster.node.common.blocks import MAX_ENTRIES, Record
 from tiercluster.node.common.tier_index import COLD, TierIndex
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.missing import Missing
-from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex, Picked, size_of
+from tiercluster.node.store.tables.packed_index import (
+    Leaf,
+    PackedIndex,
+    Picked,
+    StemFilter,
+    size_of,
+)
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
@@ -394,13 +400,13 @@ class LedgerTable:
         return self._rows.may_have(key, slot)
 
     def rows(
-        self, slot: int, key_hashes: range, with_copied: bool
+        self, slot: int, key_hashes: range, with_copied: bool, stems: StemFilter | None = None
     ) -> Iterator[tuple[int, int, float]]:
         """Yield the key hash, address and expiry of the slot's rows in a range of key hashes.
 
         Rows that have a copy in hot are skipped unless ``with_copied`` is set.
         """
-        for key_hash, number, expires in self.index.entries(slot, key_hashes):
+        for key_hash, number, expires in self.index.entries(slot, key_hashes, stems):
             row_id = slot << ROW_BITS | number
             if with_copied or not self.is_copied(row_id):
                 yield key_hash, address_of(row_id), expires

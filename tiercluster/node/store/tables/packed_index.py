@@ -4,7 +4,7 @@ Each slot has a list of *leaves*. A leaf is a few parallel arrays, sorted by key
 *location* combines the entry's address (low bits) with a second hash of its key, the *check* (high
 bits).
 
-Each index entry takes 25 bytes:
+Each index entry takes 29 bytes:
 
     key hash: hashes of the namespace and of the key; see `key_hashes.py`
     location: the key's check (24 more bits of its hash) | address (40 bits)
@@ -12,6 +12,8 @@ Each index entry takes 25 bytes:
               UNCHECKED hides an index entry, as if it had expired, until its owner gives it a time
               again.
     size:     of key and value, to within 3.2 %, as a position in SIZES. For usage and quotas.
+    stem:     a hash of the key's stem (`operations/stems.py`), by which walks pass over entries. It
+              is not saved, so after a restart it is unknown until a walk has read the entry.
 
 A slot's index entries are sorted by key hash, so those of a namespace are neighbours. As in a
 B-tree, they are divided into *leaves*, which split when they are full. The key in the block is
@@ -23,26 +25,50 @@ from __future__ import annotations
 import math
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 from tiercluster.node.common.blocks import MAX_ENTRIES
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
+from tiercluster.operations.stems import stem_of
 
 from .key_hashes import ALL_KEY_HASHES, KeyHashes
 
 ADDRESS_BITS = 40
-INDEX_ENTRY_BYTES = 27  # includes the arrays' spare capacity
+INDEX_ENTRY_BYTES = 31  # includes the arrays' spare capacity
 LEAF_BYTES = 400
 MAX_LEAF_ENTRIES = 2048  # in a leaf: an insertion moves half of them
 SIZES_PER_DOUBLING = 11  # chosen so that the largest entry falls into the last size class
 SIZES = tuple(2 ** (size_class / SIZES_PER_DOUBLING) for size_class in range(256))
 
 _ADDRESS_MASK = (1 << ADDRESS_BITS) - 1
+_UNKNOWN_STEM = 0
 _first_hash_of = attrgetter("first")
+
+StemFilter = Callable[[int], bool]  # tells by the hash of its stem whether an entry may be wanted
+
+
+def has_stem(stem: bytes) -> StemFilter:
+    return {_hash_stem(stem), _UNKNOWN_STEM}.__contains__
+
+
+def lacks_stems(stems: Iterable[bytes]) -> StemFilter:
+    """Return a filter that rejects these stems, and one in two billion of the others."""
+    hashes = set(map(_hash_stem, stems))
+    return lambda stem_hash: stem_hash not in hashes
+
+
+def _hash_stem(stem: bytes | None) -> int:
+    # The built-in hash has a secret key, and this one never leaves the process.
+    return hash(stem) & 0xFFFF_FFFF | 1
+
+
+def _unknown_stems(count: int) -> array[int]:
+    return array("I", [_UNKNOWN_STEM]) * count
 
 
 def size_of(size_bytes: int) -> int:
@@ -65,9 +91,11 @@ class Leaf:
     locations: array[int] = field(default_factory=lambda: array("Q"))
     expiries: array[float] = field(default_factory=lambda: array("d"))
     sizes: array[int] = field(default_factory=lambda: array("B"))
+    stems: array[int] = field(default_factory=lambda: array("I"))
 
     @property
     def columns(self) -> tuple[array[Any], ...]:
+        """The columns that are saved on disk."""
         return self.key_hashes, self.locations, self.expiries, self.sizes
 
     def cut(self, start: int, stop: int) -> Leaf:
@@ -76,6 +104,7 @@ class Leaf:
             # Hand the columns over, so that clearing a large namespace copies little.
             removed = Leaf(self.key_hashes[0], self.earliest, *self.columns)
             self.key_hashes, self.locations, self.expiries, self.sizes = Leaf().columns
+            removed.stems, self.stems = self.stems, removed.stems
             return removed
 
         span = slice(start, stop)
@@ -86,8 +115,10 @@ class Leaf:
             locations=self.locations[span],
             expiries=self.expiries[span],
             sizes=self.sizes[span],
+            stems=self.stems[span],
         )
         del self.key_hashes[span], self.locations[span], self.expiries[span], self.sizes[span]
+        del self.stems[span]
         return removed
 
     def shrink(self) -> None:
@@ -96,6 +127,7 @@ class Leaf:
         self.locations = self.locations[:]
         self.expiries = self.expiries[:]
         self.sizes = self.sizes[:]
+        self.stems = self.stems[:]
 
 
 class Picked(NamedTuple):
@@ -182,6 +214,8 @@ class PackedIndex:
         leaf.earliest = min(leaf.earliest, expires)
 
         if exists:
+            if location != leaf.locations[position]:  # Another key may have had the same hashes.
+                leaf.stems[position] = _hash_stem(stem_of(key))
             leaf.locations[position] = location
             leaf.expiries[position] = expires
             return
@@ -190,6 +224,7 @@ class PackedIndex:
         leaf.locations.insert(position, location)
         leaf.expiries.insert(position, expires)
         leaf.sizes.insert(position, size_of(size_bytes))
+        leaf.stems.insert(position, _hash_stem(stem_of(key)))
         self.count += 1
 
         # Split a full leaf in the middle, but never between entries with the same hash.
@@ -199,6 +234,17 @@ class PackedIndex:
             if middle > 0:
                 next_leaf_index = bisect_right(leaves, key_hash, key=_first_hash_of)
                 leaves.insert(next_leaf_index, leaf.cut(middle, length))
+
+    def learn_stem(self, key: bytes, slot: int, address: int) -> None:
+        """Note the stem of the entry at this address, whose key has just been read."""
+        leaves = self.leaves.get(slot)
+        if leaves:
+            leaf, position, _, _, exists = self._search(leaves, key)
+            if exists and (leaf.locations[position] - address) & _ADDRESS_MASK == 0:
+                leaf.stems[position] = _hash_stem(stem_of(key))
+
+    def count_in(self, slot: int) -> int:
+        return sum([len(leaf.stems) for leaf in self.leaves.get(slot, ())])
 
     def remove(self, key: bytes, slot: int) -> int:
         """Remove the key's index entry and return its address; 0 if there is none."""
@@ -211,6 +257,7 @@ class PackedIndex:
             return 0
 
         del leaf.key_hashes[position], leaf.expiries[position], leaf.sizes[position]
+        del leaf.stems[position]
         self.count -= 1
         return self.address(leaf.locations.pop(position))
 
@@ -248,7 +295,9 @@ class PackedIndex:
         self.shift_s = shift_s
         self.leaves.update(leaves)
         for slot_leaves in leaves.values():
-            self.count += sum(len(leaf.key_hashes) for leaf in slot_leaves)
+            for leaf in slot_leaves:
+                leaf.stems = _unknown_stems(len(leaf.key_hashes))
+                self.count += len(leaf.key_hashes)
 
     def load(self, slot: int, columns: Sequence[bytes]) -> None:
         """Load the index of a slot that is still empty, from serialized, sorted arrays."""
@@ -259,6 +308,7 @@ class PackedIndex:
         for column, data in zip(first_leaf.columns, columns, strict=True):
             column.frombytes(data)
         key_hashes = first_leaf.key_hashes
+        first_leaf.stems = _unknown_stems(len(key_hashes))
         self.count += len(key_hashes)
 
         # Cut half-full leaves off the end, but never between entries with the same hash.
@@ -281,10 +331,16 @@ class PackedIndex:
             if start < stop:
                 yield leaf, start, stop
 
-    def entries(self, slot: int, key_hashes: range) -> Iterator[tuple[int, int, float]]:
+    def entries(
+        self, slot: int, key_hashes: range, stems: StemFilter | None = None
+    ) -> Iterator[tuple[int, int, float]]:
         """Yield key hash, address and expiry for a range of hashes. The index must not change."""
         for leaf, start, stop in self._spans(slot, key_hashes):
-            for position in range(start, stop):
+            positions: Iterable[int] = range(start, stop)
+            if stems is not None:
+                positions = compress(positions, map(stems, leaf.stems[start:stop]))
+
+            for position in positions:
                 address = self.address(leaf.locations[position])
                 yield leaf.key_hashes[position], address, leaf.expiries[position] + self.shift_s
 
@@ -433,6 +489,7 @@ class PackedIndex:
                 leaf.locations[position],
                 leaf.expiries[position],
                 leaf.sizes[position],
+                leaf.stems[position],
             )
         self.count -= len(doomed_positions)
         leaf.earliest = min(leaf.expiries, default=math.inf)
