@@ -91,6 +91,7 @@ class Database:
         pending_hits: The hit counts that no transaction has saved yet, by the entry's position.
         flush_hits_at: When those counts get a transaction of their own, on the cache's clock.
         log_limit_bytes: The size of the write-ahead log that triggers a checkpoint.
+        synced_at: The monotonic time at which this process last waited for the disk.
         is_disk_nearly_full: Whether little space was free at the last `adjust_log_limit`.
         is_log_oversized: Whether the log was far too large at the last `is_current`.
     """
@@ -100,6 +101,7 @@ class Database:
         self.pending_hits: dict[int, int] = {}
         self.flush_hits_at = inf
         self.log_limit_bytes = 0
+        self.synced_at = -inf
         self.is_disk_nearly_full = False
         self.is_log_oversized = False
         self.compressor = ZstdCompressor(level=1)
@@ -228,6 +230,7 @@ class Database:
     def sync(self) -> None:
         """Wait until all commits so far are on disk. This needs no lock of any kind."""
         sync_data(self._log_file.descriptor)
+        self.synced_at = monotonic()
 
     def extend_log(self) -> None:
         """Append zeros to a log that has grown, before a `sync`. This needs the directory's lock.

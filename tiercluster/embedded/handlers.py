@@ -15,6 +15,7 @@ from functools import partial
 from math import inf
 from typing import Final, Generic, TypeVar
 
+from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.operations.interface import Overloaded
 from tiercluster.operations.operations import (
@@ -34,6 +35,7 @@ from tiercluster.operations.steps import Procedure
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import (
+    COSTLY_S,
     ENCODING,
     INT,
     MAX_INT,
@@ -275,10 +277,15 @@ def _store_batch(operation: StoreOp, batch: slice, transaction: Transaction) -> 
     attachment_keys = [attachment.key for attachment in operation.attachments[batch]]
     old_headers = transaction.find_unexpired([*keys, *attachment_keys])
 
-    return [
+    versions = [
         _store_value(operation, index, old_headers, transaction)
         for index in range(batch.start, batch.stop)
     ]
+
+    # A sync covers all earlier commits, so quick batches of one call can share one.
+    if operation.has_sequel and monotonic() < transaction.database.synced_at + COSTLY_S:
+        transaction.needs_sync = False  # The transaction still asks for one if it removes a value.
+    return versions
 
 
 def _store_value(

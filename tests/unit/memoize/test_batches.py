@@ -69,7 +69,8 @@ def test_requests_are_limited(memory: Memory, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(batches, "MAX_READ_SIZE", 64)
     f = Batched(memory, size=200)
     f(range(200))
-    assert max(len(one.keys) for one in f.sent()) == 50
+    assert max(len(one.keys) for one in f.sent(OnceStoreOp)) == 50
+    assert max(len(one.keys) for one in f.sent()) == 64
     f(range(200))
     assert [len(one.keys) for one in f.sent(GetOp)] == [32, 64, 64, 40]
     memory.late_s = 0.5

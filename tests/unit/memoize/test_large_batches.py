@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +16,15 @@ from tests.harness.cluster import wait_until
 from tests.harness.memory_node import Going, Memory
 from tiercluster import Client
 from tiercluster.client import background
+from tiercluster.common.clock import monotonic
+from tiercluster.embedded import database, handlers
 from tiercluster.embedded.engine import Engine
 from tiercluster.memoize.calls import batches, rows
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS, QUICK_ROW_S, SAMPLE_ROWS
-from tiercluster.operations.operations import OnceStoreOp
+from tiercluster.operations.operations import OnceStoreOp, PeekOp
 from tiercluster.operations.steps import run
-from tiercluster.values.serialization import COSTLY_S
+from tiercluster.values.serialization import COSTLY_S, is_claim
 
 from .batched import Batched
 
@@ -75,6 +78,76 @@ def test_only_a_sample_of_quick_rows_gets_records(memory: Memory) -> None:
 
     assert batched(ITEMS).tolist() == scale(ITEMS).tolist()
     assert batched.batches == []
+
+
+def test_5000_quick_misses_take_few_round_trips(memory: Memory) -> None:
+    batched = Batched(memory, scale, size=256)
+    items = list(range(5000))
+    batched(items)
+    assert len(batched.sent()) <= 50
+    assert count_records(batched) == SAMPLE_ROWS
+
+    assert batched(items).tolist() == scale(items).tolist()
+    assert batched.batches == []
+
+
+def test_hits_among_many_misses_are_found(memory: Memory) -> None:
+    batched = Batched(memory, scale, size=256)
+    known = [*range(100, 200), 1500]
+    batched(known)
+    batched(list(range(1600)))
+    computed = [item for batch in batched.batches for item in batch]
+    assert computed == [item for item in range(1600) if item not in known]
+
+
+@pytest.mark.parametrize("verb", ["invalidate", "refresh", "clear"])
+@pytest.mark.parametrize("item", [4, 9])
+def test_an_invalidation_wins_over_a_key_that_was_claimed_ahead(
+    memory: Memory, verb: str, item: int
+) -> None:
+    def look_up(items: list[int], price: list[int], seen: list[int]) -> list[int]:
+        seen += items
+        return price * len(items)
+
+    price = [1]
+    seen: list[int] = []
+    batched = Batched(memory, look_up, 2, ignore=["price", "seen"], shared=["price", "seen"])
+    going = Going(memory, batched.calls.call((list(range(10)), price, seen), {}))
+    while item not in seen:  # Stop when the item has been computed, but not yet stored.
+        going.step()
+
+    price[0] = 2
+    if verb == "clear":
+        memory.run(batched.calls.clear())
+    else:
+        batched([item], price, [], verb=verb)
+    while not going.is_done:
+        going.step()
+    assert batched([item], price, []) == [2]
+
+
+@pytest.mark.parametrize("trouble", ["error", "slow batch", "other keys"])
+def test_no_claim_that_was_taken_ahead_is_left_behind(
+    memory: Memory, clock: Clock, trouble: str
+) -> None:
+    def meanwhile(arguments: Any) -> None:
+        if arguments[0] == [4, 5]:
+            if trouble == "error":
+                raise ZeroDivisionError
+            if trouble == "other keys":
+                FACTOR[0] = 3
+            clock.step_s = 1.0 if trouble == "slow batch" else clock.step_s
+
+    batched = Batched(memory, scale, size=2)
+    batched.meanwhile = meanwhile
+    with suppress(ZeroDivisionError):
+        batched(list(range(12)))
+
+    claimed_keys = [key for write in batched.sent(OnceStoreOp) for key in write.keys]
+    assert max(len(write.keys) for write in batched.sent(OnceStoreOp)) == 10
+    peek = PeekOp(claimed_keys, with_heads=True)
+    memory.carry_out(peek)
+    assert not any(map(is_claim, peek.heads, peek.flags))
 
 
 def test_slow_rows_all_get_records(memory: Memory, clock: Clock) -> None:
@@ -251,11 +324,11 @@ def test_a_hit_on_a_row_without_a_record_saves_its_time(
     assert store.functions()[0].saved_s == pytest.approx(4 * ROW_COST_S, rel=0.01)
 
 
-@pytest.mark.parametrize(("batch_s", "is_synced"), [(COSTLY_S / 2, False), (COSTLY_S * 2, True)])
-def test_a_local_cache_waits_for_the_disk_only_after_a_costly_batch(
-    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, batch_s: float, is_synced: bool
+@pytest.mark.parametrize(("call_s", "is_synced"), [(COSTLY_S / 2, False), (COSTLY_S * 2, True)])
+def test_a_local_cache_waits_for_the_disk_only_in_a_costly_call(
+    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, call_s: float, is_synced: bool
 ) -> None:
-    clock.step_s = batch_s
+    clock.step_s = call_s / 10
     with tiercluster.local(tmp_path / "cache") as local:
         cached = local.batched(batch_size=len(ITEMS))(scale)
         cached([-1])
@@ -267,19 +340,52 @@ def test_a_local_cache_waits_for_the_disk_only_after_a_costly_batch(
         assert bool(syncs) is is_synced
 
 
-@pytest.mark.parametrize("dtype", ["f2", "f4", "i8", "u1", "?", "c16", ">f4", "U3", "M8[s]"])
-@pytest.mark.parametrize("shape", [(1,), (1, 10), (1, 2, 5), (1, 0)])
-def test_an_array_comes_back_unchanged(dtype: str, shape: tuple[int, ...]) -> None:
-    part = numpy.arange(numpy.prod(shape)).reshape(shape).astype(dtype)
-    row = rows.from_stored(rows.to_stored(["numpy.ndarray", part]))
+@pytest.mark.parametrize(("batch_s", "sync_count"), [(COSTLY_S / 100, 1), (COSTLY_S * 2, 10)])
+def test_quick_batches_share_a_wait_for_the_disk_but_the_last_has_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batch_s: float, sync_count: int
+) -> None:
+    now = [monotonic()]
+    monkeypatch.setattr(handlers, "monotonic", lambda: now[0])
+    monkeypatch.setattr(database, "monotonic", lambda: now[0])
+    events = []
+    monkeypatch.setattr(database, "sync_data", lambda _: events.append("sync"))
 
-    assert row is not None
-    numpy.testing.assert_array_equal(rows.part_of(row), part, strict=True)
-    assert rows.join([row]).flags.writeable
+    def work(items: list[int]) -> list[int]:
+        now[0] += batch_s
+        events.append("batch")
+        return items
+
+    with tiercluster.local(tmp_path / "cache") as local:
+        cached = local.batched(batch_size=2, persist=True, key="row:{items}")(work)
+        cached([-1])
+        events.clear()
+        cached(range(20))
+        assert (events.count("sync"), events[-1]) == (sync_count, "sync")
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4", "i8", "u1", "?", "c16", ">f4", "U3", "M8[s]"])
+@pytest.mark.parametrize("shape", [(1,), (3,), (3, 10), (3, 2, 5), (3, 0)])
+@pytest.mark.parametrize("order", ["C", "F"])
+def test_an_array_comes_back_unchanged(dtype: str, shape: tuple[int, ...], order: Any) -> None:
+    array = numpy.arange(numpy.prod(shape)).reshape(shape).astype(dtype, order=order)
+    split_rows = rows.split(array, range(len(array)), (), "f")
+    stored_rows = list(rows.select_rows(dict(enumerate(split_rows))).values())
+
+    numpy.testing.assert_array_equal(rows.part_of(stored_rows[-1]), array[-1:], strict=True)
+    joined = rows.join(stored_rows)
+    numpy.testing.assert_array_equal(joined, numpy.concatenate([array]), strict=True)
+    assert joined.flags.writeable
+    assert joined.flags.owndata
+
+
+def test_packed_rows_of_different_dtypes_are_joined_like_arrays() -> None:
+    parts = [numpy.ones((1, 2), "i4"), numpy.full((1, 2), 0.5, "f4")]
+    joined = rows.join([rows.split(part, [0], (), "f")[0] for part in parts])
+    numpy.testing.assert_array_equal(joined, numpy.concatenate(parts), strict=True)
 
 
 def test_other_bytes_are_not_taken_for_a_row() -> None:
-    packed = rows.to_stored(["numpy.ndarray", numpy.ones((1, 2), "f8")])
+    (packed,) = rows.split(numpy.ones((1, 2), "f8"), [0], (), "f")
     assert isinstance(packed, bytes)
     assert numpy.load(io.BytesIO(packed)).tolist() == [[1, 1]]
 
@@ -287,4 +393,4 @@ def test_other_bytes_are_not_taken_for_a_row() -> None:
     bad_syntax = packed.replace(b"'<f8'", b"[(((,")
     cut_header = packed[:8] + b"\n"
     for data in (b"", b"text\n", packed[:-1], packed + b"\0", of_objects, bad_syntax, cut_header):
-        assert rows.from_stored(data) is None
+        assert rows.select_rows({"row": packed, "other": data}) == {"row": packed}

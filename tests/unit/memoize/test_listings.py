@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import tiercluster
 from tests.harness.records import put_record
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
@@ -20,6 +22,10 @@ COUNT = 8
 
 def zeros(size_bytes: int) -> bytes:
     return bytes(size_bytes + 1)
+
+
+def rare() -> int:
+    return 1
 
 
 @pytest.fixture(autouse=True)
@@ -109,3 +115,20 @@ def test_a_listing_holds_a_limited_number_of_keys(cache: Client) -> None:
 @pytest.mark.parametrize("data", [None, b"", b"\x01", b"\x81\x01", b"\xa0", b"\x671234567"])
 def test_what_is_no_record_has_no_time(data: bytes | None) -> None:
     assert unverified_stored_at(data) == 0
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_finding_the_names_skips_the_records_of_a_busy_function(
+    cache: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
+) -> None:
+    monkeypatch.setattr(listings, "MIN_SKIPPED_KEYS", 5)
+    with tiercluster.local(tmp_path) if is_local else nullcontext(cache) as store:
+        list(map(store.cached(zeros), range(60)))
+        store.cached(rare)()
+
+        page_sizes: list[int] = []
+        listing = Listing(api_of(store), on_keys=page_sizes.append)
+        names = [function.name for function in runner_of(store)(listing.names())]
+
+    assert sorted(name.rpartition(".")[2] for name in names) == ["rare", "zeros"]
+    assert sum(page_sizes) < 20

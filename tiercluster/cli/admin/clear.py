@@ -131,7 +131,7 @@ def _find_function(client: Client, name: str, *, everywhere: bool) -> ListedFunc
     run = runner_of(client)
     with progress_bar() as bar:
         listing = create_listing(client, bar, everywhere=everywhere)
-        matches = select_by_name(name, run(listing.functions()))
+        matches = select_by_name(name, run(listing.names()))
 
     if len(matches) > 1:
         choices = ", ".join(_describe_function(function) for function in matches)

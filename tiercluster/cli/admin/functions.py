@@ -125,7 +125,7 @@ def _prune(
     run = runner_of(client)
     with progress_bar() as bar:
         listing = create_listing(client, bar, everywhere=everywhere)
-        selected = run(listing.functions())
+        selected = run(listing.names())
         if name is not None:
             selected = select_by_name(name, selected)
 
@@ -169,7 +169,7 @@ def _print_results(client: Client, name: str, *, everywhere: bool, as_json: bool
     results: list[tuple[ListedFunction, CachedResult]] = []
     with progress_bar() as bar:
         listing = create_listing(client, bar, everywhere=everywhere)
-        matches = select_by_name(name, run(listing.functions()))
+        matches = select_by_name(name, run(listing.names()))
         on_keys = bar.counter("reading")
         for function in matches:
             for result in run(function.catalog.list_results(on_keys=on_keys)):

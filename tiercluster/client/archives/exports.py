@@ -23,7 +23,7 @@ from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError, UnknownRef
 from tiercluster.memoize.catalog import catalog, entry_keys
 from tiercluster.memoize.catalog.listings import ListedFunction, Listing, matches_name
-from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES, version_record_key
+from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES
 from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
 from tiercluster.operations.compression import read_header
 from tiercluster.operations.interface import Download, PartGone
@@ -32,7 +32,6 @@ from tiercluster.operations.parts import PART_PIECES, Manifest, bytes_of, read_m
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_namespace
 from tiercluster.values.limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
-from tiercluster.values.result_keys import ResultKey
 from tiercluster.values.serialization import (
     COMPRESSED,
     COST_SHIFT,
@@ -191,7 +190,6 @@ class _NamespacePlanner:
             keys = yield from scans.all_keys(self._api, prefix)
             for key in keys:
                 self._records_by_key.setdefault(key, b"")
-            self._lend_version_records(keys)
 
         return _NamespacePlan(
             api=self._api,
@@ -224,17 +222,6 @@ class _NamespacePlanner:
                     self._records_by_key[result_key] = record
                     self._functions_with_results.add(function)
 
-    def _lend_version_records(self, keys: Iterable[bytes]) -> None:
-        """Export each version record with one of the rows that have no record of their own.
-
-        An archive has records only as part of values, and all sampled rows may be gone.
-        """
-        for key in keys:
-            result_key = ResultKey.parse(key)
-            if result_key is not None and not self._records_by_key.get(key):
-                version_key = version_record_key(result_key)
-                self._records_by_key[key] = self._records_by_key.pop(version_key, b"")
-
     def _prefixes_to_scan(self, functions: Iterable[ListedFunction]) -> list[str]:
         """Return the key prefixes of the selected functions, or the prefix of all keys."""
         if self._selection.is_everything:
@@ -247,7 +234,8 @@ class _NamespacePlanner:
         """Return the bookkeeping entries of the functions whose results are being exported."""
         names = []
         for function, note_names in self._note_names_by_function.items():
-            if self._selection.is_everything or function in self._functions_with_results:
+            is_selected = self._selection.is_everything or self._selection.names_function(function)
+            if is_selected or function in self._functions_with_results:
                 names += note_names
         return sorted(names)
 

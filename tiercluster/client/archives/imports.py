@@ -355,7 +355,6 @@ class Importer:
         self._run(self._store_notes(api, batch))
         self._run(self._attach_metadata(api, _undecided(items)))
         self._run(self._store_values(api, _undecided(items)))
-        self._run(_store_version_records(api, items))
 
     def _refuse(self, item: _ImportItem, outcome: Outcome, reason: str) -> None:
         item.outcome = outcome
@@ -805,22 +804,6 @@ def _make_catalog_record(api: Api, item: _ImportItem) -> Attachment | None:
         tokens=in_envelope(b"", RAW, metadata_without_trace),
     )
     return catalog.attachment_of(record, item.entry.retention.remaining_ttl_s)
-
-
-def _store_version_records(api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
-    """Keep imported rows in the listings, even if the few of them that have records are removed."""
-    samples_by_version: dict[tuple[str, str], tuple[Record, int]] = {}
-    for item in items:
-        if item.outcome is not Outcome.IMPORTED or item.record is None:
-            continue
-        record = parse_entry(Record, item.record.value)
-        if record is None or not record.is_sample or not parse_default_key(record.key):
-            continue
-        samples_by_version[record.function, record.version] = (record, item.flags)
-
-    for sample, flags in samples_by_version.values():
-        function_catalog = catalog.Catalog(api, f"{sample.function}:")
-        yield from function_catalog.add_version_record(sample, flags)
 
 
 def _add_if_absent(api: Api, item: _ImportItem, data: bytes | Large) -> Procedure[int]:

@@ -73,16 +73,19 @@ class Batch(NamedTuple):
         return self._substitute(items=[], split_values=[...] * len(self.split_arguments))
 
     def arguments_per_item(self) -> Iterator[ArgsAndKwargs]:
-        """Yield each item's arguments for the options ``key`` and ``tags``.
+        return map(self.arguments_of_item, range(len(self.items)))
+
+    def arguments_of_item(self, index: int) -> ArgsAndKwargs:
+        """Return one item's arguments for the options ``key`` and ``tags``.
 
         The item takes the place of the list, and its row takes the place of each split argument.
         """
-        for index, item in enumerate(self.items):
-            args, kwargs = _replace_argument(self.args, self.kwargs, self.items_location, item)
-            for argument in self.split_arguments:
-                row = _row_at(argument.value, index)
-                args, kwargs = _replace_argument(args, kwargs, argument.location, row)
-            yield args, kwargs
+        item = self.items[index]
+        args, kwargs = _replace_argument(self.args, self.kwargs, self.items_location, item)
+        for argument in self.split_arguments:
+            row = _row_at(argument.value, index)
+            args, kwargs = _replace_argument(args, kwargs, argument.location, row)
+        return args, kwargs
 
     def values_to_hash(self, ignored: Collection[str]) -> list[Any]:
         """Return what identifies each item: the item, with its rows of any split arguments."""

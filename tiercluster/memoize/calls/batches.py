@@ -5,7 +5,8 @@
 
 A *row* is one item's part of the function's result; see `rows`. A call that cannot be split safely
 runs whole, and neither reads nor stores anything. The items of a batch are claimed and stored
-together, by the same `CacheFill` as a single call's result. See docs/design/calls.md#batches.
+together, by the same `CacheFill` as a single call's result. A quick batch takes one round trip,
+because its keys were claimed with those of other batches. See docs/design/calls.md#batches.
 """
 
 from __future__ import annotations
@@ -13,21 +14,24 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
+from math import ceil, inf
 from types import FunctionType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
+from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import call_user_code, ignoring_bugs, with_bug_fallback
+from tiercluster.memoize.catalog.catalog import REWRITE_INTERVAL_S
 from tiercluster.memoize.catalog.hits import Hits
-from tiercluster.memoize.catalog.records import is_sampled
+from tiercluster.memoize.catalog.records import SAMPLE_ROWS, is_sampled
 from tiercluster.memoize.catalog.reports import Explanation
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze
@@ -39,11 +43,13 @@ from tiercluster.memoize.keys.arguments import checked_names, is_generator
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.errors import NoKey
+from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.steps import Compute, FileWork, Just, Procedure
 from tiercluster.values.keys import Key
+from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import Metadata
 
-from . import rows
+from . import claims, rows
 from .batch_arguments import Batch, BatchParameters
 from .cached_calls import (
     INPUTS_CHANGED,
@@ -55,6 +61,7 @@ from .cached_calls import (
     reason_not_to_store,
     why_uncached,
 )
+from .claims import MAX_BULK_KEYS, EarlyClaims
 from .explanations import Hit
 from .inheritance import current_heir
 from .payoff import NOTICEABLE_CHECK_S
@@ -65,8 +72,9 @@ from .single_flight import LockState, Outcome, Status
 
 MAX_BATCH_SIZE: Final = 10_000
 MIN_READ_SIZE: Final = 32  # items that are read within one timeout, while their sizes are unknown
-MAX_READ_SIZE: Final = 1024  # items in one bulk read
+MAX_READ_SIZE: Final = MAX_BULK_KEYS
 QUICK_READ_FRACTION: Final = 0.1  # a read is quick if it takes at most this much of the timeout
+QUICK_BATCH_S: Final = 0.1  # after a batch that has run for longer, no keys are claimed ahead
 
 _OPTION_NAMES = tuple(BatchedOptions.__annotations__)
 _NOT_SPLIT = "so the call is neither split nor cached"
@@ -116,6 +124,28 @@ class _BatchRun(NamedTuple):
     refusal: str | None
     cost_s: float
     busy_s: float | None
+
+
+@dataclass(slots=True)
+class _Job:
+    """What the batches of one call share, as they compute its missing items one after another.
+
+    Attributes:
+        mode: Whether caching is on or refreshing.
+        missing_keys: The keys under which the items have missed, in the order of the batches.
+        started_count: How many of these items belong to the current batch or an earlier one.
+        is_quick: Whether the latest batch has run for less than QUICK_BATCH_S.
+        sampled: The shared key and the persistence of the last quick rows that got records.
+        sampled_at: The monotonic time at which they did.
+    """
+
+    mode: str
+    missing_keys: list[Key]
+    early_claims: EarlyClaims
+    started_count: int = 0
+    is_quick: bool = False
+    sampled: tuple[Key, bool] | None = None
+    sampled_at: float = -inf
 
 
 def batch_caching(
@@ -267,13 +297,45 @@ class BatchedCalls(CachedCalls):
         if isinstance(scheme, DefaultKeys):
             # An item has a result for each version of the code, and their keys share a prefix.
             prefixes = yield from self._try_deriving_key(self._item_key_prefixes(scheme, batch))
-            for prefix in prefixes or ():
-                has_deleted |= yield from self._delete_all_versions(prefix, reach_callers=True)
+            for chunk in claims.in_chunks(list(dict.fromkeys(prefixes or ()))):
+                has_deleted |= yield from self._delete_groups(chunk)
         else:
             # With ``key=``, an item has a single key, like a call of an unbatched function.
-            for item_args, item_kwargs in batch.arguments_per_item():
-                has_deleted |= yield from super()._delete_results(item_args, item_kwargs)
+            keys = yield from self._custom_keys(batch)
+            for key_chunk in claims.in_chunks(keys):
+                has_deleted |= yield from self._delete_keys(key_chunk, call_ids=key_chunk)
         return has_deleted
+
+    def _delete_groups(self, prefixes: Sequence[str]) -> Procedure[bool]:
+        """Delete all results with these key prefixes, and then those that have used them."""
+        deleted_keys: list[str] = []
+
+        def delete_each() -> Procedure[None]:
+            failure = None
+            for prefix in prefixes:
+                try:
+                    deleted_keys.extend((yield from scans.delete_group(self._api, prefix)))
+                except TierclusterError as error:
+                    if not self._api.options.misses_on_error:
+                        raise
+                    failure = error  # The caller will not see it, so try the other items, too.
+            if failure is not None:
+                raise failure
+
+        delete_all = self._call_tags.invalidate_after(self._api, delete_each(), prefixes)
+        yield from self._api.or_miss(delete_all, fallback=None)
+        yield from self._catalog.invalidate(deleted_keys)
+        return bool(deleted_keys)
+
+    def _custom_keys(self, batch: Batch) -> Procedure[list[Key]]:
+        """Return the distinct keys that ``key=`` gives the items. An item may have none."""
+        keys = []
+        for args, kwargs in batch.arguments_per_item():
+            try:
+                keys.append(self._keys.key(args, kwargs))
+            except NoKey:  # The item has no result, but its callers may have one.
+                yield from super()._delete_results(args, kwargs)
+        return list(dict.fromkeys(keys))
 
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
         batch = self._parameters.parse(args, kwargs)
@@ -391,10 +453,16 @@ class BatchedCalls(CachedCalls):
             mode: PyTorch's settings, such as ``no_grad``, which are part of the key. They are
                 passed in because they are per thread, and this may run in a worker thread.
         """
+        scheme = self._keys.scheme
+        items = batch.values_to_hash(self.tracking.ignored)
+        name = self._parameters.items_name
+        if isinstance(scheme, DefaultKeys):
+            calls = scheme.calls_of_plain_items(shared_call, name, items, batch.arguments_of_item)
+            if calls is not None:
+                return calls
+
         calls = [Call(args, kwargs) for args, kwargs in batch.arguments_per_item()]
-        calls_and_items = zip(calls, batch.values_to_hash(self.tracking.ignored), strict=True)
-        items_name = self._parameters.items_name
-        self._keys.scheme.complete_items(shared_call, items_name, calls_and_items, mode)
+        scheme.complete_items(shared_call, name, zip(calls, items, strict=True), mode)
         return calls
 
     def _item_key_prefixes(self, scheme: DefaultKeys, batch: Batch) -> Procedure[list[str]]:
@@ -515,18 +583,39 @@ class BatchedCalls(CachedCalls):
         if mode == switches.ON:
             self._api.lookups.hits += len(keys) - len(missing_indexes)
 
-        with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
-            for indexes in self._in_batches(missing_indexes):
-                new_rows = yield from self._load_batch(
-                    batch.select(indexes),
-                    lookup.select(indexes),
-                    mode,
-                    total_missing=len(missing_indexes),
-                )
-                for index, row in zip(indexes, new_rows, strict=True):
-                    all_rows[keys[index]] = row
-                advance(len(indexes))
+        missing_keys = [keys[index] for index in missing_indexes]
+        job = _Job(mode, missing_keys, EarlyClaims(self._api))
+
+        def compute_batches() -> Procedure[None]:
+            with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
+                for indexes in self._in_batches(missing_indexes):
+                    yield from ignoring_bugs(self._claim_ahead(job, len(indexes)), self.caveats)
+                    job.started_count += len(indexes)
+
+                    missed = lookup.select(indexes)
+                    new_rows = yield from self._load_batch(batch.select(indexes), missed, job)
+                    for index, row in zip(indexes, new_rows, strict=True):
+                        all_rows[keys[index]] = row
+                    advance(len(indexes))
+
+        yield from claims.withdraw_on_error(job.early_claims.unused, compute_batches())
+        yield from ignoring_bugs(job.early_claims.withdraw(), self.caveats)
         return all_rows
+
+    def _claim_ahead(self, job: _Job, batch_size: int) -> Procedure[None]:
+        """Before a batch, claim its keys and those of the following ones, if batches are quick."""
+        early_claims = job.early_claims
+        start = job.started_count
+        are_next = [claim.key for claim in early_claims.unused[:1]] == [job.missing_keys[start]]
+        if job.is_quick and are_next:
+            return
+
+        # Any claims that are left are for keys that have changed, or might expire before their use.
+        yield from early_claims.withdraw()
+
+        batch_count = MAX_BULK_KEYS // batch_size
+        if job.is_quick and batch_count > 1:
+            yield from early_claims.take(job.missing_keys[start : start + batch_count * batch_size])
 
     def _in_batches(self, indexes: Sequence[int]) -> Iterator[Sequence[int]]:
         batch_size = self._batching.batch_size
@@ -620,31 +709,55 @@ class BatchedCalls(CachedCalls):
             calls: A call for each item, with its key.
             called_at: The monotonic time at which the lookup began, for the statistics.
         """
-        # Read in bulk, adapting the number of items per request to how long the last one took.
-        values: dict[Key, Any] = {}
-        read_size = MIN_READ_SIZE
-        position = 0
-        while position < len(calls):
-            chunk = calls[position : position + read_size]
-            position += read_size
-
-            started_at = monotonic()
-            hit_count = yield from self._read_chunk(chunk, into=values)
-            elapsed_s = monotonic() - started_at
-            read_size = self._next_read_size(read_size, hit_count, elapsed_s)
-
-        # A custom key may hold a value that some other code has stored, which counts as a miss.
-        cached_rows = {}
-        for key, value in values.items():
-            row = rows.from_stored(value)
-            if row is not None:
-                cached_rows[key] = row
-
+        values = yield from self._read_values(calls)
+        cached_rows = rows.select_rows(values)
         if cached_rows:
             overhead_s = monotonic() - called_at
             hit_keys = cached_rows.keys()
             self._hits.add(self._catalog.keys, calls[0].version, overhead_s, *hit_keys)
         return cached_rows
+
+    def _read_values(self, calls: list[Call]) -> Procedure[dict[Key, Any]]:
+        """Read the cached values of these calls in bulk, and return them by key.
+
+        The number of values in a request adapts to how long the last request took. Misses say
+        nothing about that, since the next items may have huge values. So after many misses, one
+        request first finds out which of a long stretch of items have any value.
+        """
+        values: dict[Key, Any] = {}
+        read_size = MIN_READ_SIZE
+        expects_misses = False
+        position = 0
+        while position < len(calls):
+            stretch = calls[position : position + (MAX_READ_SIZE if expects_misses else read_size)]
+            position += len(stretch)
+            count_before = len(values)
+
+            unread = stretch
+            if len(stretch) > read_size:
+                unread = (yield from self._api.or_recompute(self._select_stored(stretch))) or []
+
+            while unread:
+                chunk = unread[:read_size]
+                unread = unread[read_size:]
+                started_at = monotonic()
+                hit_count = yield from self._read_chunk(chunk, into=values)
+                read_size = self._next_read_size(read_size, hit_count, monotonic() - started_at)
+
+            expects_misses = len(values) - count_before <= len(stretch) / 2
+        return values
+
+    def _select_stored(self, calls: list[Call]) -> Procedure[list[Call]]:
+        """Return those calls that have an entry under one of the keys that a read would try."""
+        keys = self._api.space.encode_keys([call.key for call in calls])
+        if self._keys.scheme.searches_all_variants:
+            keys = [variant_key for key in keys for variant_key in variant_keys(key)]
+        keys_per_call = len(keys) // len(calls)
+
+        peek = PeekOp(keys)
+        yield peek
+        stored = {index // keys_per_call for index, version in enumerate(peek.versions) if version}
+        return [calls[index] for index in sorted(stored)]
 
     def _read_chunk(self, calls: list[Call], into: dict[Key, Any]) -> Procedure[int]:
         """Read the cached values of these calls into a dict, and return how many were found."""
@@ -684,17 +797,17 @@ class BatchedCalls(CachedCalls):
 
     # --- computing rows ---------------------------------------------------------------------------
 
-    def _load_batch(
-        self, batch: Batch, missed: _BatchKeys, mode: str, total_missing: int
-    ) -> Procedure[list[Row]]:
+    def _load_batch(self, batch: Batch, missed: _BatchKeys, job: _Job) -> Procedure[list[Row]]:
         """Compute and store one batch of items that have missed, and return a result row for each.
 
         Args:
             batch: The arguments of the batch.
             missed: The keys under which its items have missed.
-            mode: Whether caching is on or refreshing.
-            total_missing: The number of uncached items in the user's whole call.
+            job: The state of the user's whole call.
         """
+        mode = job.mode
+        job.is_quick = False  # until the batch has shown otherwise
+
         # Earlier batches may have taken hours, so the inputs may have changed since the lookup.
         lookup = yield from ignoring_bugs(self._look_up_again(batch, missed, mode), self.caveats)
         if lookup is None:  # the items have no keys
@@ -704,12 +817,12 @@ class BatchedCalls(CachedCalls):
         if mode == switches.ON:
             self._api.lookups.count_many(hits=len(lookup.cached_rows), total=len(keys))
 
-        new_rows = yield from self._compute_uncached_items(batch, lookup, mode, total_missing)
+        new_rows = yield from self._compute_uncached_items(batch, lookup, job)
         rows_by_key = lookup.cached_rows | new_rows
         return [rows_by_key[key] for key in keys]
 
     def _compute_uncached_items(
-        self, batch: Batch, lookup: _Lookup, mode: str, total_missing: int
+        self, batch: Batch, lookup: _Lookup, job: _Job
     ) -> Procedure[dict[Key, Row]]:
         """Compute and store the rows that ``lookup`` has not found, and return them by key."""
         indexes = [index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows]
@@ -721,10 +834,10 @@ class BatchedCalls(CachedCalls):
         missing_keys = [call.key for call in missing_calls]
 
         compute = self._compute_and_store_rows(
-            missing_batch, lookup.shared_call, missing_calls, mode, total_missing
+            missing_batch, lookup.shared_call, missing_calls, job
         )
         # If this library fails internally, the user still gets the rows, uncached.
-        fallback = partial(self._rows_after_bug, missing_batch, mode)
+        fallback = partial(self._rows_after_bug, missing_batch, job.mode)
         new_rows = yield from with_bug_fallback(compute, self.caveats, fallback)
         return dict(zip(missing_keys, new_rows, strict=True))
 
@@ -760,7 +873,7 @@ class BatchedCalls(CachedCalls):
         return _Lookup(shared_call, item_calls, cached_rows)
 
     def _compute_and_store_rows(
-        self, batch: Batch, shared_call: Call, item_calls: list[Call], mode: str, total_missing: int
+        self, batch: Batch, shared_call: Call, item_calls: list[Call], job: _Job
     ) -> Procedure[list[Row]]:
         """Run the function on a batch, then cache and return each item's result.
 
@@ -768,23 +881,49 @@ class BatchedCalls(CachedCalls):
             batch: The arguments of the batch.
             shared_call: The inputs that all items have in common.
             item_calls: A call for each item, with its key.
-            mode: Whether this is a miss or a refresh.
-            total_missing: The number of uncached items in the user's whole call.
+            job: The state of the user's whole call.
         """
+        mode = job.mode
+
         # An item may have a result that is wrong here, but right for other files or another
         # environment. Choose an alternative key (variant) that does not overwrite it.
         if mode == switches.ON and self._keys.scheme.searches_all_variants:
             choices = yield from self._variants.choose(item_calls)
             item_calls = [choice.call for choice in choices]
         whole_call = shared_call.including(item_calls)
+        keys = [call.key for call in item_calls]
+        sample: list[int] = []  # the indexes of the rows with records, if not all rows have one
 
         # `CacheFill` reserves the keys, calls this, and then stores the results that it returns.
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
             run = yield from self._run_batch(batch, whole_call, item_calls)
-            return self._results_to_store(run, item_calls, item_metadata, total_missing)
+            results = self._results_to_store(run, item_calls, item_metadata, job)
 
-        fill = CacheFill(self._decorated.context, item_calls, LockState(), self._ttl_s, mode=mode)
+            sample.extend(_choose_sample(results, shared_call, job))
+            for index in sample:
+                results[index] = cast(Storable, results[index])._replace(has_record=True)
+
+            # Keys that have changed since the lookup cannot be foreseen for the next batches.
+            is_quick = run.cost_s * len(item_calls) < QUICK_BATCH_S
+            job.is_quick = is_quick and keys[-1] == job.missing_keys[job.started_count - 1]
+            return results
+
+        fill = CacheFill(
+            self._decorated.context,
+            item_calls,
+            LockState(),
+            self._ttl_s,
+            existing_claims=job.early_claims.hand_over(keys),
+            mode=mode,
+            has_sequel=job.started_count < len(job.missing_keys),
+        )
         outcomes = yield from fill.run(compute)
+
+        # The next batch supplies records if ours were not stored, or a `clear` may have taken them.
+        statuses = [outcome.status for outcome in outcomes]
+        is_sample_lost = any(statuses[index] is not Status.STORED for index in sample)
+        if is_sample_lost or Status.SUPERSEDED in statuses:
+            job.sampled = None
 
         if mode == switches.REFRESH:
             yield from self._delete_unreplaced(item_calls, outcomes)
@@ -853,25 +992,30 @@ class BatchedCalls(CachedCalls):
         run: _BatchRun,
         item_calls: list[Call],
         item_metadata: Sequence[Metadata | None],
-        total_missing: int,
-    ) -> RunResults:
+        job: _Job,
+    ) -> list[Storable | Outcome]:
         """Return a `Storable` for each item of a batch, or an `Outcome` if it must stay uncached.
 
         Args:
             run: The rows and measurements of the batch.
             item_calls: A call for each item, with its key.
             item_metadata: The metadata for each item; None if its key could not be reserved.
-            total_missing: The number of uncached items in the user's whole call.
+            job: The state of the user's whole call.
         """
         batch_size = len(item_calls)
-        persist = self._persist_option(run.cost_s, batch_size, total_missing)
+        has_record = not is_sampled(item_calls[0].version, batch_size, run.cost_s)
+
+        # One item may take only milliseconds, so the cost of the whole call decides.
+        persist = self._caching.persist
+        if self._api.persists(persist, cost_s=run.cost_s * len(job.missing_keys)):
+            persist = True
 
         @cache  # The items mostly have the same tags and the same trace.
         def add_run(metadata: Metadata, trace: bytes) -> Metadata:
             return metadata._replace(
                 cost_s=run.cost_s,
                 # A row without a record has to keep its cost itself, for the statistics of hits.
-                keeps_cost=is_sampled(item_calls[0].version, batch_size, run.cost_s),
+                keeps_cost=not has_record,
                 busy_s=run.busy_s,
                 persist=persist,
                 trace=trace,
@@ -883,29 +1027,44 @@ class BatchedCalls(CachedCalls):
                 results.append(Outcome(row, Status.UNPREPARED))
                 continue
 
-            value = rows.element_of(row)
-            reason = run.refusal or reason_not_to_store(self._decorated, value)
+            reason = run.refusal or self._reason_not_to_store(row)
             if reason is not None:
                 results.append(Outcome(row, Status.NOT_STORED, reason))
                 continue
 
             row_metadata = add_run(metadata, run.traces[index])
-            results.append(Storable(row, item_calls[index], row_metadata, batch_size))
+            results.append(Storable(row, item_calls[index], row_metadata, batch_size, has_record))
         return results
 
-    def _persist_option(
-        self, row_cost_s: float, batch_size: int, total_missing: int
-    ) -> bool | None:
-        """Return True if the rows are costly enough to keep on disk; otherwise the user's option.
+    def _reason_not_to_store(self, row: Row) -> str | None:
+        if isinstance(row, bytes) and self._caching.unless is None:
+            return None  # Nothing else can object to numbers, so they need not be unpacked.
+        return reason_not_to_store(self._decorated, rows.element_of(row))
 
-        One item may take only milliseconds, so a cluster goes by the cost of the whole call. A
-        local cache waits for the disk after each persistent batch, so the batch must be worth that.
-        """
-        is_local = self._api.store.directory is not None
-        row_count = batch_size if is_local else total_missing
-        if self._api.persists(self._caching.persist, row_cost_s * row_count):
-            return True
-        return self._caching.persist
+
+def _choose_sample(results: RunResults, shared_call: Call, job: _Job) -> list[int]:
+    """Return the indexes of the quick rows that get a record although the others do not.
+
+    One sample describes all rows of a call that have the same code and inputs. It is renewed now
+    and then, so that it does not expire before them.
+    """
+    unrecorded = {
+        index: result
+        for index, result in enumerate(results)
+        if isinstance(result, Storable) and not result.has_record
+    }
+    if not unrecorded:
+        return []
+
+    is_persistent = bool(next(iter(unrecorded.values())).metadata.persist)
+    is_recent = monotonic() < job.sampled_at + REWRITE_INTERVAL_S
+    if is_recent and job.sampled == (shared_call.key, is_persistent):
+        return []
+    job.sampled = shared_call.key, is_persistent
+    job.sampled_at = monotonic()
+
+    # Spread the sample, so that it survives the invalidation of a slice of the items.
+    return list(unrecorded)[:: ceil(len(unrecorded) / SAMPLE_ROWS)]
 
 
 def _ambiguous_argument_warning(name: str) -> Caveat:

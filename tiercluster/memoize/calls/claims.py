@@ -20,7 +20,8 @@ R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
     OWNED --withdraw--> UNCLAIMED
 
 Claims are taken, stored and withdrawn in bulk: those of a batch together, and that of a single call
-as a list of one. The read by which a single call misses usually makes its claim (`Claim.fetch`).
+as a list of one. The read by which a single call misses usually makes its claim (`Claim.fetch`),
+and quick batches take theirs several batches ahead (`EarlyClaims`).
 Nodes pin a placeholder against eviction, and also the entry that makes its ADD fail.
 """
 
@@ -29,9 +30,10 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar, cast
 
-from tiercluster.calls.api import Api, no_room_error
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import no_room_error
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
@@ -63,7 +65,7 @@ T = TypeVar("T")
 
 INTERRUPTED_S: Final = 0.05  # how long an interrupted read may take to remove its claim
 CLAIM_TRIES: Final = 3  # attempts to claim a key that others keep deleting
-MAX_BULK_KEYS: Final = 512  # keys in one operation, which has to end within one timeout
+MAX_BULK_KEYS: Final = 1000  # keys in one operation, which has to end within one timeout
 MAX_ATTACHED_BYTES: Final = 2**18  # no records are added beyond this, as they travel in the header
 
 _FLAGS = bytes((ENVELOPE,))
@@ -222,6 +224,37 @@ def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) ->
             yield from _claim_unusable_entries(with_existing_entry)
         else:
             yield from _share_existing_entries(api, with_existing_entry)
+
+
+class EarlyClaims:
+    """Claims for batches that have yet to run, so that one request serves several batches.
+
+    An early claim is as safe as any: an invalidation before the run merely wins, too.
+
+    Attributes:
+        unused: The claims that no batch has been given yet.
+    """
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self.unused: list[Claim] = []
+
+    def take(self, keys: Sequence[Key]) -> Procedure[None]:
+        """Claim further keys, which the batches will ask for in this order."""
+        new_claims = [Claim(self._api, key) for key in keys]
+        self.unused += new_claims
+        yield from take(self._api, new_claims)
+
+    def hand_over(self, keys: Sequence[Key]) -> list[Claim]:
+        """Return a claim for each key of the next batch. Those that were not foreseen are new."""
+        foreseen = {claim.key: claim for claim in self.unused[: len(keys)]}
+        claims = [foreseen.pop(key) if key in foreseen else Claim(self._api, key) for key in keys]
+        self.unused[: len(keys)] = foreseen.values()
+        return claims
+
+    def withdraw(self) -> Procedure[None]:
+        yield from withdraw(self.unused)
+        self.unused.clear()
 
 
 def take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
@@ -444,7 +477,12 @@ def _split_by_size(entries: Sequence[Entry], indexes: Sequence[int]) -> Iterator
 
 
 def store(
-    api: Api, entries: Sequence[Entry], ttl_s: float | None, cost_s: float = 0.0
+    api: Api,
+    entries: Sequence[Entry],
+    ttl_s: float | None,
+    cost_s: float = 0.0,
+    *,
+    has_sequel: bool = False,
 ) -> Procedure[None]:
     """Store the entries of one request, which leaves each claim STORED or REJECTED.
 
@@ -456,13 +494,14 @@ def store(
         entries: One group from `group_into_requests`.
         ttl_s: The TTL of the results.
         cost_s: The time that each result took to compute.
+        has_sequel: See `StoreOp`.
 
     Raises:
         Unavailable: The store has no room, or cannot be reached.
     """
     first = entries[0]
     if not isinstance(first.data, Large):
-        yield from _store_small(entries, ttl_s, cost_s)
+        yield from _store_small(entries, ttl_s, cost_s, has_sequel=has_sequel)
         return
 
     # A large entry is always alone in its request.
@@ -479,13 +518,19 @@ def store(
     claim.state = State.STORED if new_version else State.REJECTED
 
 
-def _store_small(entries: Sequence[Entry], ttl_s: float | None, cost_s: float) -> Procedure[None]:
+def _store_small(
+    entries: Sequence[Entry], ttl_s: float | None, cost_s: float, *, has_sequel: bool
+) -> Procedure[None]:
     """Store results in one request, each only if its key still has the version that was claimed."""
-    claims, datas, flags, records = zip(*entries, strict=True)
-    write = FillOp(Mode.CAS, _keys_of(claims), datas, bytes(flags), ttl_s)
+    claims = [entry.claim for entry in entries]
+    datas = cast("list[bytes]", [entry.data for entry in entries])
+    flags = bytes([entry.flags for entry in entries])
+
+    write = FillOp(Mode.CAS, _keys_of(claims), datas, flags, ttl_s)
     write.each_expected = [claim.version for claim in claims]
-    write.attachments = [record for record in records if record is not None]
+    write.attachments = [entry.record for entry in entries if entry.record is not None]
     write.cost_s = cost_s
+    write.has_sequel = has_sequel
 
     have_all_nodes_answered = False
     try:

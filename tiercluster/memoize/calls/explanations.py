@@ -135,8 +135,6 @@ class Explainer:
         """
         self._recent_records.extend(records)
         yield from self.catalog.add_version(records[0], symbols, flags)
-        if records[0].is_sample:
-            yield from self.catalog.add_version_record(records[0], flags)
 
     def forget_not_stored(self, keys: Iterable[Key]) -> None:
         """Forget why earlier results were not stored under these keys, now that new ones are."""

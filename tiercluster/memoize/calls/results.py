@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from math import ceil
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import NOT_CACHED, Api
@@ -21,7 +20,7 @@ from tiercluster.calls.circuit_breaker import OUTAGE_ERRORS, DeferredResult
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.catalog.records import SAMPLE_ROWS, Record, is_sampled
+from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.inputs.traces import (
     Input,
@@ -63,12 +62,14 @@ class Storable(NamedTuple):
     Attributes:
         call: The call, with the key for its inputs as they are after the run.
         batch_size: The number of items in the run, if the value is a row of a batched function.
+        has_record: Whether the result gets a record in the catalog.
     """
 
     value: Any
     call: Call
     metadata: Metadata
     batch_size: int | None = None
+    has_record: bool = True
 
 
 # What a run has produced for each call: a result to store, or the `Outcome` of one that is not.
@@ -82,27 +83,28 @@ Computation = Callable[[Sequence[Metadata | None]], Procedure[RunResults]]
 _TraceSources = tuple[Metadata, tuple[Input, ...], bool]
 
 
-class _Encoded(NamedTuple):
-    """A result with the bytes and flags of its entry.
+class _Write(NamedTuple):
+    """All that is stored of a result. It keeps neither the value nor the call's arguments alive.
 
     Attributes:
         call_index: The position of the result's call in the `CacheFill`.
     """
 
     call_index: int
-    result: Storable
-    data: bytes | Large
-    flags: int
-    size_bytes: int
-
-
-class _Write(NamedTuple):
-    """All that is stored of a result. It keeps neither the value nor the call's arguments alive."""
-
     entry: Entry
     metadata: Metadata
     size_bytes: int
     record: Record | None
+
+
+class _Frame(NamedTuple):
+    """What surrounds a packed row in its entry. Rows of the same size and metadata share it."""
+
+    metadata: Metadata
+    row_bytes: int
+    before: bytes
+    after: bytes
+    flags: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,6 +160,7 @@ class CacheFill:
         ttl_s: The TTL of the results.
         existing_claims: The claims of the calls, if their reads have made any.
         mode: See `switches.mode`. A refresh must replace the first variant, and takes no other.
+        has_sequel: Whether further batches of the same call follow.
     """
 
     def __init__(
@@ -169,6 +172,7 @@ class CacheFill:
         *,
         existing_claims: Sequence[Claim] = (),
         mode: str = switches.ON,
+        has_sequel: bool = False,
     ) -> None:
         """Set up a fill. Nothing is claimed or computed until `run`."""
         self._context = context
@@ -177,6 +181,7 @@ class CacheFill:
         self._lock_state = lock_state
         self._ttl_s = ttl_s
         self._is_miss = mode == switches.ON
+        self._has_sequel = has_sequel
 
         self._claims = list(existing_claims) or [Claim(context.api, call.key) for call in calls]
         self._backup_claims: dict[int, Claim] = {}  # by index; see `_compute_with_backup_claims`
@@ -184,6 +189,7 @@ class CacheFill:
         self._checkout_paths = context.keys.scheme.input_checker.private_path_prefixes()
         self._extra_inputs = double_inputs()  # the mocks in place, and later the declarations used
         self._shared_metadata: dict[_TraceSources, Metadata] = {}  # see `_complete_trace`
+        self._frame: _Frame | None = None  # of the packed row that was encoded last
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Reserve the keys, compute the results, and store those that were not invalidated."""
@@ -212,11 +218,10 @@ class CacheFill:
         metadata = yield from self._prepare()
         results = yield from self._compute(partial(self._compute_as_heir, compute), metadata)
 
-        encoded_results, unstorable_outcomes = yield from self._encode_all(results)
-        store_outcomes = yield from self._store_all(encoded_results)
-
-        outcome_by_index = unstorable_outcomes | store_outcomes
-        return [outcome_by_index[index] for index in range(len(results))]
+        writes, outcomes = yield from self._encode_all(results)
+        for positions in claims.group_into_requests([write.entry for write in writes]):
+            outcomes |= yield from self._store([writes[each] for each in positions], results)
+        return [outcomes[index] for index in range(len(results))]
 
     def _compute(
         self, compute: Computation, metadata: Sequence[Metadata | None]
@@ -265,18 +270,6 @@ class CacheFill:
             return Outcome(None, Status.NOT_STORED, reason)
         return None if heir.is_complete else Outcome(None, Status.UNPREPARED)
 
-    def _store_all(self, encoded_results: Sequence[_Encoded]) -> Procedure[dict[int, Outcome]]:
-        """Store results in as few requests as possible, and return their outcomes by call index."""
-        writes = self._build_writes(encoded_results)
-        entries = [write.entry for write in writes]
-
-        outcomes: dict[int, Outcome] = {}
-        for indexes in claims.group_into_requests(entries):
-            request_results = [encoded_results[index] for index in indexes]
-            request_writes = [writes[index] for index in indexes]
-            outcomes |= yield from self._store(request_results, request_writes)
-        return outcomes
-
     # --- before the run ---------------------------------------------------------------------------
 
     def _prepare(self) -> Procedure[list[Metadata | None]]:
@@ -284,7 +277,10 @@ class CacheFill:
 
         Return the metadata to store with each call's result, or None where either step failed.
         """
-        tags = [self._context.keys.tags(call.args, call.kwargs) for call in self._calls]
+        if self._context.source.has_tags:
+            tags = [self._context.keys.tags(call.args, call.kwargs) for call in self._calls]
+        else:  # at most the function's own tag, which does not depend on the arguments
+            tags = [self._context.keys.tags((), {})] * len(self._calls)
         claimed_indexes = yield from self._take_claims()
 
         metadata_by_index: dict[int, Metadata] = {}
@@ -406,13 +402,13 @@ class CacheFill:
 
     def _encode_all(
         self, results: RunResults
-    ) -> Procedure[tuple[list[_Encoded], dict[int, Outcome]]]:
+    ) -> Procedure[tuple[list[_Write], dict[int, Outcome]]]:
         """Serialize the results that are to be stored.
 
         Returns:
             The serialized results, and the final outcome of each of the others by its index.
         """
-        encoded_results = []
+        writes = []
         outcomes = {}
         for index, result in enumerate(results):
             if isinstance(result, Outcome):  # it has already been decided not to store this one
@@ -422,7 +418,10 @@ class CacheFill:
             claim = self._claims[index]
             try:
                 if result.call.key == claim.key:
-                    encoded_results.append((yield from self._encode(index, result)))
+                    write = self._reuse_frame(index, result)
+                    if write is None:
+                        write = yield from self._encode(index, result)
+                    writes.append(write)
                     continue
 
                 # The key is no longer the one that we reserved, because the function wrote a file
@@ -432,11 +431,11 @@ class CacheFill:
                     outcomes[index] = Outcome(result.value, Status.NOT_STORED)
                 else:
                     moved_result = result._replace(call=moved_call)
-                    encoded_results.append((yield from self._encode(index, moved_result)))
+                    writes.append((yield from self._encode(index, moved_result)))
             except TierclusterError as error:
                 outcomes[index] = self._context.report_not_stored(result.value, error)
 
-        return encoded_results, outcomes
+        return writes, outcomes
 
     def _move_claim(self, claim: Claim, changed_call: Call) -> Procedure[Call | None]:
         """Move a claim to the call's new key, after the function wrote files that the key covers.
@@ -453,15 +452,15 @@ class CacheFill:
         has_moved = yield from claim.move_to(choice.call.key, is_exclusive=is_exclusive)
         return choice.call if has_moved else None
 
-    def _encode(self, index: int, result: Storable) -> Procedure[_Encoded]:
+    def _encode(self, index: int, result: Storable) -> Procedure[_Write]:
         """Serialize a result, with its trace: the list of inputs that a later hit must check."""
         codec = self._api.values
         value = result.value
         content = result.value
         if result.batch_size is not None:
             content = rows.part_of(result.value)
-            if codec.is_built_in:  # the user's own serializer may not accept bytes
-                value = rows.to_stored(result.value)
+            if not codec.is_built_in:  # the user's own serializer may not accept bytes
+                value = rows.as_pair(result.value)
 
         encoded_key = self._claims[index].encoded_key
         buffers, pickle_inputs, finish_payload = draft_of(codec, value, encoded_key)
@@ -473,7 +472,27 @@ class CacheFill:
         payload, payload_flags = yield from self._api.compress(payload, payload_flags, metadata)
         is_batch = len(self._calls) > 1
         data, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_batch)
-        return _Encoded(index, result, data, flags, size_bytes=sum(map(len, buffers)))
+
+        has_shared_metadata = (
+            metadata is result.metadata or metadata in self._shared_metadata.values()
+        )
+        if is_batch and type(value) is bytes and type(data) is bytes and has_shared_metadata:
+            before, row, after = data.partition(value)
+            if row and after == metadata.trace:  # The entry holds the packed row uncompressed.
+                self._frame = _Frame(result.metadata, len(row), before, after, flags)
+
+        return self._build_write(index, result, data, flags, size_bytes=sum(map(len, buffers)))
+
+    def _reuse_frame(self, index: int, result: Storable) -> _Write | None:
+        """Serialize a packed row like the one before. Return None for any other result."""
+        frame = self._frame
+        row = result.value
+        if frame is None or type(row) is not bytes:
+            return None
+        if result.metadata is not frame.metadata or len(row) != frame.row_bytes:
+            return None
+        data = frame.before + row + frame.after
+        return self._build_write(index, result, data, frame.flags, size_bytes=len(row))
 
     def _complete_trace(
         self, result: Storable, pickle_inputs: tuple[Input, ...], *, has_project_path: bool
@@ -516,26 +535,21 @@ class CacheFill:
             self._shared_metadata[sources] = metadata
         return metadata
 
-    def _build_writes(self, encoded_results: Sequence[_Encoded]) -> list[_Write]:
-        """Pair each serialized result with its claim, and with its record if it gets one."""
-        catalog = self._context.explainer.catalog
-        recorded_positions = _choose_recorded(encoded_results)
+    def _build_write(
+        self, index: int, result: Storable, data: bytes | Large, flags: int, *, size_bytes: int
+    ) -> _Write:
+        """Pair a serialized result with its claim, and with its record if it gets one."""
+        record = None
+        attachment = None
+        if result.has_record:
+            record = self._build_record(result, size_bytes)
+            attachment = self._context.explainer.catalog.attachment_for(record)
 
-        writes = []
-        for position, encoded in enumerate(encoded_results):
-            record = None
-            attachment = None
-            if position in recorded_positions:
-                record = self._build_record(encoded)
-                attachment = catalog.attachment_for(record)
+        entry = Entry(self._claims[index], data, flags, attachment)
+        return _Write(index, entry, result.metadata, size_bytes, record)
 
-            entry = Entry(self._claims[encoded.call_index], encoded.data, encoded.flags, attachment)
-            writes.append(_Write(entry, encoded.result.metadata, encoded.size_bytes, record))
-        return writes
-
-    def _build_record(self, encoded: _Encoded) -> Record:
+    def _build_record(self, result: Storable, size_bytes: int) -> Record:
         """Build the record that describes a result in listings and explanations."""
-        result = encoded.result
         preview = ""
         if self._context.has_previews:
             preview = preview_arguments(result.call, self._context.hidden_types)
@@ -543,20 +557,21 @@ class CacheFill:
         return self._context.explainer.build_record(
             result.call,
             preview=preview,
-            size_bytes=encoded.size_bytes,
+            size_bytes=size_bytes,
             metadata=result.metadata,
             ttl_s=self._ttl_s,
             batch_size=result.batch_size,
         )
 
     def _store(
-        self, encoded_results: Sequence[_Encoded], writes: Sequence[_Write]
+        self, writes: Sequence[_Write], results: RunResults
     ) -> Procedure[dict[int, Outcome]]:
         """Store results in one request, and return the outcome of each by the index of its call."""
-        first = encoded_results[0].result  # all have the same code version and cost
+        first = results[writes[0].call_index]  # all have the same code version and cost
+        assert isinstance(first, Storable)
         code_hashes = self._context.keys.scheme.symbols(first.call)
         writer = _Writer(self._api, self._context.explainer, code_hashes, self._ttl_s)
-        store_once = partial(writer.store, writes)
+        store_once = partial(writer.store, writes, has_sequel=self._has_sequel)
 
         outcomes = {}
         try:
@@ -564,24 +579,25 @@ class CacheFill:
                 self._api, store_once, compute_time_s=first.metadata.cost_s
             )
         except TierclusterError as error:
-            outcomes = self._handle_failed_store(error, writer, encoded_results, writes)
+            outcomes = self._handle_failed_store(error, writer, writes, results)
         yield from writer.record_stored(writes)
 
         # The other results have met no error: each was stored, or refused because its entry was
         # changed or deleted during the run.
-        for encoded in encoded_results:
-            if encoded.call_index not in outcomes:
-                is_stored = self._claims[encoded.call_index].state is State.STORED
+        for write in writes:
+            index = write.call_index
+            if index not in outcomes:
+                is_stored = write.entry.claim.state is State.STORED
                 status = Status.STORED if is_stored else Status.SUPERSEDED
-                outcomes[encoded.call_index] = Outcome(encoded.result.value, status)
+                outcomes[index] = Outcome(results[index].value, status)
         return outcomes
 
     def _handle_failed_store(
         self,
         error: TierclusterError,
         writer: _Writer,
-        encoded_results: Sequence[_Encoded],
         writes: Sequence[_Write],
+        results: RunResults,
     ) -> dict[int, Outcome]:
         """Queue the unstored results for after the outage, or else report that they are not cached.
 
@@ -590,32 +606,17 @@ class CacheFill:
         """
         is_outage = isinstance(error, OUTAGE_ERRORS)
         outcomes = {}
-        for encoded, write in zip(encoded_results, writes, strict=True):
+        for write in writes:
             # A request can go to several nodes. Skip the results whose node did answer.
             if not write.entry.claim.is_taken:
                 continue
 
-            value = encoded.result.value
+            value = results[write.call_index].value
             if is_outage and writer.defer(write, on_done=self._lock_state.give_up):
-                outcomes[encoded.call_index] = Outcome(value, Status.DEFERRED)
+                outcomes[write.call_index] = Outcome(value, Status.DEFERRED)
             else:
-                outcomes[encoded.call_index] = self._context.report_not_stored(value, error)
+                outcomes[write.call_index] = self._context.report_not_stored(value, error)
         return outcomes
-
-
-def _choose_recorded(encoded_results: Sequence[_Encoded]) -> range:
-    """Return the positions of those results of a run that get a record."""
-    positions = range(len(encoded_results))
-    if not encoded_results:
-        return positions
-
-    first = encoded_results[0].result  # all have the same code version and cost
-    if not is_sampled(first.call.version, first.batch_size, first.metadata.cost_s):
-        return positions
-
-    # Spread the sample, so that it survives the invalidation of a slice of the items.
-    step = ceil(len(positions) / SAMPLE_ROWS)
-    return positions[::step]
 
 
 class _Writer(NamedTuple):
@@ -630,13 +631,13 @@ class _Writer(NamedTuple):
     symbols: Mapping[str, bytes]
     ttl_s: float | None
 
-    def store(self, writes: Sequence[_Write]) -> Procedure[None]:
+    def store(self, writes: Sequence[_Write], *, has_sequel: bool = False) -> Procedure[None]:
         """Store the results of one request, each only if its key is still reserved for it."""
         yield from self._persist_tag_tokens(writes)
 
         entries = [write.entry for write in writes]
         cost_s = writes[0].metadata.cost_s  # the same for all, since one run has computed them
-        yield from claims.store(self.api, entries, self.ttl_s, cost_s)
+        yield from claims.store(self.api, entries, self.ttl_s, cost_s, has_sequel=has_sequel)
 
     def _persist_tag_tokens(self, writes: Sequence[_Write]) -> Procedure[None]:
         """Make the tags of persistent results survive a restart, like the results themselves.

@@ -3,19 +3,24 @@
 A row holds the name of the result's type and the item's part of the result, because a call whose
 items all hit must return the type that the function would. The part of an array or a table keeps
 its first axis, with a length of one.
+
+The row of a small array of numbers, such as an embedding, is *packed*: it is the bytes of a .npy
+file. Packed rows are split, stored and joined without an array for each item.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from importlib import import_module
 from types import ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from tiercluster.values.classes import package_of
 
-Row = list[Any]  # [type name, part]; it is a plain list because it is stored like this
+K = TypeVar("K")
+Pair = list[Any]  # [type name, part]; it is a plain list because it is stored like this
+Row = Pair | bytes
 
 _SEQUENCE_TYPES: Final = frozenset(("builtins.list", "builtins.tuple"))
 _ARRAY: Final = "numpy.ndarray"
@@ -103,8 +108,27 @@ def split(
     if library == "scipy":
         result = result.tocsr()  # not all sparse formats can be sliced
 
+    if type_name == _ARRAY:
+        packed_rows = _pack_rows(result)
+        if packed_rows is not None:
+            return packed_rows
+
     take_part = _RESULT_TYPES[type_name].take_part
     return [[type_name, take_part(result, index)] for index in range(row_count)]
+
+
+def _pack_rows(array: Any) -> list[Row] | None:
+    """Return the packed rows of an array; None unless they are small arrays of numbers."""
+    first_part = array[:1]
+    first_row = _numpy_formats().pack_small_array(first_part)
+    if first_row is None:
+        return None
+
+    part_bytes = first_part.nbytes
+    header = first_row[:-part_bytes]
+    numbers = memoryview(array.tobytes())
+    starts = range(0, len(numbers), part_bytes)
+    return [header + numbers[start : start + part_bytes] for start in starts]
 
 
 def count_rows(result: Any) -> int:
@@ -231,27 +255,43 @@ def _fields_of(record: Any, depth: int = 0) -> Iterator[Any]:
 # --- single rows ----------------------------------------------------------------------------------
 
 
-def to_stored(row: Row) -> Row | bytes:
-    """Return the value to store for a row.
+def select_rows(values: Mapping[K, Any]) -> dict[K, Row]:
+    """Return those cached values that are rows. A custom key may hold any other value."""
+    rows = {}
+    # Packed rows with the same header and size are all valid if one is.
+    valid_header = b""
+    valid_size = None
+    for key, value in values.items():
+        if type(value) is not bytes:
+            if _is_pair(value):
+                rows[key] = value
+        elif len(value) == valid_size and value.startswith(valid_header):
+            rows[key] = value
+        elif _is_packed_row(value):
+            rows[key] = value
+            valid_header = _header_of(value)
+            valid_size = len(value)
+    return rows
 
-    That is the row itself, except for a small array of numbers, such as an embedding. It becomes
-    the bytes of a .npy file, which take a tenth of the time to encode.
-    """
-    type_name, part = row
-    if type_name != _ARRAY:
-        return row
-    packed: bytes | None = _numpy_formats().pack_small_array(part)
-    return packed or row
 
-
-def from_stored(value: Any) -> Row | None:
-    """Undo `to_stored`. Return None for any other value, which a custom key may hold."""
-    if type(value) is not bytes:
-        return value if _is_row(value) else None
+def _is_packed_row(data: bytes) -> bool:
     try:
-        return [_ARRAY, _numpy_formats().unpack_small_array(value)]
+        _numpy_formats().unpack_small_array(data)
     except Exception:  # noqa: BLE001 - these are another writer's bytes, or numpy is not installed
-        return None
+        return False
+    return True
+
+
+def _header_of(packed_row: bytes) -> bytes:
+    part = _numpy_formats().unpack_small_array(packed_row)
+    return packed_row[: -part.nbytes]
+
+
+def as_pair(row: Row) -> Pair:
+    """Return the name of a row's type and its data, unpacking the row if it is packed."""
+    if isinstance(row, bytes):
+        return [_ARRAY, _numpy_formats().unpack_small_array(row).copy()]
+    return row
 
 
 @cache
@@ -259,7 +299,7 @@ def _numpy_formats() -> ModuleType:
     return import_module("tiercluster.values.arrays.of_numpy")  # this imports numpy
 
 
-def _is_row(value: Any) -> bool:
+def _is_pair(value: Any) -> bool:
     if type(value) is not list or len(value) != 2:
         return False
     type_name = value[0]
@@ -268,19 +308,18 @@ def _is_row(value: Any) -> bool:
 
 def is_from_sequence(row: Row) -> bool:
     """Return whether a row was taken from a list or a tuple."""
-    type_name, _ = row
-    return type_name in _SEQUENCE_TYPES
+    return not isinstance(row, bytes) and row[0] in _SEQUENCE_TYPES
 
 
 def part_of(row: Row) -> Any:
     """Return the data of a row, without the name of its type."""
-    _, part = row
+    _, part = as_pair(row)
     return part
 
 
 def element_of(row: Row) -> Any:
     """Return a row as ``result[i]`` would be. Tables and sparse matrices keep both axes."""
-    type_name, part = row
+    type_name, part = as_pair(row)
     if type_name in _SEQUENCE_TYPES or type_name.startswith("scipy.") or is_table(part):
         return part
     return part.iloc[0] if type_name.startswith("pandas.") else part[0]
@@ -295,12 +334,17 @@ def join(rows: Sequence[Row]) -> Any:
     Raises:
         Unsplittable: The rows differ in type, shape, columns or dtypes.
     """
-    type_names = {type_name for type_name, _ in rows}
+    array = _join_packed(rows)
+    if array is not None:
+        return array
+
+    pairs = [as_pair(row) for row in rows]
+    type_names = {type_name for type_name, _ in pairs}
     if len(type_names) > 1:
         raise Unsplittable("returns different types for different batches")
     type_name = type_names.pop()
 
-    parts = [part for _, part in rows]
+    parts = [part for _, part in pairs]
     if type_name not in _SEQUENCE_TYPES:
         distinct_shapes = {part.shape for part in parts}
         if len(distinct_shapes) > 1:
@@ -312,6 +356,29 @@ def join(rows: Sequence[Row]) -> Any:
             raise Unsplittable("returns different columns for different batches")
 
     return _RESULT_TYPES[type_name].join_parts(parts)
+
+
+def _join_packed(rows: Sequence[Row]) -> Any:
+    """Join packed rows of the same dtype and shape into an array. Return None for other rows."""
+    packed_rows = [row for row in rows if isinstance(row, bytes)]
+    if len(packed_rows) < len(rows):
+        return None
+
+    first_row = packed_rows[0]
+    header = _header_of(first_row)
+    part = _numpy_formats().unpack_small_array(first_row)
+    if len(part) != 1 or not all(row.startswith(header) for row in packed_rows):
+        return None
+
+    # View the rows as one array whose first axis steps over their headers.
+    view = type(part)(
+        shape=(len(rows), *part.shape[1:]),
+        dtype=part.dtype,
+        buffer=b"".join(packed_rows),
+        offset=len(header),
+        strides=(len(first_row), *part.strides[1:]),
+    )
+    return view.copy()
 
 
 def _column_names(table: Any) -> tuple[Any, ...]:

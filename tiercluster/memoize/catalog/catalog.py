@@ -52,9 +52,10 @@ from tiercluster.values.keys import (
     decode_text,
     encode_key,
     own_tag_of,
+    scope_of,
     scope_prefix,
 )
-from tiercluster.values.limits import MAX_COST_S, MAX_KEY_BYTES, MAX_TTL_S
+from tiercluster.values.limits import MAX_COST_S, MAX_TTL_S
 from tiercluster.values.result_keys import ResultKey, parse_default_key
 from tiercluster.values.serialization import (
     COST,
@@ -81,17 +82,22 @@ from .entry_keys import (
     CatalogKeys,
     catalog_keys_for,
     copy_tokens_prefix,
+    is_key_of_code_version,
+    version_of_entry,
 )
 from .records import (
     LONG_RETENTION_S,
     MAX_LABEL_CHARS,
     MAX_SYMBOLS,
+    NO_TOKENS,
     NO_VERSION,
     SHORT_RETENTION_S,
+    CodeVersion,
     Digests,
+    FunctionName,
     Label,
     Record,
-    build_version_record,
+    UnrecordedRows,
     parse_entry,
 )
 from .reports import CachedResult, compressed_size, escape_unprintable
@@ -110,13 +116,6 @@ _TOMBSTONE = b""  # replaces the record of an invalidated result
 
 
 @dataclass(frozen=True, slots=True)
-class Symbols:
-    """The short hashes of the code and globals in one version of a function, by label."""
-
-    digests: Digests
-
-
-@dataclass(frozen=True, slots=True)
 class Imports:
     """The user's modules that one call has imported while it ran; see `imports`."""
 
@@ -128,7 +127,7 @@ class Uncached:
     """The latest reason for which a call ran uncached, with the Unix time of that call."""
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
-    function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]
+    function: FunctionName
     why: Label
     noted_at: float
 
@@ -232,49 +231,40 @@ class Catalog:
     def add_version(
         self, record: Record, symbols: Mapping[str, bytes], flags: int
     ) -> Procedure[None]:
-        """Store the hash of each function and global in a code version, to explain later misses.
+        """Store the `CodeVersion` of a new result, which explains later misses.
 
         Args:
             record: The record of a result that this version has just computed.
             symbols: The hashes of the code and globals, by label.
-            flags: The flags of the result's entry, whose eviction priority the hashes get.
+            flags: The flags of the result's entry, whose eviction priority the version gets.
         """
-        if not symbols or not self._version_throttle.allows(record.version):
+        # Listings depend on the entry if most rows have no records. It is then written in any case,
+        # with the highest priority, since rows that keep hitting are never evicted.
+        rows = None
+        if record.is_sample:
+            rows = UnrecordedRows(
+                function=record.function,
+                size_bytes=record.size_bytes,
+                stored_at=record.stored_at,
+                used_network_without_ttl=record.used_network_without_ttl,
+            )
+            flags |= COST
+        elif not symbols or not self._version_throttle.allows(record.version):
             return
 
-        # The hashes are needed for as long as the record, which is kept longer than the result.
-        # They also serve the results of the next interval, during which this write is skipped.
+        # The entry is needed for as long as the record, which is kept longer than the result. It
+        # also serves the results of the next interval, during which this write is skipped.
         extra_lifetime_s = record.retention_s + REWRITE_INTERVAL_S
-        ttl_s = _extend_ttl(record.ttl_s, by_s=extra_lifetime_s)
 
-        write = OnceStoreOp(
-            Mode.ADD,
+        write_class, mode = (OnceStoreOp, Mode.ADD) if rows is None else (StoreOp, Mode.SET)
+        write = write_class(
+            mode,
             keys=[self.keys.symbols(record.version)],
-            datas=[serialize_entry(Symbols(shorten_digests(symbols)))],
+            datas=[serialize_entry(CodeVersion(shorten_digests(symbols), rows))],
             flags=_raw_flags_with_priority_of(flags),
-            ttl=ttl_s,
+            ttl=_extend_ttl(record.ttl_s, by_s=extra_lifetime_s),
         )
         yield from _try_write(write)
-
-    def add_version_record(self, sample: Record, flags: int) -> Procedure[None]:
-        """Store the record by which listings find a version's rows, even if its sample is gone.
-
-        Each batch stores it again, because another process may have cleared the function.
-
-        Args:
-            sample: The record of a row that this version has just computed.
-            flags: The flags of the row's entry. The record is persistent if the row is.
-        """
-        record = build_version_record(sample)
-        persistence = flags & PERSISTENT
-
-        # Rows that keep hitting are never evicted, so the record gets the highest priority.
-        yield from _try_set(
-            self.keys.record(record.key),
-            serialize_entry(record),
-            flags=bytes([RAW | COST | persistence]),
-            ttl_s=_extend_ttl(record.ttl_s, by_s=record.retention_s),
-        )
 
     def forget_version(self) -> None:
         """Make the next result store the hashes of its code version again, as they may be gone."""
@@ -505,8 +495,8 @@ class Catalog:
 
     def read_symbols(self, version: str) -> Procedure[Digests | None]:
         """Return the hashes that `add_version` has stored for a code version, if any."""
-        symbols = yield from _read_entry(Symbols, self.keys.symbols(version))
-        return symbols.digests if symbols else None
+        code_version = yield from _read_entry(CodeVersion, self.keys.symbols(version))
+        return code_version.digests if code_version else None
 
     def read_imports(self, call_id: str) -> Procedure[Sequence[str]]:
         """Return the modules that `add_imports` has recorded; none if the read fails."""
@@ -538,10 +528,12 @@ class Catalog:
             current_version: The version of the function's code, if the caller knows it.
             on_keys: Called with the number of keys in each step, to show progress.
         """
-        record_keys = yield from scans.all_keys(self._catalog_api, self.keys.records_prefix)
+        catalog_keys = yield from scans.all_keys(self._catalog_api, self.keys.prefix)
+        records_prefix = self._catalog_api.space.starting_with(self.keys.records_prefix)
+        record_keys = [key for key in catalog_keys if key.startswith(records_prefix)]
 
         # A record outlives its result, so not all records describe a stored result.
-        all_records: list[Record] = []
+        all_records = yield from read_stand_ins(catalog_keys)
         stored_records: list[StoredRecord] = []
         for batch in in_batches(record_keys):
             records = yield from read_records(batch)
@@ -737,7 +729,7 @@ def attachment_of(record: Record, left_s: float | None) -> Attachment:
 # --- writing entries ----------------------------------------------------------------------------
 
 
-def serialize_entry(entry: Record | Symbols | Imports | Uncached) -> bytes:
+def serialize_entry(entry: Record | CodeVersion | Imports | Uncached) -> bytes:
     return codec.dumps(codec.to_plain(entry))
 
 
@@ -805,6 +797,33 @@ def _parse_record(encoded_key: bytes, data: bytes | None) -> Record | None:
         return None
     expected_key = _catalog_keys_of(record).record(record.key)
     return record if encoded_key == expected_key else None
+
+
+def parse_stand_in(encoded_key: bytes, data: bytes | None) -> Record | None:
+    """Turn a `CodeVersion` into a record for its rows; None if it has none, or is not valid."""
+    code_version = parse_entry(CodeVersion, data)
+    namespace = scope_of(encoded_key)
+    version = version_of_entry(encoded_key)
+    if code_version is None or code_version.rows is None or namespace is None or version is None:
+        return None
+
+    rows = code_version.rows
+    record = Record(
+        namespace=namespace,
+        function=rows.function,
+        key=b"",
+        version=version,
+        arguments="",
+        size_bytes=rows.size_bytes,
+        stored_at=rows.stored_at,
+        cost_s=0.0,
+        ttl_s=None,
+        tokens=NO_TOKENS,
+        inputs=(),
+        batch_size=0,
+        used_network_without_ttl=rows.used_network_without_ttl,
+    )
+    return record if encoded_key == _catalog_keys_of(record).symbols(version) else None
 
 
 def _parse_record_or_tombstone(encoded_key: bytes, data: bytes | None) -> Record | bytes | None:
@@ -876,6 +895,13 @@ def read_records(encoded_keys: Sequence[bytes]) -> Procedure[list[Record]]:
     """Return the valid records under these keys."""
     records = yield from read_entries(encoded_keys, _parse_record)
     return [record for record in records.values() if record is not None]
+
+
+def read_stand_ins(catalog_keys: Iterable[bytes]) -> Procedure[list[Record]]:
+    """Make up a record of no call for each `CodeVersion` under these keys that has quick rows."""
+    version_keys = [key for key in catalog_keys if is_key_of_code_version(key)]
+    stand_ins = yield from read_entries(version_keys, parse_stand_in)
+    return [record for record in stand_ins.values() if record is not None]
 
 
 def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:

@@ -4,7 +4,7 @@ All entries are in one internal namespace. Each key begins with the function's n
 hexadecimal, by which nodes check rights, and a hash of the function's name:
 
     NAMESPACE:FUNCTION:r{ARGUMENTS}:VERSION:INPUTS   a `Record`; empty once it was invalidated
-    NAMESPACE:FUNCTION:vVERSION                      the `Symbols` of one version of the code
+    NAMESPACE:FUNCTION:vVERSION                      a `CodeVersion`
     NAMESPACE:FUNCTION:tVERSION                      the Unix time of its last hit, in microseconds
     NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
     NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
@@ -124,6 +124,12 @@ def version_of_entry(encoded_key: bytes) -> str | None:
     """Return the code version in a key from `CatalogKeys.symbols` or `CatalogKeys.last_use`."""
     match = _VERSION_ENTRY.search(encoded_key)
     return match[1].decode() if match else None
+
+
+def is_key_of_code_version(encoded_key: bytes) -> bool:
+    """Return whether a key is from `CatalogKeys.symbols`."""
+    prefix = function_prefix_of(encoded_key)
+    return prefix is not None and encoded_key.startswith(b"v", len(prefix))
 
 
 def note_names(encoded_keys: Iterable[bytes]) -> list[str]:

@@ -36,7 +36,7 @@ from .catalog import (
     read_entries,
     read_records,
 )
-from .entry_keys import UNCACHED_REASON, function_prefix_of
+from .entry_keys import UNCACHED_REASON, function_prefix_of, version_of_entry
 from .records import NO_VERSION, Record, unverified_stored_at
 from .reports import FunctionStats, compressed_size, without_hash
 from .versions import current_versions
@@ -44,6 +44,7 @@ from .versions import current_versions
 MAX_LISTED_FUNCTIONS: Final = 50  # in `Listing.limited_stats`; each takes a few round trips
 # Keys that are collected and then sorted by function, since a cluster's scan mixes functions.
 MAX_BUFFERED_KEYS: Final = 20_000
+MIN_SKIPPED_KEYS: Final = 200  # A scan can skip only a few functions, so it chooses large ones.
 
 
 class ListedFunction:
@@ -52,15 +53,19 @@ class ListedFunction:
     Attributes:
         name: The function's full name; empty until a valid entry has been read.
         api: The `Api` for the function's namespace, once the name is known.
+        catalog_prefix: The start of the encoded keys of its catalog entries.
         has_uncounted_rows: Whether `count_rows` has stopped at its limit.
     """
 
     def __init__(self, api: Api, catalog_prefix: bytes) -> None:
         self.name = ""
         self.api = api
+        self.catalog_prefix = catalog_prefix
         self.has_uncounted_rows = False
         self._uncached_key = catalog_prefix + UNCACHED_REASON.encode()
         self._records_prefix = catalog_prefix + b"r"
+        self._versions_prefix = catalog_prefix + b"v"
+        self._has_records = False
         self._last_uncached_call: Uncached | None = None
         self._newest_records: dict[str, Record] = {}  # of those that were read, by version
         self._seen_versions: set[str] = set()  # versions in catalog keys, valid or not
@@ -82,6 +87,11 @@ class ListedFunction:
     def current_versions(self) -> frozenset[str]:
         """The function's current code versions. Valid after `Listing.find_current_versions`."""
         return current_versions(self._newest_records.values())
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether only the entries of its code versions are left. Valid after `count_rows`."""
+        return not (self._has_records or self._result_count or self._last_uncached_call)
 
     @property
     def typical_bytes(self) -> int:
@@ -127,6 +137,13 @@ class ListedFunction:
         unread_versions = keys_by_version.keys() - self._default_key_versions
         one_key_per_version = [keys_by_version[version][0] for version in unread_versions]
         yield from self._read_records(one_key_per_version)
+
+        # The records of a few rows may be all that a batched version had, and may be gone.
+        version_keys = _keys_starting_with(self._versions_prefix, catalog_keys)
+        known_versions = self._default_key_versions
+        unknown_keys = [key for key in version_keys if version_of_entry(key) not in known_versions]
+        for stand_in in (yield from catalog.read_stand_ins(unknown_keys)):
+            self._remember_stand_in(stand_in)
 
         # If those records were deleted or damaged, go on until one of the others has the name.
         for batch in in_batches(catalog_keys):
@@ -246,9 +263,18 @@ class ListedFunction:
             self._remember_record(record)
         return records
 
+    def _remember_stand_in(self, stand_in: Record) -> None:
+        """Note a code version whose rows must be found by their keys."""
+        self._learn_name(stand_in)
+        self._seen_versions.add(stand_in.version)
+        self._default_key_versions.add(stand_in.version)
+        self._batched_versions.add(stand_in.version)
+        self._newest_records.setdefault(stand_in.version, stand_in)
+
     def _remember_record(self, record: Record) -> None:
         """Take the function's name from a record, and note what it shows about its code version."""
         self._learn_name(record)
+        self._has_records = True
 
         newest = self._newest_records.get(record.version)
         if newest is None or record.stored_at >= newest.stored_at:
@@ -324,6 +350,23 @@ class Listing:
         self._on_keys = on_keys
         self._functions: dict[bytes, ListedFunction] = {}  # by the prefix of their catalog keys
 
+    def names(self) -> Procedure[list[ListedFunction]]:
+        """Return the functions with only their names known, skipping most of their records."""
+        key_counts = Counter[bytes]()
+        scan = scans.KeyScan(self._catalog_api, self._scan_prefix, match=None, limit=None)
+        while not scan.is_done:
+            page = yield from scan.encoded_keys()
+            self._on_keys(len(page))
+
+            for function, catalog_keys in self._group_by_function(page):
+                if not function.name:
+                    yield from function.identify(catalog_keys)
+                key_counts[function.catalog_prefix] += len(catalog_keys)
+                if function.name and key_counts[function.catalog_prefix] >= MIN_SKIPPED_KEYS:
+                    scan.skip(function.catalog_prefix)
+
+        return [function for function in self._functions.values() if function.name]
+
     def functions(
         self, visit: Visitor = ListedFunction.identify
     ) -> Procedure[list[ListedFunction]]:
@@ -368,7 +411,8 @@ class Listing:
         all_stats = []
         for function in functions:
             yield from function.count_rows()
-            all_stats.append((yield from function.read_stats()))
+            if not function.is_empty:
+                all_stats.append((yield from function.read_stats()))
         return _largest_first(all_stats)
 
     def limited_stats(self, max_keys: int) -> Procedure[tuple[list[FunctionStats], bool]]:
@@ -384,21 +428,24 @@ class Listing:
         keys_by_function = dict(self._group_by_function(keys))
 
         all_stats = []
-        nameless_count = 0
+        empty_count = 0
         with suppress(DeadlineExceeded):
             sizes = yield from _estimate_sizes(keys_by_function, estimate_deadline)
 
             # A function without a name has no valid entries, so there is nothing to list.
             named = [function for function in sizes if function.name]
-            nameless_count = len(sizes) - len(named)
+            empty_count = len(sizes) - len(named)
 
             named.sort(key=lambda function: sizes[function], reverse=True)
             for function in named[:MAX_LISTED_FUNCTIONS]:
                 stats = yield from _compute_stats(function, keys_by_function[function], max_keys)
-                all_stats.append(stats)
+                if function.is_empty:
+                    empty_count += 1
+                else:
+                    all_stats.append(stats)
 
         has_unread_keys = len(keys) == max_keys
-        has_unlisted_functions = len(all_stats) < len(keys_by_function) - nameless_count
+        has_unlisted_functions = len(all_stats) < len(keys_by_function) - empty_count
         has_uncounted_rows = any(function.has_uncounted_rows for function in keys_by_function)
         is_partial = has_unread_keys or has_unlisted_functions or has_uncounted_rows
         return _largest_first(all_stats), is_partial

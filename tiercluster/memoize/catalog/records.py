@@ -3,10 +3,8 @@
 Each result has a record, with one exception. For a quick row of a batched function, writing the
 record would take a good part of the time that a hit saves. So a large batch of such rows stores
 records for only a *sample* of them; see `is_sampled`. The other rows are found by their keys, which
-name the function and its version.
-
-The sample may be invalidated or evicted before those other rows. So such a version also gets a
-*version record*, which belongs to no result, and keeps the function in the listings.
+name the function and its version. The sample may be invalidated or evicted before those rows, so
+the entry of their `CodeVersion` names the function, too.
 
 A node reads records too, to find those whose results have gone (`node/store/ledger/orphans.py`).
 """
@@ -15,7 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from functools import cache, partial
 from typing import Annotated, Any, Final, TypeVar
 
@@ -41,14 +39,15 @@ NO_TOKENS: Final = in_envelope(b"", RAW, Metadata())  # the `Record.tokens` of a
 
 MAX_UNSAMPLED_ROWS: Final = 32  # a batch up to this size has a record for each row
 QUICK_ROW_S: Final = 0.001  # so does a batch whose rows have each taken at least this long
-SAMPLE_ROWS: Final = 8  # the rows that get a record in any other batch
+SAMPLE_ROWS: Final = (
+    8  # the rows that get a record in any other batch, if it is the first of its call
+)
 
-# The hashes in the key of a version record, which no real call has.
-_NO_ARGUMENTS: Final = b"0" * 32
-_NO_INPUTS: Final = b"0" * 31
+_NO_ARGUMENTS: Final = b"0" * 32  # a hash that no real call has
 
 _Seconds = Annotated[float, Range(0, 2**40)]
 Label = Annotated[str, Size(4 * MAX_LABEL_CHARS)]  # in UTF-8
+FunctionName = Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]  # `prune` scans with this ending
 Digests = tuple[tuple[Label, Annotated[bytes, Size(4)]], ...]
 
 
@@ -71,7 +70,7 @@ class Record:
     """
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
-    function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]  # `prune` scans with this ending
+    function: FunctionName
     key: Annotated[bytes, Size(MAX_KEY_BYTES, least=1)]
     version: Annotated[str, Size(16)]
     arguments: Label
@@ -101,8 +100,8 @@ class Record:
         return is_sampled(self.version, self.batch_size, self.cost_s)
 
     @property
-    def is_version_record(self) -> bool:
-        """Whether this stands for all rows of a code version, instead of for one result."""
+    def is_of_no_call(self) -> bool:
+        """Whether version 0.1 has stored this record only to name the function of quick rows."""
         key = ResultKey.parse(self.key)
         return key is not None and key.arguments == _NO_ARGUMENTS
 
@@ -116,22 +115,31 @@ class Record:
         return LONG_RETENTION_S if self.cost_s >= COSTLY_S else SHORT_RETENTION_S
 
 
-def build_version_record(sample: Record) -> Record:
-    """Return a copy of a row's record that no invalidation of an item or a tag can affect."""
-    sample_key = ResultKey.parse(sample.key)
-    assert sample_key is not None  # rows with custom keys are never sampled
+@dataclass(frozen=True, slots=True)
+class UnrecordedRows:
+    """Describes a code version's rows that have no records. The fields are those of `Record`."""
 
-    return replace(sample, key=version_record_key(sample_key), arguments="", tokens=NO_TOKENS)
+    function: FunctionName
+    size_bytes: Unsigned
+    stored_at: _Seconds
+    used_network_without_ttl: bool
 
 
-def version_record_key(row_key: ResultKey) -> bytes:
-    """Return the `Record.key` of the version record for a row. No result has this key."""
-    key = row_key._replace(arguments=_NO_ARGUMENTS, inputs=_NO_INPUTS, variant=0)
-    return key.prefix + key.ending
+@dataclass(frozen=True, slots=True)
+class CodeVersion:
+    """One version of a function's code.
+
+    Attributes:
+        digests: The short hashes of its code and globals, by label.
+        rows: Set if the version has stored rows without records.
+    """
+
+    digests: Digests
+    rows: UnrecordedRows | None = None
 
 
 def is_sampled(version: str, batch_size: int | None, cost_s: float) -> bool:
-    """Return whether only `SAMPLE_ROWS` of a run's results get a record.
+    """Return whether at most `SAMPLE_ROWS` of a run's results get a record.
 
     Args:
         version: The version of the function's code. Results with custom keys have none, and always

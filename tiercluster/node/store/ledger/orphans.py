@@ -227,7 +227,7 @@ class Orphans(Job):
         candidates: list[tuple[bytes, _Orphan]] = []
         for row in rows:
             catalog_record = _parse_catalog_record(row)
-            if catalog_record and not catalog_record.is_version_record:
+            if catalog_record and not catalog_record.is_of_no_call:
                 result_key = namespaced_key(catalog_record.namespace, catalog_record.key)
                 orphan = _Orphan(row.key, row.version, catalog_record.retention_s)
                 candidates.append((result_key, orphan))

@@ -13,7 +13,7 @@ from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Retire
 from tiercluster.memoize.calls import claims
 from tiercluster.memoize.catalog import catalog
-from tiercluster.memoize.catalog.records import NO_TOKENS, Record, build_version_record
+from tiercluster.memoize.catalog.records import NO_TOKENS, Record
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
 from tiercluster.operations.operations import Attachment, PeekOp
@@ -163,12 +163,12 @@ def test_a_record_cannot_ask_about_another_namespace(three: Nodes) -> None:
     assert three.count("orphans_retired") == 0
 
 
-def test_a_version_record_stays_although_it_has_no_result(make: Make) -> None:
+def test_the_record_by_which_version_0_1_lists_quick_rows_stays(make: Make) -> None:
     nodes = make(nodes=1, replicas=1)
     version = "1" * 16
-    row_key = f"f:{{{'2' * 32}}}:{version}:{'3' * 31}0".encode()
-    sample = Record(b"", "f", row_key, version, "", 1, 0.0, 0.0, None, NO_TOKENS, ())
-    for record in (sample, build_version_record(sample)):
+    for arguments in ("2" * 32, "0" * 32):
+        key = f"f:{{{arguments}}}:{version}:{'0' * 32}".encode()
+        record = Record(b"", "f", key, version, "", 1, 0.0, 0.0, None, NO_TOKENS, ())
         nodes.run(put_record(nodes.api, "f", record, PERSISTENT))
 
     nodes.wait(3 * SOON_S)
