@@ -9,7 +9,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from math import inf
 from pathlib import Path
 from random import Random
@@ -131,10 +131,10 @@ def test_the_bytes_go_around_the_shard(site: Site, cache: Client) -> None:
 def test_they_also_go_around_a_near_shard_that_is_late(
     site: Site, cache: Client, late: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def connect_or_time_out(*arguments: Any) -> Channel:
+    def connect_or_time_out(*arguments: Any, **options: Any) -> Channel:
         if timeouts:
             raise NotOpened from timeouts.pop()
-        return connect(*arguments)
+        return connect(*arguments, **options)
 
     def are_near() -> bool:
         cache.get_many(map(str, range(100)))
@@ -151,6 +151,37 @@ def test_they_also_go_around_a_near_shard_that_is_late(
     before = site.counters()
     assert cache.get("k") == site.value
     assert site.moved(before, len(site.value)) == (len(site.value), 0)
+
+
+@pytest.mark.parametrize("event", ["a reset", "silence"])
+def test_a_write_on_lost_channels_opens_new_ones_and_blames_no_node(
+    site: Site, cache: Client, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert cache.set("k", site.value)
+    lost = list(idle_channels(cache)._idle)  # noqa: SLF001
+    failures = Mock()
+    monkeypatch.setattr(transfer.Transfer, "note_failure", failures)
+    monkeypatch.setattr(channels, "MAX_OPENING_S", 2.0)
+    monkeypatch.setattr(transfer, "MAX_FIRST_TRY_S", 2.0)
+
+    with ExitStack() as sockets:
+        for channel in lost:
+            if event == "a reset":
+                channel.interrupt()
+            else:
+                sockets.enter_context(channel._socket)  # noqa: SLF001
+                channel._socket, _ = map(sockets.enter_context, tcp_pair())  # noqa: SLF001
+        assert cache.set("k", site.value[::-1])
+
+    assert lost
+    assert set(lost).isdisjoint(idle_channels(cache)._idle)  # noqa: SLF001
+    failures.assert_not_called()
+    assert cache.get("k") == site.value[::-1]
+
+
+def tcp_pair() -> tuple[socket.socket, socket.socket]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return socket.create_connection(listener.getsockname()), listener.accept()[0]
 
 
 @pytest.mark.parametrize("event", ["nothing", "a reset", "silence", "a fork"])

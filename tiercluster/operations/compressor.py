@@ -14,6 +14,9 @@ from .compression import LENGTH, Header
 from .part_files import regroup_buffers
 from .steps import CpuWork, Procedure
 
+MAX_EARLY_FRAMES = 2  # A follower compresses only while fewer frames wait for an earlier one.
+MIN_FOLLOWED_BYTES = 2**16  # Each send has a fixed cost at both ends, so small frames are joined.
+
 
 def compress_if_worthwhile(value: Large) -> Procedure[Large]:
     """Return a value that fits an entry in its compressed form, or else the value itself."""
@@ -98,16 +101,25 @@ class Compressor:
         assert self._wanted_bytes is not None
         missing_bytes = self._wanted_bytes
         position = 0
+        batch = bytearray()
         while missing_bytes and self._await_output(position):
             view = memoryview(self._ready[position])[:missing_bytes]
-            yield view
             missing_bytes -= len(view)
             position += 1
 
+            batch += view
+            if len(batch) >= MIN_FOLLOWED_BYTES:
+                yield memoryview(batch)
+                batch = bytearray()
+        if batch:
+            yield memoryview(batch)
+
     def _await_output(self, position: int) -> bool:
         """Wait until the output has a buffer at this position. Return False if it never will."""
-        while position >= len(self._ready) and self._compress_next_frame():
-            pass
+        # If later frames pile up, the helper with the awaited one may need this thread's core.
+        while position >= len(self._ready) and len(self._early_frames) < MAX_EARLY_FRAMES:
+            if not self._compress_next_frame():
+                break
         with self._output_changed:
             self._output_changed.wait_for(lambda: position < len(self._ready) or self._is_idle)
             self._raise_any_error()

@@ -14,7 +14,8 @@ size of its part only at the end asks for more than it needs, and then sends a l
 
 After a complete transfer, both ends keep the channel. If the next MovePart names it, the second and
 third steps are skipped. The new secret is still sent, so a request that was repeated or delayed can
-never put the bytes of another part on the channel.
+never put the bytes of another part on the channel. A writing client sends its bytes right behind
+that secret, and reads the first MAGIC later.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
 MAX_OPENING_S = 1.0  # per handshake step; a firewall that drops packets costs this long
+MIN_WAIT_S = 0.05  # for an answer that is overdue, because this process may have been paused
 SEND_BYTES = 2**18  # the most bytes passed to one `socket.send`
 # A sign of life. A writer cannot see for itself that its bytes are arriving, because socket buffers
 # may hold megabytes.
@@ -88,6 +90,7 @@ class Channel:
         self._opened_at = self._moved_at = monotonic()
         self._next_notice_at = math.inf
         self._announced_bytes = 0  # what is still to come of the writer's latest length
+        self._is_acceptance_unread = False  # the node's answer to the latest ticket
 
     def send(self, data: bytes | memoryview) -> None:
         """Send all the bytes. Signs of life from the other end extend the socket's timeout."""
@@ -197,6 +200,7 @@ class Channel:
 
         The other end sends nothing but notices while we still have bytes to send.
         """
+        self.await_acceptance()
         timeout_s = self._socket.gettimeout()
         self._socket.settimeout(0.0)
         has_any = False
@@ -222,12 +226,18 @@ class Channel:
         If there are fewer bytes than ``reserved_bytes``, the other side shortens the part.
         """
         sent_bytes = 0
-        with corked(self._socket):  # or each TLS record would wake the other side
-            for view in views:
-                self.send_written(view)
-                sent_bytes += len(view)
-            if sent_bytes < reserved_bytes:
-                self.send(_LENGTH.pack(0))
+        try:
+            with corked(self._socket):  # or each TLS record would wake the other side
+                for view in views:
+                    self.send_written(view)
+                    sent_bytes += len(view)
+                if sent_bytes < reserved_bytes:
+                    self.send(_LENGTH.pack(0))
+        except OSError:
+            self.await_acceptance()  # The node may only have closed the channel while it was idle.
+            raise
+
+        self.await_acceptance()
         self.await_stored()
 
     def await_stored(self) -> None:
@@ -283,19 +293,45 @@ class Channel:
             check_pinned(secure, ticket.fingerprint)
 
     def present(self, ticket: ChannelTicket, timeouts: Timeouts) -> None:
-        """Begin a transfer as the caller, authenticating with a one-time ticket."""
+        """Begin a transfer as the caller, by sending a one-time ticket."""
         self._socket.settimeout(timeouts.opening_s)
         self._timeouts = Timeouts(0.0)  # nothing extends the timeout of the handshake
         self.name = ticket.secret
         self.send(ticket.secret)
-        self.expect(MAGIC)
+        self._is_acceptance_unread = True
 
-        # The node has accepted the ticket, so the transfer starts now.
         self._socket.settimeout(timeouts.idle_s + timeouts.slack_s)
         self._timeouts = timeouts
         self._opened_at = monotonic()
         self.moved_bytes = 0
         self.has_had_notice = False
+
+    def await_acceptance(self) -> None:
+        """Read the node's answer to the ticket, unless that has been done.
+
+        Raises:
+            NotOpened: The node has not accepted the ticket in time.
+        """
+        if not self._is_acceptance_unread:
+            return
+        self._is_acceptance_unread = False
+
+        timeouts = self._timeouts
+        moved_bytes = self.moved_bytes
+        remaining_s = self._opened_at + timeouts.opening_s - monotonic()
+        try:
+            self._socket.settimeout(max(remaining_s, MIN_WAIT_S))
+            self._timeouts = Timeouts(0.0)
+            self.expect(MAGIC)
+        except OSError as error:
+            self.moved_bytes = 0  # whatever we have sent has gone nowhere
+            raise NotOpened(str(error)) from error
+
+        self._socket.settimeout(timeouts.idle_s + timeouts.slack_s)
+        self._timeouts = timeouts
+        self.moved_bytes = moved_bytes
+        if moved_bytes == 0:  # the transfer starts only now
+            self._opened_at = monotonic()
 
     def interrupt(self) -> None:
         """Shut the socket down, so that the transfer fails at both ends.
@@ -323,21 +359,34 @@ class Channel:
 
 
 def connect(
-    address: str, ticket: ChannelTicket, timeouts: Timeouts, channel: Channel | None = None
+    address: str,
+    ticket: ChannelTicket,
+    timeouts: Timeouts,
+    channel: Channel | None = None,
+    *,
+    will_store: bool = False,
 ) -> Channel:
     """Begin a transfer with the node at ``address``, on the idle ``channel`` or on a new one.
+
+    ``will_store`` says that `Channel.store` is called next. On an idle channel, that saves a round
+    trip, because `store` can find out later whether the ticket was accepted.
 
     Raises:
         NotOpened: The member is unreachable, or has not accepted the ticket.
     """
+    may_send_at_once = will_store and channel is not None
     try:
         if channel is None:
             host, _ = split(address)
             channel = Channel(socket.create_connection((host, ticket.port), timeouts.opening_s))
             channel.open(ticket)
         channel.present(ticket, timeouts)
+        if not may_send_at_once:
+            channel.await_acceptance()
     except (OSError, UnicodeError) as error:  # UnicodeError: a malformed host name
         if channel is not None:
             channel.close()
+        if isinstance(error, NotOpened):
+            raise
         raise NotOpened(str(error)) from error
     return channel

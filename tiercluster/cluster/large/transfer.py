@@ -236,6 +236,7 @@ class PartTransfer:
     Attributes:
         work: Sends or receives the bytes, once the channel is open.
         reused: The idle channel for which the ticket was issued, if any.
+        is_write: ``work`` calls `Channel.store`.
         channel: The channel, once it is open. It stays open if the transfer has succeeded.
         error: After `run`, None if the transfer has succeeded.
         moved_bytes: After `run`, the bytes that were sent or received.
@@ -250,6 +251,7 @@ class PartTransfer:
     timeouts: Timeouts
     work: Callable[[Channel], None]
     reused: Channel | None = None
+    is_write: bool = False
     channel: Channel | None = None
     error: BaseException | None = None
     moved_bytes: int = 0
@@ -276,7 +278,9 @@ class PartTransfer:
     def run(self) -> None:
         """Open the channel and move the bytes. An error is stored in ``error``, not raised."""
         try:
-            channel = connect(self.address, self.ticket, self.timeouts, self.reused)
+            channel = connect(
+                self.address, self.ticket, self.timeouts, self.reused, will_store=self.is_write
+            )
             with self._lock:
                 self.channel = channel
                 self.opened_at = monotonic()
@@ -635,7 +639,7 @@ class Transfer:
     # --- channels ---------------------------------------------------------------------------------
 
     def create_job(
-        self, node: str, ticket: bytes, work: Callable[[Channel], None]
+        self, node: str, ticket: bytes, work: Callable[[Channel], None], *, is_write: bool = False
     ) -> PartTransfer | None:
         """Create the job that runs ``work`` on a dedicated TCP connection (channel) to a node.
 
@@ -670,6 +674,7 @@ class Transfer:
             timeouts=timeouts,
             work=work,
             reused=idle_channel,
+            is_write=is_write,
         )
 
     def run_jobs(

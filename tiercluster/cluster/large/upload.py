@@ -460,6 +460,9 @@ class Upload:
         self._head_start = _HeadStart(outgoing, started_at=monotonic())
         yield from self._protect([outgoing])
 
+        def send(channel: Channel) -> None:
+            channel.store(follow(), part_bytes)
+
         self._transfer.restart_timeouts()
         yield from self._renew_if_due()
         max_copies = 1 if self._is_far else MAX_CHANNELS
@@ -472,13 +475,11 @@ class Upload:
             answer, _ = yield from self._transfer.request_move(node, fields)
             if answer.state == PartState.READY:
                 outgoing.most_sent.setdefault(node, 0)
-                job = self._transfer.create_job(
-                    node, answer.ticket, lambda channel: channel.store(follow(), part_bytes)
-                )
+                job = self._transfer.create_job(node, answer.ticket, send, is_write=True)
                 if job is not None:
                     jobs.append(job)
 
-        yield from self._transfer.run_jobs(jobs, self._while_sending)
+        yield from self._transfer.run_jobs(jobs, self._while_sending, is_brief=self._is_brief)
         for job in jobs:
             if job.error is None:
                 outgoing.written[job.node] = part_bytes
@@ -488,6 +489,11 @@ class Upload:
     def _likely_total_bytes(self) -> int:
         """The size that the whole value will have, as far as that is known."""
         return max(self.size_bytes, self._estimated_bytes or 0)
+
+    @property
+    def _is_brief(self) -> bool:
+        """Whether the value is sent so soon that nothing needs to be done meanwhile."""
+        return self._can_store_inline and self._likely_total_bytes <= bytes_of(BRIEF_PIECES)
 
     def _upload_parts(self, parts: list[_OutgoingPart], max_copies: int) -> Procedure[None]:
         """Upload each part to the nodes that still need it; with ``max_copies`` 1, to just one."""
@@ -637,8 +643,7 @@ class Upload:
                 break  # relay one part at a time, or the reservations of waiting parts would expire
 
         jobs = [job for job, _ in uploads]
-        is_brief = self._can_store_inline and self.size_bytes <= bytes_of(BRIEF_PIECES)
-        yield from self._transfer.run_jobs(jobs, self._while_sending, is_brief=is_brief)
+        yield from self._transfer.run_jobs(jobs, self._while_sending, is_brief=self._is_brief)
 
         for job, outgoing in uploads:
             self._note_moved(job.node, outgoing, job.moved_bytes)
@@ -685,7 +690,7 @@ class Upload:
         if answer.state == PartState.READY and via is Via.CHANNEL:
             # Remember the node now, because the job goes on even if the call is cancelled.
             outgoing.most_sent.setdefault(node, 0)
-            return self._transfer.create_job(node, answer.ticket, outgoing.send)
+            return self._transfer.create_job(node, answer.ticket, outgoing.send, is_write=True)
 
         self._note_answer(node, outgoing, answer.state, answer.written)
         return None
