@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
 from tiercluster.errors import SerializationError
+from tiercluster.platforms.memory import copy_without_gil
 from tiercluster.platforms.proc import usable_cores
 from tiercluster.values.pieces import Buffer, Deferred, Piece, view_of
 from tiercluster.values.serialization import COMPRESSED, COMPRESSION_HEADER, ENVELOPE, MANIFEST
@@ -43,7 +44,7 @@ MAX_HELPERS: Final = 4  # threads for one value
 MIN_THREAD_BYTES: Final = 2**17  # less is done sooner than it is handed to another thread
 
 MIN_SAMPLE_BYTES: Final = 4096
-SAMPLE_DIVISOR: Final = 2048  # above the minimum, a sample is this fraction (1 / n) of the value
+SAMPLE_DIVISOR: Final = 4096  # above the minimum, a sample is this fraction (1 / n) of the value
 BYTES_PER_SAMPLE: Final = 2**19
 MIN_SAMPLES: Final = 3
 MAX_SAMPLES: Final = 32
@@ -173,9 +174,10 @@ def _decompress_planes(stored: memoryview, into: memoryview) -> None:
     try:
         if not 0 < frame_content_size(stored) <= len(into):  # This much will be allocated.
             raise Damaged
-        into[:] = byte_planes.join(_contexts.decompressor.decompress(stored), len(into))
+        frame = byte_planes.join(_contexts.decompressor.decompress(stored), len(into))
     except (ZstdError, ValueError):
         raise Damaged from None
+    copy_without_gil(frame, into)
 
 
 def _decompress(stored: memoryview, into: memoryview) -> None:

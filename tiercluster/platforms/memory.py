@@ -38,6 +38,14 @@ def uncleared(kind: type[B], size_bytes: int) -> B:
     return buffer
 
 
+def copy_without_gil(source: bytearray, into: memoryview) -> None:
+    """Copy bytes to a buffer of the same size. Other threads run while its pages are faulted in."""
+    assert len(source) == len(into)
+    source_address = ctypes.byref(ctypes.c_char.from_buffer(source))
+    target_address = ctypes.byref(ctypes.c_char.from_buffer(into))
+    ctypes.memmove(target_address, source_address, len(into))
+
+
 def keep_pages_for_copy(size_bytes: int) -> None:
     """Let the allocator reuse the pages of a buffer of this size and of one copy of it.
 
