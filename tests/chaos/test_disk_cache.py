@@ -14,9 +14,12 @@ from tests.harness import mounts
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.local_caches import program, said
 from tests.harness.process import WAIT_TIMEOUT_S
+from tests.harness.samples import noise
 
 SIZE_BYTES = 20 * 2**20
 READER = """
+import random
+
 def pwritev(descriptor, data, at, real=os.pwritev):
     if at == 2**22 and {stops}:
         input("stopped\\n")
@@ -24,7 +27,7 @@ def pwritev(descriptor, data, at, real=os.pwritev):
 
 cache, os.pwritev = tiercluster.Client({address!r}, disk_cache=place, timeout=120), pwritev
 input("ready\\n")
-print(cache.get("bytes") == b"12345" * 2**22, cache.stats().errors)
+print(cache.get("bytes") == random.Random(0).randbytes(20 * 2**20), cache.stats().errors)
 """
 
 pytestmark = pytest.mark.slow
@@ -33,7 +36,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     with ClusterUnderTest(tmp_path_factory.mktemp("node"), nodes=1) as one, one.client() as client:
-        assert client.set("bytes", b"12345" * (SIZE_BYTES // 5))
+        assert client.set("bytes", noise(0, SIZE_BYTES))
         assert client.set("array", numpy.ones(SIZE_BYTES, "u1"))
         yield one
 

@@ -43,6 +43,9 @@ OVERWRITTEN = KEYS[::-2]  # not all: an overwrite would hide a loss
 TIERS = {"hot": "64MiB", "warm": "64MiB", "cold": f"{2 * TOTAL_MB + 1000}MB"}
 HANG_S, PAUSE_S = 20.0, 0.2
 WORDS = MB // 8
+# Multiplying by an odd number makes the words incompressible, and can be undone.
+SCRAMBLE = numpy.uint64(0x9E3779B97F4A7C15)
+UNSCRAMBLE = numpy.uint64(pow(int(SCRAMBLE), -1, 2**64))
 
 
 def first_word(key: str, number: int) -> int:
@@ -51,15 +54,19 @@ def first_word(key: str, number: int) -> int:
 
 def value_of(key: str, number: int) -> Any:
     """Each word tells its key, its write and its position."""
-    return numpy.arange(first := first_word(key, number), first + SIZES_MB[key] * WORDS)
+    first = first_word(key, number)
+    words = numpy.arange(first, first + SIZES_MB[key] * WORDS, dtype=numpy.uint64)
+    words *= SCRAMBLE
+    return words
 
 
 def number_in(key: str, value: Any) -> int | None:
     if value is None:
         return None
+    value *= UNSCRAMBLE
     first = first_word(key, number := int(value[0]) >> 40)
     rows = enumerate(value.reshape(SIZES_MB[key], WORDS))
-    words = numpy.arange(first, first + WORDS)
+    words = numpy.arange(first, first + WORDS, dtype=numpy.uint64)
     return number if all((row == words + at * WORDS).all() for at, row in rows) else FOREIGN
 
 

@@ -43,7 +43,8 @@ def fill(cache: Client) -> None:
     """What is to go comes first, so that it is on the disks when it does."""
     for key in [*GONE, "k0", "deleted large"]:
         size_bytes = LARGE_BYTES if key.endswith("large") else SMALL_BYTES
-        assert cache.set(key, bytes(size_bytes), tags=["t"] if key.startswith("tagged") else [])
+        old_value = value_of(f"old {key}", size_bytes)
+        assert cache.set(key, old_value, tags=["t"] if key.startswith("tagged") else [])
     for key, size_bytes in reversed(KEPT.items()):
         assert cache.set(key, value_of(key, size_bytes))
     cache.delete_many([key for key in [*GONE, "deleted large"] if key.startswith("deleted")])

@@ -22,7 +22,7 @@ def fill(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         client.namespaced("sessions").set_many({f"s{n}": os.urandom(100) for n in range(1000)})
         client.namespaced("pages").set_many({f"p{n}": os.urandom(3000) for n in range(3000)})
-        client.namespaced("models").set("weights", bytes(LARGE))
+        client.namespaced("models").set("weights", os.urandom(LARGE))
 
 
 def assert_counted(cluster: ClusterUnderTest, entries: dict[str, int]) -> list[str]:

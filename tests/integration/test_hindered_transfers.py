@@ -13,13 +13,14 @@ from unittest.mock import patch
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.samples import noise
 from tests.harness.stores import StoreUnderTest, cluster_only
 from tiercluster import Client
 from tiercluster.cluster.large import transfer, upload
 from tiercluster.cluster.large.channels import Channel
 from tiercluster.cluster.session import event_loop
 
-VALUE = b"v" * 9 * 2**20
+VALUE = noise(0, 9 * 2**20)
 WAIT_S = 30.0
 
 pytestmark = pytest.mark.slow

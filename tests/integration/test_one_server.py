@@ -16,6 +16,7 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.harness.pages import left_to
 from tests.harness.process import WAIT_TIMEOUT_S, environment, output_of
+from tests.harness.samples import noise
 from tiercluster import Client
 from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.testing.processes import Process, spawn, wait_ready
@@ -124,7 +125,7 @@ def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_pa
     assert machines.python("colleague", job, line) == REPORT
     assert machines.python("colleague", WITH_A_WORKER, line) == "computing\na model\n"
 
-    values = {f"small {n}": b"%d" % n for n in range(200)} | {"large": bytes(20 * 2**20)}
+    values = {f"small {n}": b"%d" % n for n in range(200)} | {"large": noise(0, 20 * 2**20)}
     nodes = machines.here("10.0.0.1:7701,10.0.0.2:7701,10.0.0.3:7701")
     with Client(nodes, credentials=line, timeout=WAIT_TIMEOUT_S) as client:
         assert not client.set_many(values)

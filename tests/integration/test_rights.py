@@ -41,7 +41,7 @@ from tiercluster.tiermap import LimitNamespace, decode_map
 from tiercluster.values.keys import CATALOG, Space
 
 HIDDEN = "merger"
-LARGE = bytes(9 * 2**20)
+LARGE = os.urandom(9 * 2**20)
 AT_N1 = "{a}"
 # Without its secret, the index would have the same hash for both.
 TWINS = "web0319997", "ci0157876"

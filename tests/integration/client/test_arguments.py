@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness.samples import noise
 from tiercluster import errors
 
 NAN = float("nan")
@@ -56,13 +57,13 @@ def test_the_longest_key_works(client: Any) -> None:
 @pytest.mark.slow
 def test_the_largest_entry_and_the_smallest_large_value_come_back(client: Any) -> None:
     for size in (8 * 2**20, 8 * 2**20 + 1):
-        assert client.set("k", b"x" * size) is True
+        assert client.set("k", noise(0, size)) is True
         assert len(client.get("k")) == size
 
 
 @pytest.mark.slow
 def test_more_bytes_than_one_message_takes_are_split(client: Any) -> None:
-    items = {f"k{i}": bytes([i]) * (3 * 2**20) for i in range(9)}
+    items = {f"k{i}": noise(i, 3 * 2**20) for i in range(9)}
     assert client.set_many(items) == []
     assert sum(client.get(k) == v for k, v in items.items()) == 9
 
