@@ -94,7 +94,7 @@ Fetch = Callable[[GetOp], Procedure[dict[int, Metadata]]]
 ADD_TRIES = 3  # attempts to add a key while others write and delete it
 READ_TRIES = 4  # attempts to read a large value while others overwrite it
 # A CAS uploads a value of up to this many pieces without checking its version first.
-MAX_UNCHECKED_PIECES = 16
+MAX_UNCHECKED_PIECES = 128
 SAMPLE_BYTES = 4096  # of a value, to see whether it compresses well
 NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
@@ -914,6 +914,8 @@ class Api:
         # Take the general path if there are tags, or any value may need compression or a file.
         # The serializer marks a very large value with the flags ENVELOPE.
         if tags or ENVELOPE in flags or max(map(len, datas), default=0) > self._plain_bytes:
+            if not tags:  # Tags need a request anyway.
+                yield from self._measure_distance_for(encoded_keys, datas)
             values = zip(datas, flags, strict=True)
             entries = yield from self._build_entries_or_delete(keys, values, tags, metadata)
             if entries is None:
@@ -931,6 +933,25 @@ class Api:
         if all(write.versions):  # The new version is 0 for each value that was not stored.
             return []
         return [key for key, version in zip(keys, write.versions, strict=True) if not version]
+
+    def _measure_distance_for(
+        self, encoded_keys: Sequence[bytes], datas: Sequence[bytes | Large]
+    ) -> Procedure[None]:
+        """Let a new client learn how far away its cluster is, before several values become files.
+
+        Files are sent one after another, so a distant cluster gets entries instead, all at once.
+        """
+        file_bytes = self.store.file_bytes
+        candidates = [data for data in datas if isinstance(data, bytes) and len(data) > file_bytes]
+        is_local = self.store.directory is not None
+        if is_local or len(candidates) < 2:
+            return
+
+        try:
+            yield from self.store.ping(self.space)
+        except TierclusterError as error:
+            self.unconfirmed.add_pending(error, encoded_keys)  # No old value may outlive the call.
+            raise
 
     def _put_small_and_large(
         self,

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
@@ -20,6 +21,7 @@ from tests.harness.ports import free_ports
 from tests.harness.tunnel import DOWN, UP, Tunnel
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
+from tiercluster.cluster.large import storing
 from tiercluster.cluster.session.session import MAX_SESSIONS
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 
@@ -225,3 +227,15 @@ def test_the_timeout_counts_from_the_last_progress(server: str, way: int) -> Non
         with pytest.raises((DeadlineExceeded, Unavailable)):
             cache.set("stalls", value) if way == UP else cache.get("stalls")
         assert 0.7 < time.monotonic() - tunnel.stalled_at < 1.5
+
+
+def test_a_new_client_sends_a_distant_server_all_values_of_a_batch_at_once(server: str) -> None:
+    values = {f"batch {number}": os.urandom(MIB) for number in range(4)}
+    with (
+        Tunnel(server, 0.04) as tunnel,
+        Client(tunnel.address, timeout=WAIT_TIMEOUT_S) as cache,
+        patch.object(storing, "Upload", wraps=storing.Upload) as single_uploads,
+    ):
+        assert cache.set_many(values, persist=True) == []
+        assert cache.get_many(values) == values
+    single_uploads.assert_not_called()
