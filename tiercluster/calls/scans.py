@@ -9,13 +9,13 @@ from tiercluster.errors import TierclusterError
 from tiercluster.operations.globs import Pattern
 from tiercluster.operations.selectors import Selection, selects
 from tiercluster.operations.steps import Procedure, with_deadline
-from tiercluster.values.keys import Key, decode_text
+from tiercluster.values.keys import Key, Space, decode_text
 from tiercluster.values.numbers import integer
 
 from .api import Api
 from .unconfirmed import BulkDelete
 
-PAGE_KEYS = 1000
+PAGE_KEYS = 1000  # for callers that go on to read the values
 
 
 OnKeys = Callable[[int], object]  # a progress callback: gets the number of keys just handled
@@ -60,27 +60,25 @@ class KeyScan:
 
     def page(self) -> Procedure[list[str]]:
         """Return the next keys. A page may be empty although the scan is not done."""
-        encoded_keys = yield from self.encoded_keys()
+        encoded_keys = yield from self.encoded_keys(page_keys=2 * PAGE_KEYS)
 
         # A key whose delete has failed, and is being retried, counts as deleted.
         unconfirmed = self._api.unconfirmed
         if unconfirmed.pending:
             encoded_keys = [key for key in encoded_keys if not unconfirmed.hides(key)]
+        return _texts_of(self._api.space, encoded_keys)
 
-        # Hot path: this is `Space.text`, without two calls for each key.
-        start = len(self._api.space.prefix)
-        return [key[start:].decode("utf-8", "surrogateescape") for key in encoded_keys]
-
-    def encoded_keys(self) -> Procedure[list[bytes]]:
+    def encoded_keys(self, page_keys: int | None = None) -> Procedure[list[bytes]]:
         """Fetch the next page of keys that match the pattern, up to the scan's limit."""
+        page_keys = page_keys or PAGE_KEYS
         if self._pattern is not None:
             # Many keys may not match, so fetch a full page even if the limit is nearly reached.
-            candidates = yield from self._cursor.page(PAGE_KEYS)
+            candidates = yield from self._cursor.page(page_keys)
             keys = [key for key in candidates if self._matches(key, self._pattern)]
         elif self._remaining is not None:
-            keys = yield from self._cursor.page(min(self._remaining, PAGE_KEYS))
+            keys = yield from self._cursor.page(min(self._remaining, page_keys))
         else:
-            keys = yield from self._cursor.page(PAGE_KEYS)
+            keys = yield from self._cursor.page(page_keys)
 
         if self._remaining is not None:
             keys = keys[: self._remaining]  # The store may return more keys than we asked for.
@@ -90,6 +88,14 @@ class KeyScan:
     def _matches(self, encoded_key: bytes, pattern: Pattern) -> bool:
         has_prefix = encoded_key.startswith(self._encoded_prefix)
         return has_prefix and pattern.matches(self._api.space.text(encoded_key))
+
+
+def _texts_of(space: Space, encoded_keys: list[bytes]) -> list[str]:
+    """Apply `Space.text` to each key. Unless a key has a line break, all are decoded at once."""
+    joined = b"\n".join([b"", *encoded_keys])
+    if joined.count(b"\n") != len(encoded_keys) * (1 + space.prefix.count(b"\n")):
+        return [space.text(key) for key in encoded_keys]
+    return decode_text(joined.replace(b"\n" + space.prefix, b"\n")).split("\n")[1:]
 
 
 def all_keys(api: Api, prefix: Key, most: int | None = None) -> Procedure[list[bytes]]:

@@ -8,6 +8,7 @@ They are generators that yield operations, which the client carries out before i
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -16,6 +17,7 @@ from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
 from tiercluster.cluster.session.operations import (
     DeletePrefixOp,
+    MapOp,
     NodeOp,
     ScanOp,
     fetch_map,
@@ -44,14 +46,15 @@ class SlotCursor:
 
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
-        # The position in each slot that is not finished yet.
-        self._cursors = {slot: _start_of(slot) for slot in slots_with(prefix)}
+        self._unfinished_slots = list(slots_with(prefix))  # in ascending order
+        self._cursors: dict[int, int] = {}  # the position in each slot in which a page has ended
+        self._have_slots_moved = False
         self._router: Router | None = None
         self._skipped_stems: tuple[bytes, ...] = ()
 
     @property
     def is_done(self) -> bool:
-        return not self._cursors
+        return not self._unfinished_slots
 
     def skip(self, stem: bytes) -> None:
         if stem not in self._skipped_stems and len(self._skipped_stems) < MAX_SKIPPED_STEMS:
@@ -65,8 +68,9 @@ class SlotCursor:
         """
         router = self._router
         if router is None:
-            router = yield from _fetch_router(self._prefix)
-        first_slot, cursor = next(iter(self._cursors.items()))
+            router = yield from _known_router(self._prefix)
+        first_slot = self._unfinished_slots[0]
+        cursor = self._cursors.get(first_slot, _start_of(first_slot))
         node = router.owner(first_slot)
         if node is None:
             raise Unavailable(_NO_SERVING_MEMBER)
@@ -77,46 +81,53 @@ class SlotCursor:
         latest_router = yield from _ask_owner(router, operation)
         self._router = latest_router
         if not _has_same_owners(latest_router, router):
-            return []  # Slots have moved, so we cannot tell which ones this page covers.
+            self._have_slots_moved = True
+            return []  # We cannot tell which slots this page covers.
 
         keys = operation.page.keys
         end = _END_CURSOR if operation.page.cursor < 0 else operation.page.cursor
-        covered_slots = {first_slot} | self._unstarted_slots_of(node, router, end)
-        self._advance(covered_slots, end)
+        covered_slots = self._advance(node, router, end)
+        if not self._have_slots_moved:  # Then the node has listed none of these keys before.
+            return list(keys)
         return [
-            key
-            for key, slot in zip(keys, slots_of(keys), strict=True)
-            if slot in covered_slots and key.startswith(self._prefix)
+            key for key, slot in zip(keys, slots_of(keys), strict=True) if slot in covered_slots
         ]
 
-    def _unstarted_slots_of(self, node: str, router: Router, end: int) -> set[int]:
-        """Return the node's slots before the cursor ``end`` of which no keys have been listed yet.
+    def _advance(self, node: str, router: Router, end: int) -> set[int]:
+        """Record that a node has listed its keys up to the cursor ``end``; return their slots.
 
-        A page may continue into these. It may also run into slots that were already begun at a
-        former owner, but would repeat their keys.
+        These are the first unfinished slot, and the node's later slots that were not begun. A page
+        may also run into slots that were begun at a former owner, but would repeat their keys.
         """
-        slots = set()
-        for slot, cursor in self._cursors.items():  # in ascending order
-            start = _start_of(slot)
-            if start >= end:
-                break
-            if cursor == start and router.owner(slot) == node:
-                slots.add(slot)
-        return slots
+        end_slot, end_position = divmod(end, 1 << POSITION_BITS)
+        count = bisect_left(self._unfinished_slots, end_slot + 1 if end_position else end_slot)
+        reached_slots = self._unfinished_slots[:count]
+        covered_slots = {slot for slot in reached_slots if router.owner(slot) == node}
+        covered_slots -= self._cursors.keys() - {self._unfinished_slots[0]}
 
-    def _advance(self, slots: set[int], cursor: int) -> None:
-        """Record that the keys of these slots were listed up to ``cursor``."""
-        current_slot = cursor >> POSITION_BITS
-        for slot in slots:
-            if slot < current_slot:  # The slot is finished.
-                del self._cursors[slot]
-            else:
-                self._cursors[slot] = max(self._cursors[slot], cursor)
+        finished_slots = covered_slots - {end_slot}
+        self._unfinished_slots[:count] = [
+            slot for slot in reached_slots if slot not in finished_slots
+        ]
+        if end_slot in covered_slots:
+            self._cursors[end_slot] = max(self._cursors.get(end_slot, 0), end)
+        return covered_slots
 
 
 def _start_of(slot: int) -> int:
     """Return the cursor that points to the beginning of a slot."""
     return slot << POSITION_BITS
+
+
+def _known_router(prefix: bytes) -> Procedure[Router]:
+    """Get the client's routing table, without asking a node if it is connected already.
+
+    The table may be out of date, which `_ask_owner` finds out.
+    """
+    operation = MapOp(unless_owner_of=prefix)
+    yield operation
+    assert operation.router is not None
+    return operation.router
 
 
 def _fetch_router(prefix: bytes) -> Procedure[Router]:

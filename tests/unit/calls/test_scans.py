@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from tests.harness.options import cluster_options
+from tiercluster import local
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
@@ -161,6 +163,18 @@ CHANGES = {
 def test_a_scan_lists_each_key_once_whenever_the_owners_change(change: str) -> None:
     for page in range(len(KEYS) // PAGE + 3):
         assert sorted(Owners(THREE, CHANGES[change], page).scan()) == sorted(KEYS), page
+
+
+@pytest.mark.parametrize("namespace", ["", "ten bytes!", "n" * 150])
+@pytest.mark.parametrize("odd_key", ["plain", "two\nlines", "\n", "cut \udce2\udc82"])
+def test_a_scan_returns_keys_as_they_were_written(
+    tmp_path: Path, namespace: str, odd_key: str
+) -> None:
+    keys = [odd_key, "grüße", "\0", "\udcac"]
+    with local(tmp_path, namespace=namespace) as cache:
+        assert list(cache.scan()) == []
+        cache.set_many(dict.fromkeys(keys, 1))
+        assert sorted(cache.scan()) == sorted(keys)
 
 
 def test_keys_without_an_owner_are_not_reported_as_absent() -> None:

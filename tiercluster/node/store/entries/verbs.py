@@ -20,6 +20,7 @@ from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     MAX_INSPECTED_BYTES,
     MAX_READ_BYTES,
+    MAX_SCAN_PAGE,
     MISS,
     OK,
     UNSTORED,
@@ -929,11 +930,13 @@ class Verbs:
 
         slot, hash_bits = divmod(args.cursor, 1 << TAG_BITS)
         key_hash = self.store.hashes.hash_range_of(args.prefix)[hash_bits]
+        target_entries = min(max(args.limit, 1), MAX_SCAN_PAGE)
         listing = Listing(
             prefix=args.prefix,
             slots=self._owned_slots_for(args.prefix),
             first=(slot << KEY_HASH_BITS) | key_hash,
-            target_entries=min(max(args.limit, 1), PAGE),
+            max_entries=max(target_entries, PAGE),
+            target_entries=target_entries,
             skipped_stems=args.skipped_stems,
         )
         self.walk.keys(listing, send_page, now)

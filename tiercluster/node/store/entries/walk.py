@@ -26,6 +26,7 @@ from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
 from tiercluster.node.store.tables.packed_index import StemFilter, has_stem, lacks_stems
 from tiercluster.node.store.tiers.entry import Entry
 from tiercluster.node.store.tiers.hot import Snapshot, bucket_of
+from tiercluster.operations.key_slots import SLOTS
 from tiercluster.operations.stems import stem_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
@@ -185,10 +186,28 @@ class Walk:
         checked_key_count = 0
 
         # Hot path: these loops run for every slot and entry of a scan, so they make few calls.
+        slots_to_sort = self._slots_to_sort(listing)
+        hot_slots = listing.hot_slots
         first_index = bisect_left(listing.slots, listing.first >> KEY_HASH_BITS)
         for slot in listing.slots[first_index:]:
-            slot_start = slot << KEY_HASH_BITS
             positions = store.directory.positions[slot]
+
+            # The order of keys does not matter in a slot that is sure to be on the page as a whole.
+            if (
+                slot not in slots_to_sort
+                and entry_count + len(positions) < enough_entries
+                and checked_key_count < PAGE_CHECKS
+                and size_bytes < listing.max_bytes
+            ):
+                checked_key_count += len(positions)
+                for key, position in positions.items():
+                    if key.startswith(prefix):
+                        hot_positions.append(position)
+                        hot_slots.append(slot)
+                        entry_count += 1
+                continue
+
+            slot_start = slot << KEY_HASH_BITS
             is_unloaded = slot in ledger.unloaded or slot in ledger.restoring
             is_in_lower_tiers = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
@@ -227,21 +246,6 @@ class Walk:
                     checked_key_count += store.packed.index.count_in(slot)
                     checked_key_count += ledger.index.count_in(slot)
 
-            # The order of keys matters only in a slot in which the page may begin or end.
-            is_whole_slot_on_page = (
-                in_lower_tiers is None
-                and listing.metadata_only
-                and covered_hashes == namespace_hashes
-                and entry_count + len(hot_keys) <= listing.max_entries
-                and size_bytes < listing.max_bytes
-                and slot_start + namespace_hashes.stop <= listing.until
-            )
-            if is_whole_slot_on_page:
-                entry_count += len(hot_keys)
-                hot_positions += map(positions.__getitem__, hot_keys)
-                listing.hot_slots += [slot] * len(hot_keys)
-                continue
-
             previous_hash = -1
             in_hot = self._first_hot_candidates(listing, hot_keys, unlisted_hashes.start)
             candidates = merge(in_hot, in_lower_tiers or (), key=itemgetter(0))
@@ -259,7 +263,7 @@ class Walk:
                 previous_hash = key_hash
                 if isinstance(key_or_address, bytes):
                     hot_positions.append(positions[key_or_address])
-                    listing.hot_slots.append(slot)
+                    hot_slots.append(slot)
                     if not listing.metadata_only:
                         size_bytes += len(store.hot.values[positions[key_or_address]])
                 elif expires > store.expired_before(slot, now):
@@ -273,6 +277,21 @@ class Walk:
                 listing.end = slot_start + covered_hashes.stop
                 break
         return hot_positions
+
+    def _slots_to_sort(self, listing: Listing) -> Container[int]:
+        """Return the slots in which a page may need more or less than its prefix's hot keys."""
+        has_other_limits = listing.skips or listing.skipped_stems or listing.until != END
+        if has_other_limits or not listing.metadata_only:
+            return range(SLOTS)
+
+        store = self._store
+        ledger = store.ledger_index
+        slots = {listing.first >> KEY_HASH_BITS, *ledger.unloaded, *ledger.restoring}
+        if store.packed.index.count:
+            slots.update(store.packed.index.leaves)
+        if ledger.count or listing.with_copied or store.is_out_of_service(HOT):
+            slots.update(ledger.index.leaves)
+        return slots
 
     def _lower_tier_candidates(
         self, listing: Listing, slot: int, key_hashes: range, stems: StemFilter | None
