@@ -377,6 +377,24 @@ class EntryStore(Job):
         # Hot path: positional arguments are faster.
         return self._find_packed(key, slot, address_of(row_id), expires, now, fetched, may_unpack)
 
+    def find_all_in_hot(self, keys: Keys, now: float) -> list[Found] | None:
+        """Return what `find` would for each key if the hot tier has them all, and else None."""
+        hot = self.hot
+        first_key, first_slot = keys[0]
+        if hot.faults.is_on or first_key not in self.directory.positions[first_slot]:
+            return None
+
+        positions = self.visible_positions(
+            [key for key, _ in keys], [slot for _, slot in keys], now
+        )
+        if 0 in positions:
+            return None
+        self._hot_breaker.record_success(now)
+        return [
+            _new(Found, (hot.versions[at], hot.flags[at], hot.expires[at], hot.values[at], HOT, 0))
+            for at in positions
+        ]
+
     def _find_in_tiers(
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool
     ) -> LookupResult:

@@ -131,6 +131,12 @@ class Lookup(Job):
             The result of ``act``, or None if the query must wait. Its answer is then sent later.
         """
         store = self.store
+        # Hot path: the results of a batch replace its claims, which are all in the hot tier.
+        if len(query.keys) > 1 and not query.waits:
+            in_hot = store.find_all_in_hot(query.keys, now)
+            if in_hot is not None:
+                return query.act([*in_hot], now)
+
         fetched = query.fetched
         find = store.find
 

@@ -569,7 +569,9 @@ class Verbs:
         if args.attached_keys:
             for index in allowed_indexes:
                 self._attach(args, index, batch.slots[index], now)
-        return self._write(batch.select(allowed_indexes), answer, origin, now)
+        if len(allowed_indexes) < len(old_entries):
+            batch = batch.select(allowed_indexes)
+        return self._write(batch, answer, origin, now)
 
     def _is_token_away(self, key: bytes, slot: int, now: float) -> bool:
         """Return whether a tag's missing token may exist on an unavailable member or tier.

@@ -44,15 +44,21 @@ class KeyHashes:
         be found.
         """
         self.secret = secret
+        self._last_key: bytes | None = None
+        self._last_hashes = 0, 0
         self._hashing_for_namespace = lru_cache(MAX_NAMESPACES)(
             partial(_hashing_for_namespace, secret)
         )
 
     def hash_and_check(self, key: bytes) -> tuple[int, int]:
         """Return the hash by which the index sorts the key, and 24 more bits to tell keys apart."""
-        first_hash, hash_key = self._hashing_for_namespace(key[: 1 + key[0]])
-        digest = hash_key(key)
-        return first_hash | (digest >> _TAG_SHIFT), digest & _TAG_MASK
+        # Hot path: a persistent write asks for the same key five times in a row.
+        if key is not self._last_key:
+            first_hash, hash_key = self._hashing_for_namespace(key[: 1 + key[0]])
+            digest = hash_key(key)
+            self._last_hashes = first_hash | (digest >> _TAG_SHIFT), digest & _TAG_MASK
+            self._last_key = key
+        return self._last_hashes
 
     def hash_of(self, key: bytes) -> int:
         """Return the hash by which the index sorts the key."""
