@@ -42,6 +42,7 @@ from .rows import (
     UNKNOWN_BOOT,
     CacheState,
     CorruptionError,
+    EntryHeader,
     add_checksum,
     parse_state,
     verify_and_strip_checksum,
@@ -90,6 +91,8 @@ class Database:
         state: The cache's global state, as this process last read or wrote it.
         pending_hits: The hit counts that no transaction has saved yet, by the entry's position.
         flush_hits_at: When those counts get a transaction of their own, on the cache's clock.
+        own_claims: The headers of placeholders that this process has stored, by key. They are as
+            the commit ``own_claims_commit`` has left them, which saves reading them again.
         log_limit_bytes: The size of the write-ahead log that triggers a checkpoint.
         synced_at: The monotonic time at which this process last waited for the disk.
         is_disk_nearly_full: Whether little space was free at the last `adjust_log_limit`.
@@ -100,6 +103,8 @@ class Database:
         self.folders = folders
         self.pending_hits: dict[int, int] = {}
         self.flush_hits_at = inf
+        self.own_claims: dict[bytes, EntryHeader] = {}
+        self.own_claims_commit = 0
         self.log_limit_bytes = 0
         self.synced_at = -inf
         self.is_disk_nearly_full = False

@@ -57,6 +57,7 @@ ATTACHMENT_SPACE_DIVISOR: Final = 50
 JITTER_STEPS: Final = 8
 HIT_FLUSH_DELAY_S: Final = 2.0  # how long a process may keep hit counts in memory
 MAX_PENDING_HITS: Final = 10_000  # for how many entries it may do so
+MAX_OWN_CLAIMS: Final = 20_000  # see `Database.own_claims`
 
 # This is always true, but without it a search by key would not use the index (is_claim, key).
 USE_KEY_INDEX: Final = "is_claim IN (0, 1)"
@@ -272,6 +273,7 @@ class Transaction:
         self._removed_by_position: dict[int, EntryHeader] = {}
         self._removed_ranks: list[tuple[int]] = []
         self._new_entry_rows: list[tuple[object, ...]] = []
+        self._new_claims: dict[bytes, EntryHeader] = {}
         self._new_rank_rows: list[tuple[object, ...]] = []
         self._uncompressed_streak = 0  # how many values in a row were stored uncompressed
 
@@ -284,10 +286,15 @@ class Transaction:
         with database.sql as sql:
             sql.execute("BEGIN IMMEDIATE")
             self._load_state()
+            self._take_own_claims()
             self._write_pending_hits()
             result = make_changes(self)
             self._write_collected_changes()
             sql.execute("UPDATE state SET packed = ?", (bytearray(self.state.pack()),))
+
+        self._own_claims.update(self._new_claims)
+        database.own_claims_commit = self.state.commit_number
+        database.own_claims = self._own_claims
 
         # Ask for an fsync if any removal is not on disk yet, even an earlier commit's. Otherwise:
         # 1. Another process evicts a key's value, or deletes it and is killed before its sync.
@@ -309,10 +316,24 @@ class Transaction:
         unix_microseconds = int(state.unix_time * 1e6)
         state.last_version = max(state.last_version, unix_microseconds)
 
+    def _take_own_claims(self) -> None:
+        """Take over the placeholders that this process knows, unless another has committed since.
+
+        They go back only after the commit, so a transaction that fails forgets them.
+        """
+        database = self.database
+        claims, database.own_claims = database.own_claims, {}
+        are_current = database.own_claims_commit == self.state.commit_number - 1
+        self._own_claims = claims if are_current and len(claims) <= MAX_OWN_CLAIMS else {}
+
     def find_unexpired(self, keys: Sequence[bytes]) -> dict[bytes, EntryHeader]:
         """Return the headers of these keys' unexpired entries, and remove the expired entries."""
+        own_claims = self._own_claims
+        headers = {key: own_claims[key] for key in keys if key in own_claims}
+        headers |= read_headers(self.database, [key for key in keys if key not in own_claims])
+
         unexpired = {}
-        for key, header in read_headers(self.database, keys).items():
+        for key, header in headers.items():
             if header.expires_at <= self.now:
                 self.remove(header)
             else:
@@ -353,7 +374,9 @@ class Transaction:
         if not is_releasing_claim:
             self._make_removal_durable(header.key)
 
-        if not is_placeholder:  # A placeholder has no rank.
+        if is_placeholder:
+            self._own_claims.pop(header.key, None)
+        else:  # A placeholder has no rank.
             self._removed_ranks.append((header.position,))
 
         if header.file_bytes:
@@ -378,6 +401,7 @@ class Transaction:
         if header.flags & PERSISTENT:
             self.needs_sync = True
 
+        self._own_claims.pop(header.key, None)
         changed_header = header._replace(expires_at=expires_at)
         self.database.query(
             f"UPDATE entries SET expires = {_EXPIRY_OR_NULL}, head = ? WHERE position = ?",
@@ -474,6 +498,7 @@ class Transaction:
             )
             row = _build_entry_row(header, placeholder, manifest=None, is_placeholder=True)
             self._new_entry_rows.append(row)
+            self._new_claims[key] = header
         return state.last_version
 
     def _allocate_position(self, disk_bytes: int) -> int:

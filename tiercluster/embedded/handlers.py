@@ -276,11 +276,44 @@ def _store_batch(operation: StoreOp, batch: slice, transaction: Transaction) -> 
     keys = operation.keys[batch]
     attachment_keys = [attachment.key for attachment in operation.attachments[batch]]
     old_headers = transaction.find_unexpired([*keys, *attachment_keys])
+    is_compare_and_set = operation.mode is Mode.CAS
 
-    versions = [
-        _store_value(operation, index, old_headers, transaction)
-        for index in range(batch.start, batch.stop)
-    ]
+    versions = []
+    conditions = _check_conditions(operation, batch, [old_headers.get(key) for key in keys])
+    for index, is_condition_met in enumerate(conditions, batch.start):
+        key = operation.keys[index]
+        value = operation.datas[index]
+        flags = operation.flags[index]
+        ttl_s = operation.ttls[index] if operation.ttls else operation.ttl
+        expires_at = transaction.expiry_time(ttl_s)
+        old_header = old_headers.get(key)
+        is_placeholder = is_claim(value, flags)
+
+        if not is_condition_met:
+            if old_header is not None and not is_compare_and_set and is_placeholder:
+                # Protect the old entry from eviction. The caller is about to compute a result,
+                # which it can store only by replacing that entry.
+                transaction.pin(old_header, until=expires_at)
+            versions.append(0)
+            continue
+
+        if old_header is not None:
+            transaction.remove(old_header, by_version=is_compare_and_set)
+        elif not is_placeholder:
+            # Make sure that the key really has no entry, and that a corrupt index hides none.
+            verify_index_near(transaction.database, key)
+
+        if is_placeholder:
+            versions.append(transaction.add_claim(key, value, expires_at))
+            continue
+
+        attachment = operation.attachments[index] if operation.attachments else None
+        if attachment is not None and attachment.key in old_headers:
+            transaction.remove(old_headers[attachment.key])
+        version = transaction.add(
+            key, value, flags, expires_at, attachment=attachment, cost_s=operation.cost_s
+        )
+        versions.append(version)
 
     # A sync covers all earlier commits, so quick batches of one call can share one.
     if operation.has_sequel and monotonic() < transaction.database.synced_at + COSTLY_S:
@@ -288,62 +321,23 @@ def _store_batch(operation: StoreOp, batch: slice, transaction: Transaction) -> 
     return versions
 
 
-def _store_value(
-    operation: StoreOp, index: int, old_headers: dict[bytes, EntryHeader], transaction: Transaction
-) -> int:
-    """Store the operation's value at ``index``, replacing any old entry, and return its version.
-
-    Return 0 instead if the operation's condition, such as "only if absent", does not hold.
-    """
-    key = operation.keys[index]
-    value = operation.datas[index]
-    flags = operation.flags[index]
-    ttl_s = operation.ttls[index] if operation.ttls else operation.ttl
-    expires_at = transaction.expiry_time(ttl_s)
-    old_header = old_headers.get(key)
-    is_compare_and_set = operation.mode is Mode.CAS
-    is_placeholder = is_claim(value, flags)
-
-    if not _is_condition_met(operation, index, old_header):
-        if old_header is not None and not is_compare_and_set and is_placeholder:
-            # Protect the old entry from eviction. The caller has tried to store a placeholder, so
-            # it is about to compute a result, which it can store only by replacing that entry.
-            transaction.pin(old_header, until=expires_at)
-        return 0
-
-    if old_header is not None:
-        transaction.remove(old_header, by_version=is_compare_and_set)
-    elif not is_placeholder:
-        # Make sure that the key really has no entry, and that a corrupt index does not hide one.
-        verify_index_near(transaction.database, key)
-
-    if is_placeholder:
-        return transaction.add_claim(key, value, expires_at)
-
-    attachment = operation.attachments[index] if operation.attachments else None
-    if attachment is not None and attachment.key in old_headers:
-        transaction.remove(old_headers[attachment.key])
-
-    return transaction.add(
-        key, value, flags, expires_at, attachment=attachment, cost_s=operation.cost_s
-    )
-
-
-def _is_condition_met(operation: StoreOp, index: int, old_header: EntryHeader | None) -> bool:
-    """Return whether the key at ``index`` may be written, given its present entry, if any."""
+def _check_conditions(
+    operation: StoreOp, batch: slice, old_headers: Sequence[EntryHeader | None]
+) -> list[bool]:
+    """Return whether each key of a batch may be written, given its present entry, if any."""
     if operation.mode is Mode.SET:
-        return True
+        return [True] * len(old_headers)
     if operation.mode is Mode.ADD:
-        return old_header is None
+        return [header is None for header in old_headers]
     if operation.mode is Mode.REPLACE:
-        return old_header is not None
+        return [header is not None for header in old_headers]
 
     # A compare-and-set expects either a version for each key, or the same version for all keys.
-    if operation.each_expected:
-        expected_version = operation.each_expected[index]
-    else:
-        expected_version = operation.expected
-    return old_header is not None and old_header.version == expected_version
+    expected_versions = operation.each_expected[batch] or [operation.expected] * len(old_headers)
+    return [
+        header is not None and header.version == expected_version
+        for header, expected_version in zip(old_headers, expected_versions, strict=True)
+    ]
 
 
 def _delete_keys(

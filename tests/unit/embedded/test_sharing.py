@@ -286,3 +286,19 @@ def test_the_log_seldom_grows_between_two_syncs(place: Path) -> None:
     assert sizes == {database.LOG_STEP_BYTES}
     with tiercluster.local(copy) as recovered:
         assert recovered.get("9") == 9
+
+
+@pytest.mark.parametrize("change", ["cache.delete('row:1')", "cache.touch('row:1', 0)"])
+@pytest.mark.parametrize("is_elsewhere", [False, True])
+def test_a_change_during_a_batch_wins_over_the_claim_that_the_process_remembers(
+    cache: Client, place: Path, change: str, is_elsewhere: bool
+) -> None:
+    def rows(items: list[int]) -> list[int]:
+        if is_elsewhere:
+            elsewhere(place, change)
+        else:
+            exec(change, {"cache": cache})  # noqa: S102
+        return items
+
+    assert cache.batched(key="row:{items}", watch=False)(rows)([0, 1, 2]) == [0, 1, 2]
+    assert list(cache.get_many(["row:0", "row:1", "row:2"])) == ["row:0", "row:2"]

@@ -330,13 +330,14 @@ def _record_placeholder_versions(
     claims: Sequence[Claim], operation: Operation, versions: Sequence[int]
 ) -> None:
     """Update claims from their placeholders' versions: 0 if refused, UNSTORED for lack of room."""
+    owned = State.OWNED  # Hot path: looking up a member of an enum is slow.
     for claim, version in zip(claims, versions, strict=True):
         claim.store_id = operation.store_id
         if version == UNSTORED:
             claim.state = State.UNCLAIMED
         elif version:
             claim.version = version
-            claim.state = State.OWNED
+            claim.state = owned
 
 
 def _share_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
@@ -554,11 +555,12 @@ def _record_store_outcomes(
         new_versions: The version of each new entry; 0 if it was not written.
         is_final: Whether all nodes have answered. If not, a 0 may only mean that none came.
     """
+    stored = State.STORED  # Hot path: looking up a member of an enum is slow.
     for claim, new_version in zip(claims, new_versions, strict=True):
         if new_version == UNSTORED:  # there was no room; the claim stays valid for another try
             continue
         if new_version != 0:
-            claim.state = State.STORED
+            claim.state = stored
         elif is_final:
             claim.state = State.REJECTED
 

@@ -584,11 +584,12 @@ class CacheFill:
 
         # The other results have met no error: each was stored, or refused because its entry was
         # changed or deleted during the run.
+        stored_indexes = {write.call_index for write in _select_stored(writes)}
+        stored = Status.STORED  # Hot path: looking up a member of an enum is slow.
         for write in writes:
             index = write.call_index
             if index not in outcomes:
-                is_stored = write.entry.claim.state is State.STORED
-                status = Status.STORED if is_stored else Status.SUPERSEDED
+                status = stored if index in stored_indexes else Status.SUPERSEDED
                 outcomes[index] = Outcome(results[index].value, status)
         return outcomes
 
@@ -658,7 +659,7 @@ class _Writer(NamedTuple):
 
     def record_stored(self, writes: Sequence[_Write]) -> Procedure[None]:
         """Tell the explainer which of these results were stored."""
-        stored = [write for write in writes if write.entry.claim.state is State.STORED]
+        stored = _select_stored(writes)
         self.explainer.forget_not_stored(write.entry.claim.key for write in stored)
 
         records = [write.record for write in stored if write.record is not None]
@@ -720,6 +721,11 @@ class _Writer(NamedTuple):
         tag_keys = self.api.tags.encode_keys(tag for tag, _ in write.metadata.tokens)
         keys = [write.entry.claim.encoded_key, *tag_keys]
         return any(self.api.unconfirmed.hides(key) for key in keys)
+
+
+def _select_stored(writes: Sequence[_Write]) -> list[_Write]:
+    stored = State.STORED
+    return [write for write in writes if write.entry.claim.state is stored]
 
 
 def _copy_data(data: bytes | Large) -> bytes | Large:

@@ -24,6 +24,7 @@ Row = Pair | bytes
 
 _SEQUENCE_TYPES: Final = frozenset(("builtins.list", "builtins.tuple"))
 _ARRAY: Final = "numpy.ndarray"
+_ROWS_PER_COPY: Final = 64  # so that joining packed rows needs little memory besides the result
 _WITH_LABELS = " with labels"  # ends the type name of a pandas result whose index names its items
 # The dtypes that pandas gives to a column of Python's values, depending on which are among them.
 _INFERRED_DTYPES = frozenset(("bool", "int64", "float64", "str", "object"))
@@ -370,15 +371,18 @@ def _join_packed(rows: Sequence[Row]) -> Any:
     if len(part) != 1 or not all(row.startswith(header) for row in packed_rows):
         return None
 
-    # View the rows as one array whose first axis steps over their headers.
-    view = type(part)(
-        shape=(len(rows), *part.shape[1:]),
-        dtype=part.dtype,
-        buffer=b"".join(packed_rows),
-        offset=len(header),
-        strides=(len(first_row), *part.strides[1:]),
-    )
-    return view.copy()
+    joined = import_module("numpy").empty((len(rows), *part.shape[1:]), part.dtype)
+    for start in range(0, len(rows), _ROWS_PER_COPY):
+        block = packed_rows[start : start + _ROWS_PER_COPY]
+        # View the rows as one array whose first axis steps over their headers.
+        joined[start : start + len(block)] = type(joined)(
+            shape=(len(block), *part.shape[1:]),
+            dtype=part.dtype,
+            buffer=b"".join(block),
+            offset=len(header),
+            strides=(len(first_row), *part.strides[1:]),
+        )
+    return joined
 
 
 def _column_names(table: Any) -> tuple[Any, ...]:
