@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -163,6 +165,42 @@ def test_too_many_tags_keep_a_result_from_being_stored(cache: Client, caplog: Lo
     declared = cached(cache, total, untracked=["expiry:*"])
     declared()
     assert declared.explain().reason == "hit"
+
+
+@pytest.mark.parametrize("caller", ["key", "get_or_set"])
+def test_a_caller_with_its_own_key_never_drops_a_tag(cache: Client, caller: str) -> None:
+    prices = dict.fromkeys(range(MAX_TAGS + 8), 1)
+    price = cache.cached(key="price:{n}", tags=["row:{n}"])(lambda n: prices[n])
+
+    def add_up() -> int:
+        return sum(map(price, prices))
+
+    total = cache.cached(key="total")(add_up)
+    if caller == "get_or_set":
+        total = partial(cache.get_or_set, "total", add_up)
+
+    assert total() == len(prices)
+    prices[MAX_TAGS + 7] = 2
+    cache.invalidate_tag(f"row:{MAX_TAGS + 7}")
+    assert total() == len(prices) + 1
+
+
+def test_a_loader_passes_on_what_each_of_its_many_runs_has_used(cache: Client) -> None:
+    prices = {"tea": 1, "milk": 1}
+    price = cache.cached(key="price:{item}", tags=["{item}"])(lambda item: prices[item])
+
+    @functools.cache
+    def cost_of_order(number: int) -> int:
+        return price("tea" if number == 1 else "milk")
+
+    total = cached(cache, lambda number, note: cost_of_order(number))
+    for number in range(100):
+        total(number, "first")
+    total(1, "again")
+    assert total.explain(1, "again").reason == "hit"
+
+    cache.invalidate_tag("tea")
+    assert total.explain(1, "again").reason == "invalidated"
 
 
 def test_a_callee_in_another_namespace_must_be_declared(cache: Client, caplog: Log) -> None:

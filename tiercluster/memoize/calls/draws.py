@@ -104,7 +104,7 @@ class DrawDetector:
 
 def _is_only_jitter(call: Call, generator: str, used_network: bool) -> bool:
     """Return whether a run's draws from a generator have only set the lengths of pauses."""
-    packages = {module.partition(".")[0] for module in call.library_modules}
+    packages = call.library_packages
     if _has_own_draws(call, generator) or not packages.isdisjoint(_SAMPLERS.get(generator, ())):
         return False
     if any(generator in code.random_use.pausing_generators for code in call.reaches):

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from tiercluster.calls.api import Api
+from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.common.units import Duration
-from tiercluster.errors import CannotWrite
+from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.memoize import switches
 from tiercluster.operations.steps import Just, Procedure
 from tiercluster.values.keys import Key
@@ -125,6 +125,9 @@ class ValueLoader:
         tokens = yield from heir.settle(len(metadata.tokens))
         if not heir.is_complete:
             return Outcome(value, Status.UNPREPARED)
+        if heir.hidden_inputs:
+            self.api.swallowed.note(SerializationError(heir.hidden_inputs[0].reason), NOT_CACHED)
+            return Outcome(value, Status.NOT_STORED)
 
         metadata = add_inherited(tokens, metadata._replace(cost_s=cost_s))
         store_once = partial(self._store, value, metadata, heir.limit_ttl(self._source.ttl_s))

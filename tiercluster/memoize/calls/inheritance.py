@@ -16,7 +16,6 @@ import sys
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
 from math import inf
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
@@ -28,6 +27,7 @@ from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs.watching import Watch, innermost_watch, record_cached_call
+from tiercluster.memoize.keys.loaders import Estate, Share
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.steps import Just, Procedure, with_one_timeout
 from tiercluster.values.keys import Key, fallback_tag_id
@@ -90,7 +90,7 @@ class Heir:
     Args:
         source: The function that runs.
         is_declared: Tells whether that function has a name in its ``untracked`` option. None if it
-            has a key of the user's, and so inherits what it can without refusing the rest.
+            has a key of the user's, which is trusted to cover what the run cannot inherit.
 
     Attributes:
         hidden_inputs: What the run has used, but its result cannot inherit.
@@ -108,6 +108,7 @@ class Heir:
         self._all_sources: dict[str, None] = {}  # the names of those that gave tokens, in order
         self._tagged_sources: dict[str, None] = {}  # those that gave tokens of the user's tags
         self._called: set[str] = set()
+        self._shares: list[Share] = []  # of the loaders that the run has inherited from
         self._expires_at = inf
         self._first_to_expire = ""
 
@@ -189,10 +190,19 @@ class Heir:
             self.add_hidden_input(HiddenInput(reason, _REMEDY, f"expiry:{source.name}"))
         yield from self.read_tokens(source, tags=(), calls=None)
 
-    def snapshot(self) -> Callable[[], None]:
-        """Return a function that passes what this run has inherited on to a later run."""
-        tokens = list(self._tokens.items())
-        return partial(_inherit, self._source, tokens, self.is_complete, self._expires_at)
+    def add_to_estate(self, estate: Estate) -> None:
+        """Add what this run has inherited to what a loader passes on to later runs."""
+        share = estate.setdefault(self._source, Share())
+        share.tokens = self._tokens | share.tokens
+        share.is_complete &= self.is_complete
+        share.expires_at = min(share.expires_at, self._expires_at)
+
+    def inherit(self, estate: Estate) -> None:
+        """Make the run's result depend on the cached results that a loader has used earlier."""
+        for source, share in list(estate.items()):
+            self._shares.append(share)
+            self.add_tokens(source, share.tokens.items(), share.is_complete)
+            self.add_expiry(source, share.expires_at - monotonic())
 
     def add_hidden_input(self, hidden: HiddenInput) -> None:
         is_declared = hidden.name is not None and self._is_declared(hidden.name)
@@ -253,7 +263,11 @@ class Heir:
         if len(self._tokens) > room and self.is_complete:
             for name in self._tagged_sources or self._all_sources:
                 reason = f"the results that it uses have more than {MAX_TAGS} tags"
-                self.add_hidden_input(HiddenInput(reason, _REMEDY, f"expiry:{name}"))
+                if self._has_default_key:
+                    self.add_hidden_input(HiddenInput(reason, _REMEDY, f"expiry:{name}"))
+                else:  # without some of the tokens, an invalidation would miss the result
+                    self.hidden_inputs = [HiddenInput(reason, "Give those results fewer tags")]
+
         if self._expires_at + self._source.stale_s <= monotonic():
             reason = f"a result of {self._first_to_expire} has expired during its run"
             remedy = "If that happens often, lengthen the ttl= of that function"
@@ -288,14 +302,11 @@ class Heir:
             del self._tokens[tag_id]
         self._tokens.update(new_tokens)
 
-
-def _inherit(
-    source: Source, tokens: Iterable[tuple[bytes, bytes]], is_complete: bool, expires_at: float
-) -> None:
-    heir = current_heir()
-    if heir is not None:
-        heir.add_tokens(source, tokens, is_complete)
-        heir.add_expiry(source, expires_at - monotonic())
+        # Otherwise each later run that uses these loaders would check all the old tokens again.
+        if self.is_complete:
+            for share in self._shares:
+                kept_ids = share.tokens.keys() - old_tokens.keys()
+                share.tokens = dict(new_tokens) | {each: share.tokens[each] for each in kept_ids}
 
 
 def current_heir() -> Heir | None:

@@ -38,7 +38,7 @@ from tiercluster.memoize.inputs.traces import (
     secret_input,
 )
 from tiercluster.memoize.inputs.watching import Caller, Watch
-from tiercluster.memoize.inputs.workers import WorkerDetector
+from tiercluster.memoize.inputs.workers import REMOTE_EXECUTORS, WorkerDetector
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.call_strings import collect_call_strings
 from tiercluster.memoize.keys.default_keys import DefaultKeys
@@ -66,7 +66,6 @@ T = TypeVar("T")
 # These talk to their servers in native code.
 _NATIVE_CLIENTS = frozenset(("psycopg", "psycopg2", "MySQLdb", "pyodbc", "oracledb", "grpc"))
 
-_REMOTE_EXECUTORS = ("distributed", "ray", "pyspark")
 
 _pack_with_cache = lru_cache(MAX_CACHED_TRACES)(Trace.pack)
 
@@ -406,8 +405,7 @@ class DefaultKeyRun:
         if not callees or heir is None:
             return
 
-        packages = {module.partition(".")[0] for module in call.library_modules}
-        if self._watch.has_workers or not packages.isdisjoint(_REMOTE_EXECUTORS):
+        if self._watch.has_workers or not call.library_packages.isdisjoint(REMOTE_EXECUTORS):
             for source in filter(None, (callee._as_source() for callee in callees)):
                 yield from heir.add_calls_in_workers(source)
 

@@ -10,6 +10,7 @@ import struct
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
@@ -76,6 +77,11 @@ def restore(name: str, packed: bytes) -> None:
         _GENERATORS[name].restore(import_module(name), packed)
 
 
+@cache
+def _ctypes() -> Any:
+    return import_module("ctypes")  # not at the top, since most programs never need it
+
+
 def _snapshot_python(random: Any) -> Snapshot:
     state = random.getstate()
     _version, words_and_position, normal = state
@@ -99,7 +105,7 @@ def _snapshot_numpy(random: Any) -> Snapshot:
         return Snapshot(state, pack=lambda: b"", is_seeded=lambda: True)
 
     # `get_state` is slow, so it is called only if the generator's memory has changed.
-    memory = import_module("ctypes").string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
+    memory = _ctypes().string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
     packed = _packed_numpy_states.get(memory) or _pack_numpy(random, memory)
     is_seeded = bit_generator.seed_seq is None  # `seed` discards the sequence
     return Snapshot(packed, pack=lambda: packed, is_seeded=lambda: is_seeded)
@@ -129,7 +135,7 @@ def _restore_numpy(random: Any, packed: bytes) -> None:
 def _snapshot_torch(torch: Any) -> Snapshot:
     state = torch.default_generator.get_state()
     # `Tensor.numpy` would need NumPy, and `Tensor.tolist` would make a list of 5,000 numbers.
-    packed = import_module("ctypes").string_at(state.data_ptr(), state.numel())
+    packed = _ctypes().string_at(state.data_ptr(), state.numel())
     is_seeded = torch.default_generator.initial_seed() < MAX_TORCH_SEED
     return Snapshot(packed, pack=lambda: packed, is_seeded=lambda: is_seeded)
 

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import sys
 from itertools import count
+from typing import Final
+
+# These libraries run the user's code on other machines.
+REMOTE_EXECUTORS: Final = frozenset(("distributed", "ray", "pyspark"))
 
 # `itertools.count` shows its next number only in its repr.
 _UNUSED_COUNTER = repr(count(1))

@@ -132,6 +132,11 @@ class Call:
         return frozenset(self.modules).union(*(reach.labels.modules for reach in self.reaches))
 
     @property
+    def library_packages(self) -> set[str]:
+        """The top-level packages of the `library_modules`."""
+        return {module.partition(".")[0] for module in self.library_modules}
+
+    @property
     def uses_tensors(self) -> bool:
         """Whether the arguments, or the variables that the code reads, hold PyTorch tensors."""
         for reach in self.reaches:  # hot path: a generator would slow each hit down

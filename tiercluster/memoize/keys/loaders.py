@@ -9,10 +9,11 @@ reads its files only once, but each result that is computed with the loaded valu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from types import FunctionType
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from tiercluster.memoize.code.origins import innermost
@@ -24,7 +25,22 @@ from tiercluster.memoize.reach.lazy_loads import may_load_attribute
 
 from .call import Call
 
-MAX_INHERITANCES: Final = 64  # runs of one loader whose inheritance is remembered
+
+@dataclass
+class Share:
+    """The tags and the expiry of the cached results that a loader has used during one function.
+
+    Attributes:
+        is_complete: False if some tokens could not be read.
+        expires_at: The monotonic time at which the first of those results expires.
+    """
+
+    tokens: dict[bytes, bytes] = field(default_factory=dict)
+    is_complete: bool = True
+    expires_at: float = inf
+
+
+Estate = dict[Any, Share]  # by the `inheritance.Source` of each function that has run the loader
 
 
 @dataclass
@@ -33,13 +49,13 @@ class _History:
 
     Attributes:
         files: The files that it has read, and whose code opened each.
-        inheritances: Each passes on the expiry and tags of cached results that it has used.
+        estate: The expiry and tags of the cached results that it has used.
         seen_misses: For a helper, how often it had run when the last cached call ended.
         has_unseen_values: Whether a helper has also run outside of cached calls.
     """
 
     files: dict[str, Caller] = field(default_factory=dict)
-    inheritances: list[Callable[[], None]] = field(default_factory=list)
+    estate: Estate = field(default_factory=dict)
     seen_misses: int = 0
     has_unseen_values: bool = False
 
@@ -50,8 +66,11 @@ _histories = WeakKeyDictionary[Any, _History]()
 class Inheriting(Protocol):
     """The part of a run's `inheritance.Heir` that loaders need."""
 
-    def snapshot(self) -> Callable[[], None]:
-        """Return a function that passes what the run has inherited on to a later run."""
+    def add_to_estate(self, estate: Estate) -> None:
+        """Add what the run has inherited to what a loader passes on."""
+
+    def inherit(self, estate: Estate) -> None:
+        """Make the run's result depend on what a loader passes on."""
 
 
 class Loaders:
@@ -123,23 +142,22 @@ class Loaders:
             reads |= self._watch.reads_by_code.get(code, {})
 
         if self._heir is not None and not self._watch.cached_callers.isdisjoint(codes):
-            inheritances = _histories[memo].inheritances
-            inheritances.append(self._heir.snapshot())
-            del inheritances[1:-MAX_INHERITANCES]  # the first is the first to expire
+            self._heir.add_to_estate(_histories[memo].estate)
         if not reads:
             return
 
         files = _histories[memo].files
         named = {self._watch.absolute(text) for value in arguments for text in strings_in(value)}
         for name, caller in reads.items():
-            if name not in named and len(files) < MAX_WATCHED:
+            # One file more than a watch can hold makes each later run refuse to store its result.
+            if name not in named and len(files) <= MAX_WATCHED:
                 files[name] = caller
 
     def _recall(self, memo: Any) -> None:
         for name, caller in list(_histories[memo].files.items()):
             self._watch.record_earlier_read(name, caller)
-        for inherit in _histories[memo].inheritances:
-            inherit()
+        if self._heir is not None:
+            self._heir.inherit(_histories[memo].estate)
 
     def _record_values(
         self, helper: Any, values: memo_values.MemoValues, history: _History
