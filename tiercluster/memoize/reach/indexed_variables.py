@@ -2,7 +2,7 @@
 
 The function's reach leaves such a part out, so it is an input of the call and not of the function's
 version. A part that is plain data is hashed into a small reach of its own. For any other part, the
-function's reach is *extended* by the whole variable. It is also extended by the classes of the
+function's reach is *extended* by all the items. It is also extended by the classes of the
 selected records, because their methods may read or write what the function's other code uses.
 """
 

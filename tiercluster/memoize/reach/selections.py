@@ -1,30 +1,27 @@
 """Follows a chain of lookups such as ``["model"].name`` into a value, without running any code.
 
-Such a chain is called a *route*. It is followed only through plain containers and objects, where
-reading one item or attribute reveals nothing about the others. Whatever it has reached by then is
-hashed as a whole. See docs/design/keys.md#partial-reads.
+Such a chain is called a *route*. It is followed for as long as its lookups are plain (`lookups`).
+Whatever it has reached by then is hashed as a whole. See docs/design/keys.md#partial-reads.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import partial
 from operator import length_hint
-from types import FunctionType, MemberDescriptorType, NoneType, SimpleNamespace
+from types import FunctionType, NoneType
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.code.bytecode import Lookup, Route, Selector, digest_of
+from tiercluster.memoize.code.bytecode import Lookup, Route, digest_of
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS, SLICE_CHARS
-from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.hashing.states import is_compared_by_identity
-from tiercluster.values.classes import derives_from, package_of
-from tiercluster.values.shapes import registered_shape
+from tiercluster.values.classes import derives_from
 
 from .guards import Guards
+from .lookups import Accessor, find_plain_lookup, is_library_object, user_defines_any
 from .variables import MISSING
 
 WHOLE: Final[frozenset[Route]] = frozenset([()])  # one empty route selects all of a variable
@@ -33,18 +30,13 @@ _KEY_TYPES = SCALARS | {str, int, bool, float, bytes, NoneType}
 _KEY_BASES = ("numpy:number", "numpy:str_", "uuid:UUID", "pathlib:PurePath")
 _KEY_METHODS = ("__hash__", "__eq__", "__index__")
 _BUILT_IN_TYPES = _KEY_TYPES | {dict, list, tuple, object}
-_PLAIN_BASES = (object, tuple, SimpleNamespace)
-_PLAIN_PACKAGES = ("abc", "argparse", "typing", "pydantic", "pydantic_settings")
-_ATTRIBUTE_HOOKS = ("__getattr__", "__getattribute__", "__class__", "__cache_key__")
-
-_Accessor = Callable[[Any, Any, Any], Any]  # takes a value, a key and a default, as `getattr` does
 
 
 class _Step(NamedTuple):
     """One lookup that has been made, recorded so that it can be repeated."""
 
     container_type: type
-    accessor: _Accessor
+    accessor: Accessor
     key: Any
 
 
@@ -60,6 +52,7 @@ class Selection:
 
     Attributes:
         values: The values at which the routes have ended.
+        holders: The attribute that holds each of those values; None for an item.
         argument_routes: The routes that need a call's arguments to continue.
         needs_whole_variable: Whether a route could take no step, or ends at an object whose
             identity the code can test, as in ``models["a"] is default``.
@@ -88,6 +81,7 @@ class Selection:
 
         # The results, which `_follow` fills in. The class's docstring describes them.
         self.values: list[Any] = []
+        self.holders: list[str | None] = []
         self.argument_routes: list[Route] = []
         self.needs_whole_variable = False
         self.indexed_container: Any = None
@@ -127,7 +121,8 @@ class Selection:
         self._key_path = ()
 
         for selector in route:
-            if not is_plain_lookup(value, selector) or self._has_hash_by_rule(value):
+            lookup = find_plain_lookup(value, selector)
+            if lookup is None or self._has_hash_by_rule(value):
                 break  # custom code handles this value, so it has to be hashed whole
 
             if not selector.is_variable:  # a literal key, as in ``rates["EU"]``
@@ -143,9 +138,14 @@ class Selection:
             if key is MISSING or is_invalid_index:
                 break  # the key is unusable, so the whole container will be hashed
 
-            step = self._make_step(type(value), selector.lookup, key)
-            steps.append(step)
-            value = step.accessor(value, key, MISSING)
+            item = lookup.accessor(value, key, MISSING)
+            if item is MISSING and not lookup.is_valid_if_missing:
+                break  # the container's own code decides what happens
+
+            if selector.lookup is Lookup.ATTRIBUTE:
+                self._watch_for_property(type(value), key)
+            steps.append(_Step(type(value), lookup.accessor, key))
+            value = item
             if selector.is_variable:
                 self._extend_key_path(key, value)
 
@@ -159,17 +159,11 @@ class Selection:
             self.indexed_container = container
         self.keys_used += 1
 
-    def _make_step(self, container_type: type, lookup: Lookup, key: Any) -> _Step:
-        """Return the step that gets an item or an attribute from a container of this type."""
-        if lookup is not Lookup.ATTRIBUTE:
-            accessor: _Accessor = _get_element if container_type in (list, tuple) else dict.get
-            return _Step(container_type, accessor, key)
-
-        # The user may later give the class a property of that name, which would hide the attribute.
-        for base in container_type.__mro__:
+    def _watch_for_property(self, kind: type, name: str) -> None:
+        """Notice if the user later gives a class a property, which would hide this attribute."""
+        for base in kind.__mro__:
             if is_user_code(base):
-                self.guards.expect(partial(vars(base).get, key), vars(base).get(key))
-        return _Step(container_type, getattr, key)
+                self.guards.expect(partial(vars(base).get, name), vars(base).get(name))
 
     def _extend_key_path(self, key: Any, item: Any) -> None:
         # Several keys may lead to the same object, so an object is identified by itself.
@@ -196,14 +190,18 @@ class Selection:
 
         self._outcomes.append(len(steps))
         self.values.append(value)
+        is_attribute = bool(steps) and route[len(steps) - 1].lookup is Lookup.ATTRIBUTE
+        self.holders.append(steps[-1].key if is_attribute else None)
 
         # The hash of one item cannot show whether ``models["a"] is default``. So an item that is
         # compared by identity needs the whole variable, unless it has a name, as a function does.
+        # A library's object is exempt, since all of it may be slow or impossible to hash.
         is_complete = len(steps) == len(route)
         is_definition = issubclass(type(value), FunctionType | type)
         identity_matters = is_complete and has_identity(value) and not is_definition
         is_whole_variable = not steps
-        if identity_matters or is_whole_variable:
+        is_in_library = any(is_library_object(step.container_type) for step in steps)
+        if (identity_matters and not is_in_library) or is_whole_variable:
             self.needs_whole_variable = True
 
 
@@ -220,17 +218,6 @@ def _repeat_steps(getter: Callable[[], Any], steps: Iterable[_Step]) -> Any:
     return value
 
 
-def is_plain_lookup(value: Any, selector: Selector) -> bool:
-    """Return whether a lookup just fetches a stored item or attribute, without running code."""
-    if id(value) in DECLARED_CONSTANTS:
-        return False  # the whole has a known hash, while a part would be checked at each call
-    if selector.lookup is Lookup.ATTRIBUTE:
-        return _is_plain_class(type(value)) and _is_stored_attribute(value, selector.key)
-    if type(value) in (list, tuple):
-        return selector.lookup is Lookup.SUBSCRIPT
-    return type(value) in (dict, OrderedDict)
-
-
 def is_safe_key(value: Any) -> bool:
     """Return whether a value is immutable, and can be looked up without running the user's code."""
     kind: type = type(value)
@@ -241,7 +228,7 @@ def is_safe_key(value: Any) -> bool:
         return bool(value) and all(is_safe_key(item) for item in value)
 
     is_immutable = issubclass(kind, Enum) or any(derives_from(kind, base) for base in _KEY_BASES)
-    return is_immutable and not _user_defines_any(kind, _KEY_METHODS)
+    return is_immutable and not user_defines_any(kind, _KEY_METHODS)
 
 
 def has_identity(value: Any) -> bool:
@@ -268,40 +255,3 @@ def format_route(route: Route) -> str:
         key = selector.key if is_name else repr(selector.key)
         text += selector.lookup.value.format(key)
     return text
-
-
-def _is_plain_class(kind: type) -> bool:
-    """Return whether a class leaves attribute access and hashing to the default rules."""
-    has_plain_bases = all(
-        base in _PLAIN_BASES or package_of(base) in _PLAIN_PACKAGES or is_user_code(base)
-        for base in kind.__mro__
-    )
-    if not has_plain_bases or _user_defines_any(kind, _ATTRIBUTE_HOOKS):
-        return False
-    return not registered_shape(kind)
-
-
-def _user_defines_any(kind: type, names: Iterable[str]) -> bool:
-    return any(name in vars(base) and is_user_code(base) for base in kind.__mro__ for name in names)
-
-
-def _is_stored_attribute(value: Any, name: str) -> bool:
-    """Return whether the object itself holds the attribute, in its dict, a slot or a tuple."""
-    kind: type = type(value)
-    class_member = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
-
-    is_slot = type(class_member) is MemberDescriptorType
-    is_tuple_field = type(class_member).__name__ == "_tuplegetter"
-    if is_slot or is_tuple_field:
-        return hasattr(value, name)
-
-    is_computed = hasattr(type(class_member), "__get__")
-    has_dict = kind.__dictoffset__ != 0
-    return not is_computed and has_dict and name in vars(value)
-
-
-def _get_element(sequence: Any, index: Any, default: Any) -> Any:
-    try:
-        return sequence[index]
-    except IndexError:
-        return default

@@ -48,6 +48,7 @@ class PartialReads:
         self._reads: list[_PartialRead] = []
         self._uses = defaultdict[Symbol, set[Use]](set)  # the copies of a global share an entry
         self._mutated_ids = set[int]()
+        self._with_unknown_keys = set[Symbol]()
 
     def record_use(self, symbol: Symbol, use: Use) -> None:
         """Record any use of a variable, whether it reads a part or the whole."""
@@ -57,9 +58,9 @@ class PartialReads:
         """Record that the code writes into a value, which must therefore be hashed whole."""
         self._mutated_ids.add(id(value))
 
-    def require_whole(self, symbol: Symbol) -> None:
-        """Have all of a variable hashed, by recording a use that looks nothing up."""
-        self.record_use(symbol, Use(name="", is_global=True))
+    def ignore_arguments(self, symbol: Symbol) -> None:
+        """Have a variable hashed as if the arguments could select any item of it."""
+        self._with_unknown_keys.add(symbol)
 
     def defer(self, variable: VariableRef, route: Route) -> str:
         """Postpone hashing a variable until `hash_deferred`, and return its label."""
@@ -110,6 +111,9 @@ class PartialReads:
         self, variable: VariableRef, index_parameters: frozenset[str]
     ) -> IndexedVariable:
         """Return all chains of lookups into a variable, or `WHOLE` if all of it must be hashed."""
+        if variable.symbol in self._with_unknown_keys:
+            index_parameters = frozenset()
+
         uses = self._uses[variable.symbol]
         routes = frozenset(use.with_known_keys(index_parameters).route for use in uses)
         selection = variable.select(routes, keys=None)

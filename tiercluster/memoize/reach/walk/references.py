@@ -16,7 +16,7 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.imports import globals_named_by_script
-from tiercluster.memoize.reach.selections import is_plain_lookup
+from tiercluster.memoize.reach.lookups import find_plain_lookup
 from tiercluster.memoize.reach.trackers import bookkeeping_attributes, methods_called_by
 from tiercluster.memoize.reach.tracking import Context, IfUnhashable
 from tiercluster.memoize.reach.uses import (
@@ -223,7 +223,7 @@ class ReferenceResolver:
             self._add_joined_path(value, use)
 
         self._partial_reads.record_use(variable.symbol, use)
-        reads_only_a_part = use.route and is_plain_lookup(value, use.route[0])
+        reads_only_a_part = use.route and find_plain_lookup(value, use.route[0]) is not None
         if reads_only_a_part:
             # For ``config.rate``, wait until it is known what else the code reads of ``config``.
             return self._partial_reads.defer(variable, use.route)

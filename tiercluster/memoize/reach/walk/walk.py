@@ -146,7 +146,7 @@ class Walk:
         for definition, context in extension.definitions:
             self._variables.add_value("the chosen code", definition, context, owner=definition)
         for symbol in extension.whole_variables:
-            self._partial_reads.require_whole(symbol)
+            self._partial_reads.ignore_arguments(symbol)
 
         self._add_deferred_inputs()
         self._process_queue()

@@ -1,0 +1,168 @@
+"""Decides whether a lookup such as ``.name`` or ``[key]`` only fetches a stored value.
+
+Such a lookup is *plain*: we can repeat it without running any code, and its result reveals nothing
+about the container's other contents. Any class qualifies that leaves the lookup to Python. So does
+a library's class whose ``__getattr__`` or ``__getitem__`` begins with ``return self.table[key]``.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from functools import lru_cache, partial
+from itertools import dropwhile, islice
+from types import CodeType, FunctionType, MemberDescriptorType, SimpleNamespace
+from typing import Any, NamedTuple
+
+from tiercluster.memoize.code.bytecode import MAX_CODES, Lookup, Selector, instructions_of
+from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.hashing.clients import may_be_client
+from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
+from tiercluster.memoize.hashing.states import is_proxy
+from tiercluster.values.classes import native_base, package_of
+from tiercluster.values.shapes import registered_shape
+
+Accessor = Callable[[Any, Any, Any], Any]  # takes a value, a key and a default, as `getattr` does
+
+_PLAIN_BASES = (object, tuple, dict, OrderedDict, SimpleNamespace)
+_DATA_PACKAGES = ("builtins", "abc", "argparse", "typing", "pydantic", "pydantic_settings")
+_ATTRIBUTE_HOOKS = ("__getattr__", "__getattribute__", "__class__", "__cache_key__")
+_METHODS = {Lookup.ATTRIBUTE: "__getattr__", Lookup.SUBSCRIPT: "__getitem__", Lookup.GET: "get"}
+
+
+class PlainLookup(NamedTuple):
+    """How to repeat a lookup.
+
+    Attributes:
+        is_valid_if_missing: Whether a missing key is known to give only an error or the default.
+    """
+
+    accessor: Accessor
+    is_valid_if_missing: bool
+
+
+def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
+    """Return how to make a lookup without running code; None if that is not possible."""
+    if id(value) in DECLARED_CONSTANTS:
+        return None  # the whole has a known hash, while a part would be checked at each call
+
+    kind: type = type(value)
+    if kind in (list, tuple):
+        is_index = selector.lookup is Lookup.SUBSCRIPT
+        return PlainLookup(_get_element, is_valid_if_missing=True) if is_index else None
+    if kind in (dict, OrderedDict):
+        is_key = selector.lookup is not Lookup.ATTRIBUTE
+        return PlainLookup(dict.get, is_valid_if_missing=True) if is_key else None
+    if not _is_plain_class(kind):
+        return None
+
+    if selector.lookup is Lookup.ATTRIBUTE:
+        if _is_stored_attribute(value, selector.key):
+            is_own_state = not is_proxy(kind)  # a proxy may only have cached it
+            stored = PlainLookup(_get_stored_attribute, is_valid_if_missing=False)
+            return stored if is_own_state else None
+        if any(selector.key in vars(base) for base in kind.__mro__):
+            return None
+    elif _inherits_from_dict(kind, _METHODS[selector.lookup]):
+        return PlainLookup(dict.get, is_valid_if_missing=not hasattr(kind, "__missing__"))
+    return _find_forwarded_lookup(kind, selector.lookup)
+
+
+def is_library_object(kind: type) -> bool:
+    """Return whether a class, or one of its bases, comes from a library that gives it behavior."""
+    return not all(
+        base in _PLAIN_BASES or package_of(base) in _DATA_PACKAGES or is_user_code(base)
+        for base in kind.__mro__
+    )
+
+
+def user_defines_any(kind: type, names: Iterable[str]) -> bool:
+    return any(name in vars(base) and is_user_code(base) for base in kind.__mro__ for name in names)
+
+
+def _is_plain_class(kind: type) -> bool:
+    """Return whether a class leaves attribute access and hashing to the default rules."""
+    if native_base(kind) not in _PLAIN_BASES or user_defines_any(kind, _ATTRIBUTE_HOOKS):
+        return False
+    if type(_class_member(kind, "__getattribute__")) is FunctionType:
+        return False
+    has_own_hash = hasattr(kind, "__cache_key__") or may_be_client(kind)
+    return not (has_own_hash or registered_shape(kind))
+
+
+def _class_member(kind: type, name: str) -> Any:
+    return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+
+
+def _inherits_from_dict(kind: type, method: str) -> bool:
+    return _class_member(kind, method) is vars(dict)[method]
+
+
+def _is_stored_attribute(value: Any, name: str) -> bool:
+    """Return whether the object itself holds the attribute, in its dict, a slot or a tuple."""
+    kind: type = type(value)
+    class_member = _class_member(kind, name)
+
+    is_slot = type(class_member) is MemberDescriptorType
+    is_tuple_field = type(class_member).__name__ == "_tuplegetter"
+    if is_slot or is_tuple_field:
+        return _get_stored_attribute(value, name, default=class_member) is not class_member
+
+    is_computed = hasattr(type(class_member), "__get__")
+    has_dict = kind.__dictoffset__ != 0
+    return not is_computed and has_dict and name in vars(value)
+
+
+def _get_stored_attribute(value: Any, name: str, default: Any) -> Any:
+    try:
+        return object.__getattribute__(value, name)  # `getattr` might go on to ``__getattr__``
+    except AttributeError:
+        return default
+
+
+def _get_element(sequence: Any, index: Any, default: Any) -> Any:
+    try:
+        return sequence[index]
+    except IndexError:
+        return default
+
+
+# --- methods that forward a lookup ----------------------------------------------------------------
+
+
+def _find_forwarded_lookup(kind: type, lookup: Lookup) -> PlainLookup | None:
+    """Return how to repeat a lookup that a library's method passes on to a dict in the object."""
+    method = _class_member(kind, _METHODS[lookup])
+    if type(method) is not FunctionType or is_user_code(method):
+        return None  # the user's own method has to be in the key, together with its class
+
+    table_name = _forwarding_target(method.__code__)
+    if table_name is None:
+        return None
+    accessor = partial(_get_from_table, table_name, lookup is Lookup.ATTRIBUTE)
+    return PlainLookup(accessor, is_valid_if_missing=False)
+
+
+@lru_cache(MAX_CODES)
+def _forwarding_target(code: CodeType) -> str | None:
+    """Return "table" if a method begins with ``return self.table[key]``, even inside ``try``."""
+    body = dropwhile(lambda each: not each.name.startswith("LOAD"), instructions_of(code))
+    match [(each.name, each.argument) for each in islice(body, 5)]:
+        case [
+            ("LOAD_FAST", instance),
+            ("LOAD_ATTR", str(table_name)),
+            ("LOAD_FAST", key),
+            ("BINARY_OP", "[]"),
+            ("RETURN_VALUE", _),
+        ] if (instance, key) == code.co_varnames[:2]:
+            return table_name
+    return None
+
+
+def _get_from_table(table_name: str, is_attribute: bool, value: Any, key: Any, default: Any) -> Any:
+    if is_attribute and _is_stored_attribute(value, key):  # it now hides the table's item
+        return default
+    if not _is_stored_attribute(value, table_name):
+        return default
+    table = object.__getattribute__(value, table_name)
+    return table.get(key, default) if type(table) in (dict, OrderedDict) else default
