@@ -172,7 +172,8 @@ def test_a_file_that_is_only_tested_for_must_still_exist(
 
 # --- whatever the library or the suffix -----------------------------------------------------------
 
-UNSEEN = "def unseen(*names, **options): pass\n"  # stands for native code
+# This stands for native code, which needs a library, and can use a path only as text.
+UNSEEN = "import ctypes\ndef unseen(*names, **options): ctypes.c_char_p, list(map(str, names))\n"
 
 
 def create(*names: str, text: str = "1") -> None:
@@ -379,8 +380,8 @@ def test_a_sweep_can_name_its_outputs_after_a_float(project: Project) -> None:
 def test_a_folder_that_a_memo_has_loaded_counts_for_later_calls(
     project: Project, caplog: pytest.LogCaptureFixture
 ) -> None:
-    memo = "@functools.cache\ndef load(at): return Path(at, 'a1.txt').read_text(), at"
-    app = defined(project, "return load('data')", above=memo)
+    memo = "@functools.cache\ndef load(at): return Path(at, 'a1.txt').read_text(), unseen(at)"
+    app = defined(project, "return load('data')", above=UNSEEN + memo)
     app.f(1), app.f(2)
     create("data/a1.csv")
     assert (bool(app.f.explain(1)), bool(app.f.explain(2)), caplog.messages) == (False, False, [])
@@ -395,7 +396,8 @@ def test_calls_can_write_the_same_names_into_folders_of_their_own(project: Proje
 def test_tools_and_logs_in_a_named_folder_do_not_count(project: Project) -> None:
     names = [f"data/{name}" for name in (".git/a", "env/pyvenv.cfg", "c/CACHEDIR.TAG", "a.py")]
     create(*names)
-    app = defined(project, "with open('data/done.log', 'a') as log: print(DATA, file=log)")
+    body = "with open('data/done.log', 'a') as log: print(unseen(DATA), file=log)"
+    app = defined(project, body, above=UNSEEN)
     app.f(1), app.f(2)
     create(*names, "data/env/b.csv", text="2")
     assert app.f.explain(1)
@@ -404,7 +406,7 @@ def test_tools_and_logs_in_a_named_folder_do_not_count(project: Project) -> None
 
 
 def test_no_result_is_stored_if_a_file_leaves_a_folder_meanwhile(project: Project) -> None:
-    app = defined(project, "meanwhile()", "untracked=['meanwhile']")
+    app = defined(project, "unseen(n), meanwhile()", "untracked=['meanwhile']", above=UNSEEN)
     app.meanwhile = lambda: os.remove("data/a1.csv")
     app.f(Path("data"))
     assert "changed while the function was running" in app.f.explain(Path("data")).detail
@@ -516,7 +518,7 @@ def test_a_directory_whose_use_is_not_seen_counts_as_a_whole(
     project: Project, spelling: type
 ) -> None:
     Path("raw/a").mkdir(parents=True)
-    app = defined(project, "return bool(polars.scan_csv)")
+    app = defined(project, "unseen(n)", above=UNSEEN)
     for change in (Path("raw/a/b.xyz").touch, lambda: Path("raw/a/b.xyz").write_text("1")):
         app.f(spelling("raw/a"))
         assert app.f.explain(spelling("raw/a"))
@@ -528,8 +530,8 @@ def test_a_directory_whose_use_is_not_seen_counts_as_a_whole(
 def test_the_other_files_count_in_a_directory_that_is_written_to(
     project: Project, call: str
 ) -> None:
-    inner = "@cache.cached\ndef g(folder): str(folder), (folder / 'summary.csv').write_text('1')"
-    app = defined(project, call, above=inner)
+    inner = "@cache.cached\ndef g(at): unseen(at), (at / 'summary.csv').write_text('1')"
+    app = defined(project, call, above=UNSEEN + inner)
     given = Path("data") if call == "g(n)" else 1
     app.f(given)
     assert app.f.explain(given)
@@ -538,8 +540,8 @@ def test_the_other_files_count_in_a_directory_that_is_written_to(
 
 
 def test_a_file_that_arrives_during_a_run_is_not_taken_for_its_output(project: Project) -> None:
-    body = "polars.scan_csv, (n / 'summary.json').write_text('1'), meanwhile()"
-    app = defined(project, body, "untracked=['meanwhile']")
+    body = "unseen(n), (n / 'summary.json').write_text('1'), meanwhile()"
+    app = defined(project, body, "untracked=['meanwhile']", above=UNSEEN)
     app.meanwhile = lambda: os.link("data/a1.csv", "data/arrived.csv")
     app.f(Path("data"))
     assert "changed while the function was running" in app.f.explain(Path("data")).detail

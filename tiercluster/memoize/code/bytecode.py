@@ -678,7 +678,7 @@ def _normalize_constant(value: Any) -> Any:
 def _find_strings(code: CodeType, instructions: Sequence[Instruction]) -> Iterator[str]:
     """Yield the string literals in code, and a template such as "{}.csv" for each computed one."""
     parameters = unassigned_parameters(code, instructions)
-    f_string_text_indexes = set(_indexes_of_f_string_text(instructions))
+    f_string_text_indexes = set(indexes_of_f_string_text(instructions))
 
     for index, instruction in enumerate(instructions):
         if instruction.name == "LOAD_CONST" and index not in f_string_text_indexes:
@@ -691,7 +691,7 @@ def _find_strings(code: CodeType, instructions: Sequence[Instruction]) -> Iterat
                 yield file_name
 
 
-def _indexes_of_f_string_text(instructions: Sequence[Instruction]) -> Iterator[int]:
+def indexes_of_f_string_text(instructions: Sequence[Instruction]) -> Iterator[int]:
     """Yield the index of each instruction that loads a literal piece of an f-string."""
     for index, instruction in enumerate(instructions):
         if instruction.name == "BUILD_STRING":

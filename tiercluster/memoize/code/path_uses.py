@@ -1,4 +1,4 @@
-"""Reads bytecode to find the strings and variables that are never used as a complete path.
+"""Reads bytecode to find out whether a string may be passed on as a complete path.
 
 ``load(DATA)`` may read all of a folder. ``load(DATA / "a.csv")`` names only one file, like
 ``load("data/a.csv")``, and ``reply["data"]`` names nothing. Any use that is not recognized here may
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from enum import IntEnum
 from functools import lru_cache
 from types import CodeType
 from typing import Any, NamedTuple
@@ -17,6 +18,7 @@ from .bytecode import (
     ITEM,
     MAX_CODES,
     Instruction,
+    indexes_of_f_string_text,
     instructions_of,
     operand_spans,
     unassigned_parameters,
@@ -41,31 +43,37 @@ class StringLiteral(NamedTuple):
 Source = StringLiteral | str  # what an instruction loads: a literal, or a variable or attribute
 
 
+class Role(IntEnum):
+    """What code does with a string. The greater a role, the more of a folder it may read."""
+
+    PARTIAL = 1  # a key, or the start of a path whose next segment is known
+    JOINED = 2  # an operand of ``/``, `Path` or `os.path.join`, whose result the run shows
+    WHOLE = 3  # anything else
+
+
 class _Use(NamedTuple):
-    """One use of a literal, variable or attribute, and whether it may be a complete path."""
+    """One use of a literal, variable or attribute."""
 
     source: Source
-    is_whole_path: bool
+    role: Role
 
 
-def find_never_used_as_whole_path(
+def find_roles(
     codes: Iterable[CodeType], function_code: CodeType | None, name_parameters: frozenset[str]
-) -> set[Source]:
-    """Return the literals, variables and attributes that are used, but never as a complete path.
+) -> dict[Source, Role]:
+    """Return the greatest role of each literal, variable and attribute that the code uses.
 
     Args:
         codes: The code that a call may run.
         function_code: The code of the cached function.
         name_parameters: Its parameters that hold the name of a file or folder, as a literal would.
     """
-    uses = set[_Use]()
+    roles: dict[Source, Role] = {}
     for code in codes:
         own_name_parameters = name_parameters if code is function_code else frozenset()
-        uses |= _uses_in(code, own_name_parameters)
-
-    used = {use.source for use in uses}
-    used_as_whole_path = {use.source for use in uses if use.is_whole_path}
-    return used - used_as_whole_path
+        for source, role in _uses_in(code, own_name_parameters):
+            roles[source] = max(role, roles.get(source, role))
+    return roles
 
 
 @lru_cache(MAX_CODES)
@@ -120,19 +128,28 @@ class _UseClassifier:
         ]
         self._key_indexes = set(_indexes_of_literal_keys(instructions))
         self._name_ends = dict(_spans_of_literal_names(instructions))  # by their first index
-        self._join_argument_indexes = set(_indexes_of_join_arguments(instructions))
+        joins = list(_arguments_of_joins(instructions))
+        self._join_argument_indexes = {index for arguments in joins for index in arguments}
+
+        # In ``Path(download(DATA))``, the join is not the first to get ``DATA``.
+        self._direct_join_indexes = {
+            index
+            for arguments in joins
+            if not any(instructions[each].name in ("CALL", "CALL_KW") for each in arguments)
+            for index in arguments
+        }
 
     def classify(self) -> Iterator[_Use]:
-        """Yield each literal, variable and attribute, and whether it may be a complete path."""
+        """Yield each use of a literal, variable or attribute."""
         # Pair each with the end of its expression, such as the ``/`` in ``ROOT / "data"``.
         loads = [
-            (source, self._end_of_path(index))
+            (source, index, self._end_of_path(index))
             for index, instruction in enumerate(self._instructions)
             for source in _sources_loaded_by(instruction)
         ]
-        possible_whole_paths = {source for source, end in loads if self._may_be_whole_path(end)}
+        possible_whole_paths = {source for source, _, end in loads if self._may_be_whole_path(end)}
 
-        for source, end in loads:
+        for source, index, end in loads:
             consumer = self._instructions[end + 1]
             has_slash = isinstance(source, StringLiteral) and "/" in source.text
             if consumer.name == "BUILD_CONST_KEY_MAP" and has_slash:
@@ -144,7 +161,14 @@ class _UseClassifier:
                 is_whole_path = variable in possible_whole_paths
             else:
                 is_whole_path = self._may_be_whole_path(end)
-            yield _Use(source, is_whole_path)
+
+            is_divisor = _operation_of(self._instructions[index + 1]) == _DIVIDE
+            if not is_whole_path:
+                yield _Use(source, Role.PARTIAL)
+            elif is_divisor or index in self._direct_join_indexes:
+                yield _Use(source, Role.JOINED)
+            else:
+                yield _Use(source, Role.WHOLE)
 
     def _end_of_path(self, index: int) -> int:
         """Go from ``x`` to the instruction that completes ``ROOT / x`` or ``Path(x)``, if any."""
@@ -201,7 +225,10 @@ class _UseClassifier:
         """Return whether a literal name is appended to the value at ``index``: ``x / "a.csv"``."""
         is_f_string_field = self._instructions[index + 1].name.startswith("FORMAT")
         if is_f_string_field:  # ``f"{x}/a.csv"``
-            starts_file_name = index in self._name_ends
+            start = index
+            while self._instructions[start].name == "LOAD_ATTR":  # ``f"{settings.x}/a.csv"``
+                start -= 1
+            starts_file_name = start in self._name_ends
             return starts_file_name and str(self._instructions[index + 2].argument).startswith("/")
 
         name_end = self._name_ends.get(index + 1)
@@ -235,8 +262,9 @@ def _spans_of_literal_names(instructions: Sequence[Instruction]) -> Iterator[tup
 
     That is a literal such as ``"data"``, or an f-string with a suffix, such as ``f"{day}.csv"``.
     """
+    f_string_text_indexes = set(indexes_of_f_string_text(instructions))
     for index, instruction in enumerate(instructions):
-        if _loads_word(instruction):
+        if _loads_word(instruction) and index not in f_string_text_indexes:
             yield index, index
         elif instruction.name == "BUILD_STRING":
             last_piece = instructions[index - 1]
@@ -270,19 +298,19 @@ def _loads_word(instruction: Instruction) -> bool:
     return is_string and bool(re.search(r"\w", instruction.argument))
 
 
-def _indexes_of_join_arguments(instructions: Sequence[Instruction]) -> Iterator[int]:
-    """Yield the indexes of the instructions inside ``Path(...)`` and ``os.path.join(...)``."""
+def _arguments_of_joins(instructions: Sequence[Instruction]) -> Iterator[range]:
+    """Yield the indexes of the instructions inside each ``Path(...)`` and ``os.path.join(...)``."""
     for start, instruction in enumerate(instructions):
         if instruction.name not in _NAME_LOADS:
             continue
         is_path_join = instruction.argument == "join" and instructions[start - 1].argument == "path"
-        if not (is_path_join or instruction.argument == "Path"):
+        if not (is_path_join or instruction.argument in ("Path", "joinpath")):
             continue
 
         # The arguments end when the stack is back at the depth that it had before them.
         stack_depth = 0
-        for index in range(start + 1, len(instructions)):
-            stack_depth += instructions[index].effect or 0
-            if stack_depth < 0 or (stack_depth == 0 and instructions[index].name == "CALL"):
+        for end in range(start + 1, len(instructions)):
+            stack_depth += instructions[end].effect or 0
+            if stack_depth < 0 or (stack_depth == 0 and instructions[end].name == "CALL"):
+                yield range(start + 1, end)
                 break
-            yield index

@@ -2,7 +2,7 @@
 
 While the function runs:
 
-    patches        installs the audit hook and the wrappers
+    patches        installs the audit hook and the wrappers, some of them from `path_wrappers`
     events         interprets what they report, with the help of `callers`
     watching       collects that for each run
     earlier_runs   remembers the settings that a library has read only once
@@ -13,6 +13,7 @@ After the run:
 
     value_strings  finds the strings in its arguments and variables
     named_files    finds the files that those strings name, which native code may read unseen
+    handed_paths   tells which paths below a named folder the run has really used
     databases      finds the files behind an engine, a connection or a view
     folders        lists the files below a named folder
     file_rules     decides which of all those files the result depends on

@@ -22,6 +22,7 @@ from tiercluster.platforms.paths import slashed
 
 from .watching import Caller, run_job
 
+_PATH_WRAPPERS_FILE = f"{THIS_LIBRARY}memoize/inputs/path_wrappers.py"
 _EVENT_LOOP_FILE = "/asyncio/events.py"
 # These open modules, source lines for tracebacks, and the client's credentials, but never data.
 _MACHINERY_FILES = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zmq/auth/")
@@ -41,6 +42,8 @@ class CodeRole(Enum):
 def role_of(source_file: str) -> CodeRole:
     """Classify a source file by its path."""
     source_file = slashed(source_file)
+    if source_file == _PATH_WRAPPERS_FILE:
+        return CodeRole.STANDARD_LIBRARY
     if source_file.startswith(THIS_LIBRARY):
         return CodeRole.TIERCLUSTER
     if source_file.endswith(_EVENT_LOOP_FILE):
@@ -106,14 +109,21 @@ def is_inside_standard_function(frame: FrameType | None, functions: Collection[s
 
 def has_user_called(frame: FrameType | None, functions: Collection[str]) -> bool:
     """Return whether the user's code directly called one of these standard library functions."""
-    outermost_function = None
-    while frame is not None and role_of(frame.f_code.co_filename) is CodeRole.STANDARD_LIBRARY:
-        outermost_function = frame.f_code.co_name
-        frame = frame.f_back
-
-    if outermost_function not in functions:
+    if outermost_standard_function(frame) not in functions:
         return False
     return find_caller(frame, ignore_libraries=True) is Caller.USER
+
+
+def outermost_standard_function(frame: FrameType | None) -> str | None:
+    """Return the function of the standard library that the caller has called, such as "exists".
+
+    Return None if ``frame`` is the caller's own.
+    """
+    function = None
+    while frame is not None and role_of(frame.f_code.co_filename) is CodeRole.STANDARD_LIBRARY:
+        function = frame.f_code.co_name
+        frame = frame.f_back
+    return function
 
 
 def outermost_standard_package(frame: FrameType | None) -> str | None:

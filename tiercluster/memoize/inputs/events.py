@@ -29,6 +29,7 @@ from .callers import (
     find_caller_for_file,
     has_user_called,
     is_inside_standard_function,
+    outermost_standard_function,
     outermost_standard_package,
 )
 from .earlier_runs import CONNECTIONS, SERVICE_VARIABLES
@@ -48,6 +49,15 @@ _GLOB_FUNCTIONS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursi
 _RESOLVE_FUNCTIONS = ("realpath", "resolve")
 # Their results do not depend on the individual paths that they try.
 _PROBING_FUNCTIONS = _GLOB_FUNCTIONS + _RESOLVE_FUNCTIONS
+# These keep the text of a path to themselves, and raise other events for what they do with it.
+_SELF_REPORTING_FUNCTIONS = frozenset(
+    (
+        *files.EXISTENCE_TESTS,
+        *("stat", "open", "read_text", "read_bytes", "write_text", "write_bytes", "mkdir"),
+        *("makedirs", "glob", "rglob", "iterdir", "resolve", "absolute", "relative_to"),
+        *("__eq__", "__hash__", "__lt__", "debug", "info", "warning"),
+    )
+)
 # The user's code starts programs through these. Other modules, like `platform`, start their own.
 _PROGRAM_STARTERS = (None, "subprocess", "os", "asyncio", "pty", "threading")
 
@@ -290,6 +300,41 @@ def _path_of_descriptor(descriptor: int) -> str | None:
             if read.status and os_path.samestat(read.status, status):
                 return path
     return None
+
+
+# --- paths that native code may get --------------------------------------------------------------
+
+
+def on_path_text(text: object) -> None:
+    """Record that a `pathlib.Path` was turned into text, or that `os.path` has built a path."""
+    calling_frame = sys._getframe(1).f_back  # Frame 1 is our wrapper.
+    if type(text) is not str or not watching.RUNNING:
+        return
+
+    try:
+        watches = active_watches()
+        function = outermost_standard_function(calling_frame)
+        if watches and function in _SELF_REPORTING_FUNCTIONS:
+            return
+        caller = find_caller_for_file(text, calling_frame)
+        if caller is None or calling_frame is None:
+            return
+        if function == "join" and caller is Caller.USER:  # its result is recorded instead
+            return
+
+        # A thread that was started earlier may work for any run, and its reads go unrecorded.
+        if not watches:
+            watches = list(watching.RUNNING)
+            caller = Caller.LIBRARY
+        codes = _user_code_on_stack(calling_frame)
+        for watch in watches:
+            watch.record_path_text(text, caller, codes)
+    except _BAD_PATH_ERRORS:
+        pass
+    except Exception as error:
+        if not is_bug(error):
+            raise
+        _defer_bug(error)
 
 
 # --- programs, servers and threads ----------------------------------------------------------------

@@ -39,6 +39,7 @@ class FileChoices:
         listings: The directory listings that the run made.
         files_in_key: The names of the files that the call's key already covers.
         named: The names of the existing files that the call gives in full.
+        handed: The paths that the run has handed over; see `handed_paths`.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class FileChoices:
         listings: Mapping[Listing, ListingResult],
         files_in_key: Iterable[str],
         named: Sequence[str],
+        handed: Iterable[str],
     ) -> None:
         self._watch = watch
         self._strings = strings
@@ -57,6 +59,7 @@ class FileChoices:
         self._listings = listings
         self._files_in_key = files_in_key
         self._named = named
+        self._handed = handed
 
     def chosen_in(self, folder_path: str) -> Mapping[str, list[str]]:
         """Return the files that the run chose in or below a folder, by type, opened ones first."""
@@ -67,8 +70,9 @@ class FileChoices:
 
         The list is empty if there is no sign that the run used only some of the matching files.
         """
-        # The best evidence is that the run has opened or written some of the matches.
+        # The best evidence is that the run has opened, written or handed over some of the matches.
         used_files = [*self._opened_choices, *self._written_names]
+        used_files += [name for name in self._handed if self._is_handed_by_choice(name)]
         used_matches = self._without_hard_coded(template.matches_among(used_files))
         if used_matches:
             return used_matches
@@ -80,6 +84,9 @@ class FileChoices:
         if named_matches and _has_more_matches_than(named_files.MAX_GUESSED, template):
             return named_matches
         return []
+
+    def _is_handed_by_choice(self, name: str) -> bool:
+        return os_path.exists(name) and not self._is_only_previewed(name)
 
     def drop_unchosen(self, listing: Listing, names: Sequence[str]) -> list[str]:
         """Drop the listed files that the run passed over in favour of others of the same type.

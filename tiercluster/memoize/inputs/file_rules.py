@@ -5,8 +5,9 @@
 3. The files that it *lists*.
 4. The files that it *writes*, which must stay as it has left them.
 
-There is one exception. If the run has *chosen* some files of a type from a folder, it does not
-depend on the other files of that type: see `file_choices`.
+There are two exceptions. A folder whose name has only served to build longer paths is not an input
+itself (`handed_paths`). And if the run has *chosen* some files of a type from a folder, it does not
+depend on the other files of that type (`file_choices`).
 
 See docs/design/inputs.md#which-files-count.
 """
@@ -16,6 +17,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cached_property
+from glob import has_magic
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.file_stamps import TICK_NS
@@ -29,6 +31,7 @@ from .file_changes import FileChanges
 from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, path_and_parents
 from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
+from .handed_paths import HandedPaths
 from .named_files import CallStrings, is_specific_path
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .traces import Kind
@@ -118,6 +121,7 @@ class FileRules:
 
     def apply(self, result: Any) -> None:
         """Fill in the attributes. ``result`` is what the function returned."""
+        self._handed = HandedPaths(self._watch, self._strings, result)
         self._add_opened_files()
         self._add_named_files()
         self._add_listed_files()
@@ -187,6 +191,7 @@ class FileRules:
             listings=self._seen_listings,
             files_in_key=self._files_in_key.values(),
             named=self.named,
+            handed=self._handed.names,
         )
 
     # --- rule 1: what the run opens or looks for ------------------------------------------------
@@ -400,6 +405,7 @@ class FileRules:
         self._add_files_named_in_full(command_words)
         self._add_files_named_by_patterns(command_words)
         self._add_named_folders(command_words)
+        self._add_handed_paths(self._handed.names)
 
         # A larger value, such as a table, may have a whole column of file names.
         for value in (*self._strings.argument_values, *self._strings.variable_values):
@@ -436,6 +442,8 @@ class FileRules:
     def _add_named_folders(self, command_words: Iterable[str]) -> None:
         """Add the folders that the call names or passes to a program, or that inner calls use."""
         folders = self._strings.find_folders()
+        folders = [name for name in folders if not self._handed.can_replace(name)]
+
         for word in command_words:
             if os_path.isdir(word) and is_specific_path(word):
                 folders.append(word)
@@ -444,6 +452,19 @@ class FileRules:
 
         for name, file_types in sorted(self._watch.folders):
             self._add_check_for_new_files(name, file_types)
+
+    def _add_handed_paths(self, names: Sequence[str]) -> None:
+        """Add the paths in named folders that the run has handed to code which may read them."""
+        self._add_possibly_read_files(list(filter(os_path.isfile, names)))
+
+        for name in names:
+            if os_path.isdir(name):
+                if not self._strings.is_only_a_prefix(name):
+                    self._add_folder(name)
+            elif not os_path.exists(name) and self._path_of(name) not in self.changes.read:
+                # The reader may expand a glob, or append a suffix to the name.
+                pattern = name if has_magic(name) else f"{name}*"
+                self._add_glob([Listing.from_glob(pattern, start="")])
 
     def _add_files_in_value(self, value: Any) -> None:
         """Add the files and folders that a table, a long list or a library's object names."""

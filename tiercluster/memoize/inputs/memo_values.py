@@ -26,6 +26,7 @@ from tiercluster.memoize.hashing.fingerprints import Description, HashBy
 from tiercluster.memoize.hashing.labels import Labels
 
 from .files import ABSENT
+from .value_strings import plain_strings_in
 from .watching import RUNNING
 
 MAX_ENTRIES: Final = 256  # of one helper, that are followed
@@ -89,6 +90,10 @@ class MemoValues:
             if entry.digest is not None:
                 others = [ABSENT] if entry.is_explained else []
                 yield entry.arguments, (entry.digest, *others)
+
+    def plain_strings(self) -> list[str]:
+        """Return the strings in the values, without `pathlib`'s paths."""
+        return [text for entry in self._entries.values() for text in plain_strings_in(entry.value)]
 
     def _hash_key(self, key: Any) -> str:
         # A plain object separates the keyword arguments from the others.

@@ -11,6 +11,7 @@ from __future__ import annotations
 import glob
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,14 +19,15 @@ from functools import cached_property
 from itertools import islice, product
 from pathlib import PurePath
 from types import CodeType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import PARAMETER, analyze
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
 from tiercluster.memoize.code.path_uses import (
+    Role,
     StringLiteral,
-    find_never_used_as_whole_path,
+    find_roles,
     replacements_in,
 )
 from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
@@ -39,7 +41,14 @@ from .files import (
     user_cache_directories,
 )
 from .folders import NO_SUFFIX, file_type_of, names_that_may_exist
-from .value_strings import MAX_SEARCHED, HeldString, held_strings, is_plain_record, text_of
+from .value_strings import (
+    MAX_SEARCHED,
+    HeldString,
+    held_strings,
+    is_plain_record,
+    plain_strings_in,
+    text_of,
+)
 
 MAX_DIRECTORIES: Final = 100  # in which each name is looked up
 MAX_LEVELS: Final = 4  # of directories above and below a path in which a name is looked up
@@ -66,6 +75,14 @@ _FORMAT_FIELD = lazy_pattern(
 )
 
 
+class _StringUse(NamedTuple):
+    """A string or one of `pathlib`'s paths, and what the code does with it."""
+
+    text: str
+    role: Role
+    is_path: bool
+
+
 @dataclass
 class CallStrings:
     """The strings of one call, and the files and folders that they name.
@@ -74,6 +91,9 @@ class CallStrings:
         codes: The user's code that the call may run.
         identifiers: The names of the attributes and globals that this code uses.
         libraries: The names that it uses, with libraries under their own names.
+        packages: The top-level packages that its code, variables and arguments come from.
+        has_unknown_objects: Whether the decorator's options, or the size of a package, hide some
+            of those from us.
         code_strings: The strings in the code and its variables.
         function_code: The code of the cached function itself.
         variable_strings: The strings in the variables, each with the name that holds it.
@@ -94,6 +114,8 @@ class CallStrings:
     codes: Sequence[CodeType]
     identifiers: Collection[str]
     libraries: Collection[str]
+    packages: Collection[str]
+    has_unknown_objects: bool
     code_strings: set[str]
     function_code: CodeType | None
     variable_strings: Collection[HeldString]
@@ -220,11 +242,7 @@ class CallStrings:
 
     def find_folders(self) -> list[str]:
         """Return the directories that are named by themselves, and not as the start of a path."""
-        return [
-            directory
-            for directory in self._data_directories
-            if _base_name(directory) not in self._names_never_used_whole
-        ]
+        return [name for name in self._data_directories if not self.is_only_a_prefix(name)]
 
     def find_globs(self, command_words: Iterable[str]) -> Iterator[tuple[str, list[Listing]]]:
         """Yield each pattern such as ``data/*.csv``, with a listing for each place it may refer to.
@@ -320,7 +338,7 @@ class CallStrings:
 
     @cached_property
     def _base_names_in_containers(self) -> set[str]:
-        return {_base_name(text) for holder, text in self.variable_strings if not holder}
+        return {_base_name(text) for holder, text, _ in self.variable_strings if not holder}
 
     @cached_property
     def _hard_coded_segments(self) -> set[str]:
@@ -511,37 +529,65 @@ class CallStrings:
 
     # --- strings that name nothing by themselves ------------------------------------------------
 
-    @cached_property
-    def _names_never_used_whole(self) -> set[str]:
-        """The base names of the strings that the code never uses as a complete path.
+    def is_only_a_prefix(self, path: str) -> bool:
+        """Return whether the code never uses a folder's name as a complete path.
 
         If the code only has ``DATA / "a.csv"``, then ``DATA`` is just the start of a path. The
         result then depends on that one file, and not on the whole directory.
         """
-        # The literals, variables and attributes that serve only as keys, or to begin longer paths
-        partial_sources = find_never_used_as_whole_path(
+        return self._greatest_role(_base_name(path), with_paths=True) is Role.PARTIAL
+
+    def is_only_joined(self, path: str) -> bool:
+        """Return whether the code at most joins a folder's name, where it has that as a string."""
+        return self._greatest_role(_base_name(path), with_paths=False) <= Role.JOINED
+
+    def texts_ending_in(self, path: str) -> list[str] | None:
+        """Return the plain strings that end in a folder's name; None if the name was computed."""
+        name = _base_name(path)
+        uses = self._uses_by_name.get(name)
+        if uses is None:
+            return None
+        texts = [use.text for use in uses if not use.is_path]
+        return texts + [text for text in self._plain_argument_strings if _base_name(text) == name]
+
+    def _greatest_role(self, name: str, *, with_paths: bool) -> Role:
+        uses = self._uses_by_name.get(name)
+        if uses is None:  # The name was built in another way, such as from an environment variable.
+            return Role.WHOLE
+        roles = [use.role for use in uses if with_paths or not use.is_path]
+        return max(roles, default=Role.PARTIAL)
+
+    @cached_property
+    def _plain_argument_strings(self) -> set[str]:
+        """The ``argument_strings`` without `pathlib`'s paths."""
+        return {text for value in self.argument_values for text in plain_strings_in(value)}
+
+    @cached_property
+    def _uses_by_name(self) -> dict[str, set[_StringUse]]:
+        """What the code does with each of the call's strings, by the string's base name."""
+        roles = find_roles(
             self.codes, self.function_code, frozenset(self._parameters_naming_entries())
         )
 
-        all_names = {_base_name(directory) for directory in self.package_directories}
-        names_used_whole = set[str]()
-        for source, text in self._strings_with_sources():
+        uses = defaultdict[str, set[_StringUse]](set)
+        for directory in self.package_directories:
+            uses[_base_name(directory)].add(_StringUse(directory, Role.PARTIAL, is_path=False))
+
+        for source, text, is_path in self._strings_with_sources():
             name = _base_name(text)
-            all_names.add(name)
+            role = Role.WHOLE if source is None else roles.get(source, Role.WHOLE)
+            if name in self._unread_setting_names:
+                role = Role.PARTIAL
+            uses[name].add(_StringUse(text, role, is_path))
+        return dict(uses)
 
-            if source in partial_sources:
-                continue
-            if name not in self._unread_setting_names:
-                names_used_whole.add(name)
-        return all_names - names_used_whole
-
-    def _strings_with_sources(self) -> set[tuple[StringLiteral | str | None, str]]:
-        """Pair each string with how the code refers to it: by a literal, variable or attribute."""
-        pairs: set[tuple[StringLiteral | str | None, str]] = set()
+    def _strings_with_sources(self) -> set[tuple[StringLiteral | str | None, str, bool]]:
+        """Return each `HeldString` of the call, and a tuple like that for each literal."""
+        strings: set[tuple[StringLiteral | str | None, str, bool]] = set()
         for code in self.codes:
-            pairs.update((StringLiteral(text), text) for text in analyze(code).strings)
-        pairs.update(self.variable_strings, self._strings_in_arguments)
-        return pairs
+            strings.update((StringLiteral(text), text, False) for text in analyze(code).strings)
+        strings.update(self.variable_strings, self._strings_in_arguments)
+        return strings
 
     def _parameters_naming_entries(self) -> Iterator[str]:
         """Yield the parameters whose argument names a file or folder in a named directory."""
@@ -572,7 +618,7 @@ class CallStrings:
 
         unread_names = set()
         read_names = set(self._code_base_names)
-        for holder, text in self._strings_in_arguments:
+        for holder, text, _ in self._strings_in_arguments:
             if holder in unread_attributes:
                 unread_names.add(_base_name(text))
             else:

@@ -1,8 +1,9 @@
 """Installs the audit hook and the wrappers that observe a cached function while it runs.
 
 Python's audit hooks report files, listings and programs. They do not report a test for a file, the
-reading of a variable or work that goes to another thread, so the functions in `PATCHES` are
-wrapped while any run is in progress. The hook stays, because Python cannot remove one.
+building of a path, the reading of a variable or work that goes to another thread. So the functions
+in `PATCHES` are wrapped while any run is in progress. The hook stays, because Python cannot remove
+one.
 
 docs/reference/footprint.md lists all this for users, and a test checks that list.
 
@@ -21,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from importlib import _bootstrap, util
 from operator import itemgetter
+from pathlib import PurePath
 from typing import Any, Final
 
 from tiercluster.common.patching import Patch
@@ -30,7 +32,7 @@ from tiercluster.platforms.paths import NATIVE_TESTS
 from tiercluster.platforms.portable import system
 from tiercluster.values.classes import derives_from
 
-from . import events, watching
+from . import events, path_wrappers, watching
 from .watching import RUNNING, Watch
 
 _INTERPRETER_POOL = "concurrent.futures.interpreter:InterpreterPoolExecutor"
@@ -231,6 +233,9 @@ PATCHES: Final = (
     Patch(os, "stat", _WatchedStat),
     Patch(os, "lstat", _WatchedStat),
     Patch(os, "access", _WatchedStat),
+    Patch(PurePath, "__str__", path_wrappers.wrap_conversion),
+    Patch(os.path, "expanduser", path_wrappers.wrap_conversion),
+    Patch(os.path, "join", path_wrappers.wrap_join),
     Patch(os._Environ, "__getitem__", _wrap_environ_getitem),
     Patch(os._Environ, "__iter__", _wrap_environ_iter),
     Patch(threading.Thread, "start", _wrap_thread_start),

@@ -40,10 +40,12 @@ class HeldString(NamedTuple):
 
     Attributes:
         holder: The variable or attribute whose value it is; None for a member of a container.
+        is_path: Whether it is one of `pathlib`'s paths, whose conversions to text a run shows.
     """
 
     holder: str | None
     text: str
+    is_path: bool = False
 
 
 def text_of(value: Any) -> str:
@@ -63,13 +65,25 @@ def strings_in(value: Any) -> list[str]:
         return [value]
     if type(value) is int and abs(value) < 2**64:
         return [str(value)]
+    return [text for text, _is_path in _texts_in(value)]
 
+
+def _texts_in(value: Any) -> list[tuple[str, bool]]:
+    """Return each string and path in a value, and whether it is one of `pathlib`'s paths."""
     items = islice(_walk_breadth_first([value], _members_of), MAX_SEARCHED)
-    texts = [text_of(item) for item in items if issubclass(type(item), (str, PurePath))]
-    return [text for text in texts if 0 < len(text) <= MAX_NAME_CHARS]
+    texts = [
+        (text_of(item), _is_standard_path(item))
+        for item in items
+        if issubclass(type(item), (str, PurePath))
+    ]
+    return [(text, is_path) for text, is_path in texts if 0 < len(text) <= MAX_NAME_CHARS]
 
 
-def held_strings(name: str, value: Any) -> set[HeldString]:
+def _is_standard_path(value: Any) -> bool:
+    return str(type(value).__module__).startswith("pathlib")
+
+
+def held_strings(name: str | None, value: Any) -> set[HeldString]:
     """Return the strings in the variable ``name``, each with the name that directly holds it.
 
     For ``args = Namespace(out="a", inputs=["b"])``, the holder of "a" is ``out``. "b" is an item of
@@ -84,11 +98,18 @@ def held_strings(name: str, value: Any) -> set[HeldString]:
     for holder, item in values_by_holder.items():
         text = text_of(item)
         if text:
-            direct_strings.add(HeldString(holder or None, text))
+            direct_strings.add(HeldString(holder or None, text, _is_standard_path(item)))
 
-    direct_texts = {string.text for string in direct_strings}
-    nested_texts = [text for text in strings_in(value) if text not in direct_texts]
-    return direct_strings | {HeldString(holder=None, text=text) for text in nested_texts}
+    if type(value) is int:
+        return {HeldString(None, text) for text in strings_in(value)}
+    direct_texts = {(string.text, string.is_path) for string in direct_strings}
+    nested_texts = set(_texts_in(value)) - direct_texts
+    return direct_strings | {HeldString(None, text, is_path) for text, is_path in nested_texts}
+
+
+def plain_strings_in(value: Any) -> list[str]:
+    """Like `strings_in`, but leave out `pathlib`'s paths."""
+    return [text for text, is_path in _texts_in(value) if not is_path]
 
 
 def _walk_breadth_first(

@@ -124,6 +124,10 @@ class Watch:
         tested: The existing names that the user's code tested for, as with `os.path.exists`.
         resolved_links: The names of the symbolic links that the user's code resolved.
         examined: The names of the files whose status was requested for any other purpose.
+        path_texts: The paths that were turned into text or joined, with `Caller.LIBRARY` for those
+            that a library has got; see `handed_paths`.
+        path_texts_by_code: Those that arose during each function of the user's.
+        has_all_path_texts: False if there were too many to record.
         folders: The name of each folder that an inner cached call depends on, with the file types
             in it that matter.
         snapshots: The folders that were passed as a `Path`, as they were before the run.
@@ -168,6 +172,9 @@ class Watch:
         self.tested: set[str] = set()
         self.resolved_links: set[str] = set()
         self.examined: set[str] = set()
+        self.path_texts: dict[str, Caller] = {}
+        self.path_texts_by_code: dict[CodeType, set[str]] = {}
+        self.has_all_path_texts = True
 
         self.folders: set[tuple[str, tuple[str, ...]]] = set()
         self.snapshots: list[Folder] = []
@@ -271,6 +278,17 @@ class Watch:
 
     def record_examined_file(self, name: str) -> None:
         self._add_name(self.examined, name)
+
+    def record_path_text(self, text: str, caller: Caller, codes: Iterable[CodeType] = ()) -> None:
+        """Record a path that native code could now use, and which functions were running."""
+        if len(self.path_texts) >= MAX_WATCHED:
+            self.has_all_path_texts = False
+            return
+
+        name = self._normalize(text)
+        self.path_texts[name] = min(caller, self.path_texts.get(name, caller))
+        for code in codes:
+            self.path_texts_by_code.setdefault(code, set()).add(self.absolute(name))
 
     def record_path_argument(self, name: str) -> None:
         """Record what is at a `Path` argument that is not a file, to detect new files later."""

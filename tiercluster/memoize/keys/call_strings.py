@@ -40,6 +40,10 @@ def collect_call_strings(
         function_code=getattr(innermost(function), "__code__", None),
         codes=[helper.__code__ for code in keyed_code for helper in code.definitions.functions],
         libraries={name for code in keyed_code for name in code.names.identifiers},
+        packages=call.library_packages,
+        has_unknown_objects=any(
+            code.origin.tracking.hides_values or code.origin.large_packages for code in keyed_code
+        ),
         identifiers={name for code in keyed_code for name in code.names.read},
         code_strings=code_strings | patterns,
         package_directories=directories,

@@ -49,12 +49,14 @@ class _History:
 
     Attributes:
         files: The files that it has read, and whose code opened each.
+        path_texts: The paths that it has handed over, to native code for all we know.
         estate: The expiry and tags of the cached results that it has used.
         seen_misses: For a helper, how often it had run when the last cached call ended.
         has_unseen_values: Whether a helper has also run outside of cached calls.
     """
 
     files: dict[str, Caller] = field(default_factory=dict)
+    path_texts: set[str] = field(default_factory=set)
     estate: Estate = field(default_factory=dict)
     seen_misses: int = 0
     has_unseen_values: bool = False
@@ -128,6 +130,9 @@ class Loaders:
             has_hits = info.hits > self._hits_before.get(helper, 0)
             if has_hits:
                 self._recall(helper)
+                if history.has_unseen_values:  # it may have turned a path into text unseen
+                    for text in values.plain_strings():
+                        self._watch.record_path_text(text, Caller.USER)
             if has_hits or info.misses != history.seen_misses:
                 hidden_inputs += self._record_values(helper, values, history)
 
@@ -140,6 +145,8 @@ class Loaders:
         codes = [function.__code__ for function in functions if type(function) is FunctionType]
         for code in codes:
             reads |= self._watch.reads_by_code.get(code, {})
+            if len(_histories[memo].path_texts) <= MAX_WATCHED:
+                _histories[memo].path_texts |= self._watch.path_texts_by_code.get(code, set())
 
         if self._heir is not None and not self._watch.cached_callers.isdisjoint(codes):
             self._heir.add_to_estate(_histories[memo].estate)
@@ -156,6 +163,8 @@ class Loaders:
     def _recall(self, memo: Any) -> None:
         for name, caller in list(_histories[memo].files.items()):
             self._watch.record_earlier_read(name, caller)
+        for name in list(_histories[memo].path_texts):
+            self._watch.record_path_text(name, Caller.LIBRARY)
         if self._heir is not None:
             self._heir.inherit(_histories[memo].estate)
 

@@ -45,7 +45,7 @@ class LocationUse:
 
         paths = []
         for parameter, value in arguments:
-            for holder, text in held_strings(parameter, value):
+            for holder, text, _ in held_strings(parameter, value):
                 if holder in (parameter, None):
                     paths.append((Variable(parameter, function, is_container=holder is None), text))
                 else:
@@ -75,7 +75,7 @@ class LocationUse:
 
 
 def _paths_in_variables(code: Findings) -> Iterator[tuple[Variable, str]]:
-    for holder, text in code.files.variable_strings:
+    for holder, text, _ in code.files.variable_strings:
         if holder is not None:
             yield Variable(holder), text
     for variable in code.variables.values():

@@ -64,6 +64,12 @@ class Tracking(NamedTuple):
         """The functions in ``hash_by`` that a decorator has given, rather than the client."""
         return [rule for rule in self.hash_by.values() if type(rule) is not ProjectRule]
 
+    @property
+    def hides_values(self) -> bool:
+        """Whether the options may keep us from looking at some variable or argument."""
+        may_name_variable = any(":" not in pattern for pattern in self.untracked)
+        return may_name_variable or bool(self.hash_by or self.ignored)
+
     def is_untracked(self, *names: str) -> bool:
         """Return whether any of the names matches a pattern in ``untracked``."""
         return any(fnmatchcase(name, pattern) for pattern in self.untracked for name in names)

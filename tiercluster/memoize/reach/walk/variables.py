@@ -226,11 +226,15 @@ class VariableHasher:
     def _collect_file_hints(self, name: str, hashed: HashedValue) -> None:
         """Keep a variable's strings, and a way to read it again, since it may name input files."""
         hints = self._findings.files
-        strings = held_strings(name, hashed.value)
-        hints.variable_strings.update(strings)
-        hints.strings.update(text for _holder, text in strings)
-
         selection = hashed.selection  # the part that the code reads, or None for the whole variable
+        if selection is None:
+            strings = held_strings(name, hashed.value)
+        else:
+            parts = zip(selection.holders, selection.values, strict=True)
+            strings = {string for holder, value in parts for string in held_strings(holder, value)}
+        hints.variable_strings.update(strings)
+        hints.strings.update(string.text for string in strings)
+
         may_be_large = hashed.description.needs_rehashing or hashed.description.has_constant
         if selection is None:
             hints.getters.append(hashed.getter)

@@ -1,0 +1,45 @@
+"""The wrappers that show which paths a run hands over; see `handed_paths`.
+
+The wrapped functions may themselves raise events, as `os.path.expanduser` does by reading ``HOME``.
+So `callers` looks past the frames of this file, as it does past those of the standard library.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from tiercluster.memoize.code.origins import is_user_frame
+
+from . import events
+from .callers import CodeRole, role_of
+
+
+def wrap_conversion(convert: Callable[[Any], Any]) -> Callable[..., Any]:
+    """Wrap ``str(path)`` or `os.path.expanduser`, by which paths pass on their way to a reader."""
+    is_finalizing = sys.is_finalizing
+
+    def converted(path: Any) -> Any:
+        text = convert(path)
+        if not is_finalizing():
+            events.on_path_text(text)
+        return text
+
+    return converted
+
+
+def wrap_join(join_parts: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `os.path.join`. Libraries join many paths of their own, so only the user's count."""
+    is_finalizing = sys.is_finalizing
+
+    def join(*parts: Any) -> Any:
+        text = join_parts(*parts)
+        frame = None if is_finalizing() else sys._getframe().f_back
+        if frame is None or role_of(frame.f_code.co_filename) is not CodeRole.APPLICATION:
+            return text
+        if is_user_frame(frame):
+            events.on_path_text(text)
+        return text
+
+    return join
