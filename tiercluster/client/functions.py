@@ -38,13 +38,14 @@ from tiercluster.memoize.code.origins import (
     home_of,
     label_script_class,
     label_script_classes,
+    name_after_module,
     script_of,
     signature_of,
 )
 from tiercluster.memoize.keys.arguments import is_generator, require_class
 from tiercluster.memoize.reach.tracking import Tracked, Tracking
 from tiercluster.operations.steps import Compute
-from tiercluster.values.classes import SCRIPT, derives_from, module_of
+from tiercluster.values.classes import derives_from, is_from_script
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, seconds
 
@@ -218,14 +219,16 @@ class _CachedBase(Tracked):
         self._runner = Runner(io_client, function, uncached_calls, script_globals={})
 
         with bugs.tolerating_bugs(uncached_calls.caveats):
+            # ``home`` identifies the script that defines the function. An unpickled function
+            # already has one, which it keeps.
+            home = caching.home or home_of(function)
+            caching = replace(caching, home=home)
+            name_after_module(function, home)
             adopt_package(function)
             autoreload.add_rules()
 
-            # ``home`` identifies the script that defines the function. An unpickled function
-            # already has one, which it keeps.
-            caching = replace(caching, home=caching.home or home_of(function))
             calls = calls_of(api_of(client), function, caching, hit_reporter_of(client))
-            if module_of(self) == SCRIPT:  # its classes may be pickled before this function
+            if is_from_script(self):  # its classes may be pickled before this function
                 label_script_classes()
             self._runner = Runner(io_client, function, calls, script_globals=script_of(function))
 
@@ -249,7 +252,7 @@ class _CachedBase(Tracked):
         # Label the class with its origin now, so that the worker derives the same cache keys.
         # `__getstate__` would be too late, because a class is pickled before its methods.
         is_defined_in_function = "<locals>" in qualified_name
-        if module_of(owner) == SCRIPT and not is_defined_in_function:
+        if is_from_script(owner) and not is_defined_in_function:
             with bugs.tolerating_bugs(self._runner.calls.caveats):
                 label_script_class(owner)
 

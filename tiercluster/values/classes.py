@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from functools import lru_cache
 from itertools import compress, repeat
 from operator import contains, setitem
-from types import BuiltinFunctionType, MemberDescriptorType, ModuleType
+from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -32,6 +32,7 @@ _BASE_TYPE = 1 << 10
 
 _POINTER_BYTES = struct.calcsize("P")
 _ORIGIN_ATTRIBUTE = "__tiercluster_class__"  # see `set_script_origin`
+_modules_by_script: dict[str, str] = {}  # by file; see `name_script_after_module`
 _original_script_classes = WeakValueDictionary[int, type]()  # by id; those that are not copies
 
 
@@ -96,7 +97,8 @@ def set_script_origin(cls: type, script: str | None) -> None:
 
     The record survives when the class is pickled by value and sent to a worker process.
     """
-    type.__setattr__(cls, _ORIGIN_ATTRIBUTE, (f"{SCRIPT}:{cls.__qualname__}", script))
+    module = name_of_script(vars(sys.modules[SCRIPT]))
+    type.__setattr__(cls, _ORIGIN_ATTRIBUTE, (f"{module}:{cls.__qualname__}", script))
     _original_script_classes[id(cls)] = cls
 
 
@@ -121,10 +123,48 @@ def register_if_copied(cls: type) -> tuple[str, str | None] | None:
     return origin
 
 
+def name_script_after_module(file: str, module: str) -> None:
+    """Give the definitions in a script the names that they have when its file is imported.
+
+    With ``python -m shop.embed``, Python calls the module ``__main__``, but its functions are to
+    share their results with those of ``import shop.embed``.
+    """
+    _modules_by_script[file] = module
+
+
+def name_of_script(namespace: Mapping[str, Any]) -> str:
+    """Return the module name for the script with these globals, which is usually ``__main__``."""
+    return _modules_by_script.get(namespace.get("__file__", ""), SCRIPT)
+
+
+def is_from_script(definition: Any) -> bool:
+    """Return whether the main module defines a class or function, by whatever name that goes."""
+    return getattr(definition, "__module__", None) in SCRIPTS
+
+
 def module_of(definition: Any) -> str:
-    """Return the module name of a class or function; always ``__main__`` for a script."""
+    """Return the module name of a class or function; see `name_of_script` for a script."""
     module = getattr(definition, "__module__", None) or ""
-    return SCRIPT if module in SCRIPTS else module
+    if module not in SCRIPTS:
+        return module
+    if not _modules_by_script:
+        return SCRIPT
+
+    # A worker process has copies of the script's definitions, and a main module of its own.
+    if issubclass(type(definition), type):
+        origin = vars(definition).get(_ORIGIN_ATTRIBUTE)
+        if origin is not None:
+            return str(origin[0]).partition(":")[0]
+    scope = current_scope.get()
+    own_globals = definition.__globals__ if type(definition) is FunctionType else {}
+    if own_globals.get("__name__") in SCRIPTS:
+        return name_of_script(own_globals)
+    return name_of_script(scope.script if scope and scope.script else vars(sys.modules[SCRIPT]))
+
+
+def module_defining(definition: Any) -> ModuleType | None:
+    """Return the loaded module that defines a class or function."""
+    return sys.modules.get(SCRIPT if is_from_script(definition) else str(module_of(definition)))
 
 
 def package_of(definition: Any) -> str:
@@ -170,8 +210,13 @@ def name_of(cls: type) -> str:
     if class_named(name) is cls:
         return name
 
+    # The script's file has also been imported as a module, which has a class of the same name.
+    name_in_script = f"{SCRIPT}:{cls.__qualname__}"
+    if is_from_script(cls) and class_named(name_in_script) is cls:
+        return name_in_script
+
     advice = "define it at module level"
-    if module_of(cls) == SCRIPT and "<locals>" not in name:
+    if is_from_script(cls) and "<locals>" not in name:
         advice += ", in a module that the script imports"
     raise TypeError(f"{name} cannot be looked up by name; {advice}")
 
@@ -187,14 +232,17 @@ def class_named(name: str) -> type | None:
     # A running cached call may use other versions of a class than `sys.modules` has.
     scope = current_scope.get()
     if scope is not None:
-        if module == SCRIPT:
+        if module == SCRIPT or (scope.script and module == name_of_script(scope.script)):
             script_class = _find_script_class(scope, name, path)
             if script_class is not None:
                 return script_class
         elif name in scope.call_classes:
             return scope.call_classes[name]
 
-    return _follow_path(sys.modules.get(module), path)
+    loaded = sys.modules.get(module)
+    if loaded is None and module == name_of_script(vars(sys.modules[SCRIPT])):
+        loaded = sys.modules[SCRIPT]
+    return _follow_path(loaded, path)
 
 
 def _find_script_class(scope: Scope, name: str, path: list[str]) -> type | None:

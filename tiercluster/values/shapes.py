@@ -72,6 +72,7 @@ from .classes import (
     definitions,
     derives_from,
     each_with_attributes,
+    is_from_script,
     module_of,
     name_of,
     native_base,
@@ -1021,7 +1022,7 @@ def _register_shape(cls: type, shape: Shape) -> None:
     _REGISTRATIONS[cls] = _Registration(name, shape)
 
     # A script's classes are pickled by value for worker processes, and take this attribute along.
-    if module_of(cls) == SCRIPT:
+    if is_from_script(cls):
         type.__setattr__(cls, _SHAPE_ATTRIBUTE, shape)
 
     # In a notebook, running a cell again defines a new class of the same name.

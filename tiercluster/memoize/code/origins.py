@@ -1,6 +1,7 @@
 """Determines where code comes from: the user's modules, a script or notebook, or a library.
 
-A *script* is the program's main module. A *notebook* is a script without a file.
+A *script* is the program's main module. A *notebook* is a script without a file. A script that was
+started by ``python -m`` goes by the name of its module, once it has decorated a function.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
+from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
@@ -24,8 +26,12 @@ from tiercluster.values.classes import (
     SCRIPTS,
     class_named,
     current_scope,
+    is_from_script,
+    module_defining,
     module_of,
     name_of,
+    name_of_script,
+    name_script_after_module,
     native_base,
     register_if_copied,
     set_script_origin,
@@ -58,9 +64,15 @@ def globals_in(module: object) -> dict[str, Any]:
 def module_name(namespace: Mapping[str, Any]) -> str:
     """Return the name of the module with these globals, the same in every process."""
     name = namespace.get("__name__")
-    if not name or name in SCRIPTS:  # a worker process may give the script another name
-        return SCRIPT
-    return POSIX_NAMES.get(name) or str(name)
+    if is_script(namespace):
+        return name_of_script(namespace)
+    return POSIX_NAMES.get(str(name)) or str(name)
+
+
+def is_script(namespace: Mapping[str, Any]) -> bool:
+    """Return whether these are the globals of a main module, or a worker's copy of those."""
+    name = namespace.get("__name__")
+    return not name or name in SCRIPTS  # a worker process may give the script another name
 
 
 def _package_of(namespace: Mapping[str, Any]) -> str:
@@ -94,7 +106,7 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspe
 def _globals_of(function: Any) -> Mapping[str, Any]:
     """Return the globals of the module that defines a function or another callable."""
     inner = innermost(function)
-    module = sys.modules.get(module_of(inner))
+    module = module_defining(inner)
     module_globals: Mapping[str, Any] = getattr(module, "__dict__", {})
     return getattr(inner, "__globals__", module_globals)
 
@@ -147,6 +159,8 @@ def is_user_code(thing: FunctionType | type | ModuleType) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def _is_user_class(kind: type) -> bool:
+    if is_from_script(kind):
+        return True
     name = module_of(kind)
     # A class counts as compiled if its module also defines its nearest base that is written in C.
     is_from_extension_module = module_of(native_base(kind)) == name
@@ -233,13 +247,13 @@ def adopt_package(function: Any) -> None:
     workers. It must be the user's code in both places, or they would derive different cache keys.
     """
     namespace = _globals_of(function)
-    package = _package_of(namespace)
+    package = module_name(namespace).partition(".")[0]
     if package in sys.stdlib_module_names or package == "tiercluster":
         return
 
     # If the function's module is not on the call stack, someone else is decorating the function, as
     # in ``cached(requests.get)``. Its package then remains a library.
-    if _is_on_call_stack(namespace) and not _is_user_module(namespace):
+    if _is_on_call_stack(namespace) and not _is_user_module({**namespace, "__name__": package}):
         _adopted.add(package)
         _is_user_class.cache_clear()
 
@@ -264,7 +278,7 @@ _IN_HOME = "\0~"
 def script_of(function: Any) -> Mapping[str, Any]:
     """Return the globals of the script or notebook that defines a function; empty for a module."""
     namespace = _globals_of(function)
-    return namespace if module_name(namespace) == SCRIPT else {}
+    return namespace if is_script(namespace) else {}
 
 
 def file_of(script: Mapping[str, Any]) -> str | None:
@@ -284,7 +298,21 @@ def home_of(function: Any) -> Home:
     directory. For a function of an imported module, the `Home` is empty.
     """
     script = script_of(function)
-    return _home_of_script(script) if script else Home()
+    if not script:
+        return Home()
+
+    spec = script.get("__spec__")  # ``python -m`` sets this
+    module = spec.name if isinstance(spec, ModuleSpec) else SCRIPT
+    if module.rpartition(".")[2] in SCRIPTS or not script.get("__file__"):
+        return _home_of_script(script)
+    return Home(checkout=_find_project_root(module, script["__file__"]), module=module)
+
+
+def name_after_module(function: Any, home: Home) -> None:
+    """If ``python -m`` has run a function's file, make it go by the name of its module."""
+    file = script_of(function).get("__file__")
+    if home.module and file:
+        name_script_after_module(file, home.module)
 
 
 def _home_of_script(script: Mapping[str, Any]) -> Home:
@@ -407,11 +435,11 @@ def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
     """
     if native_base(kind) is kind:  # implemented in C
         return [kind.__module__, kind.__qualname__]
+    original_names = register_if_copied(kind) if is_from_script(kind) else None
     if module_of(kind) != SCRIPT:
-        return [_importable_name(kind, may_be_replaced)]
+        return [original_names[0] if original_names else _importable_name(kind, may_be_replaced)]
 
     # A worker process gets a pickled copy of a script's class, which carries the original's names.
-    original_names = register_if_copied(kind)
     if original_names:
         return list(original_names)
 
@@ -460,7 +488,7 @@ def label_script_classes(container: Any = None, prefix: str = "") -> None:
     for name, value in list(vars(container).items()):
         is_class = issubclass(type(value), type)  # `isinstance` would run the code of a proxy
         # Skip imported classes, and aliases of classes that are defined elsewhere.
-        if is_class and module_of(value) == SCRIPT and value.__qualname__ == prefix + name:
+        if is_class and is_from_script(value) and value.__qualname__ == prefix + name:
             label_script_class(value)
             label_script_classes(value, prefix=f"{value.__qualname__}.")
 

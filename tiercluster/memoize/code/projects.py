@@ -41,11 +41,14 @@ class Home(NamedTuple):
         checkout: The directory of that project, or the user's home directory, with a final slash.
             Empty if the script is in neither.
         path: Its absolute path; empty in the `possible_homes`.
+        module: Its name as a module, if ``python -m`` has run it. ``name`` and ``path`` are then
+            empty, as for an imported module.
     """
 
     name: str = ""
     checkout: str = ""
     path: str = ""
+    module: str = ""
 
 
 @lru_cache(MAX_HOMES)

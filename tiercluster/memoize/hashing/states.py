@@ -33,6 +33,7 @@ from tiercluster.values.classes import (
     attributes_of_each,
     calendar_of,
     derives_from,
+    module_defining,
     module_of,
     native_base,
     package_of,
@@ -437,7 +438,7 @@ def _state_of_global(value: Any, name: str) -> State:
         TypeError: The object is not a library's constant, so its name does not identify it.
     """
     kind: type = type(value)
-    modules = [sys.modules.get(module_of(kind)), sys.modules.get(package_of(kind))]
+    modules = [module_defining(kind), sys.modules.get(package_of(kind))]
     is_exported = any(globals_in(module).get(name) is value for module in modules)
     if not is_exported or attributes(value):
         raise TypeError(

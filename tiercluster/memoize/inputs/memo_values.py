@@ -24,6 +24,7 @@ from tiercluster.common.clock import cpu_time
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.fingerprints import Description, HashBy
 from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.values.classes import module_of
 
 from .files import ABSENT
 from .value_strings import plain_strings_in
@@ -112,7 +113,7 @@ _values = WeakKeyDictionary[Any, MemoValues]()
 
 
 def name_of(helper: Any) -> str:
-    return f"{helper.__module__}.{getattr(helper, '__qualname__', '')}"
+    return f"{module_of(helper)}.{getattr(helper, '__qualname__', '')}"
 
 
 def values_of(helper: Any, hash_by: HashBy) -> MemoValues:

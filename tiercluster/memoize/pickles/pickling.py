@@ -48,8 +48,10 @@ from tiercluster.values.classes import (
     attributes,
     class_named,
     definitions,
+    is_from_script,
     module_of,
     name_of,
+    name_of_script,
     native_base,
     package_of,
     set_attributes,
@@ -686,7 +688,7 @@ def _reduce_class(kind: type) -> Any:
     if generic and generic["origin"]:
         return getitem, (generic["origin"], generic["args"])
 
-    if module_of(kind) != SCRIPT:
+    if not is_from_script(kind):
         if not is_user_code(kind):
             return _USE_DEFAULT  # pickle finds a library's class by itself
         if not _field_names(kind) and class_named(full_name(kind)) is None:
@@ -699,8 +701,8 @@ def _reduce_class(kind: type) -> Any:
 def _reduce_function(function: Any) -> Any:
     """Return a ``__reduce__`` tuple that finds a script's function; `_USE_DEFAULT` for others."""
     with suppress(LookupError, AttributeError):  # pickle's own error will explain that better
-        if module_of(function) == SCRIPT and _global(SCRIPT, function.__qualname__) is function:
-            return _global, (SCRIPT, function.__qualname__)
+        if is_from_script(function) and _global(SCRIPT, function.__qualname__) is function:
+            return _global, (module_of(function), function.__qualname__)
     return _USE_DEFAULT
 
 
@@ -711,7 +713,7 @@ def _reduce_function(function: Any) -> Any:
 def _global(module: str, path: str) -> Any:
     """Look up a dotted path in a module, or in the script of the running cached function."""
     name, *attribute_names = path.split(".")
-    if module == SCRIPT:
+    if module in (SCRIPT, name_of_script(script_globals())):
         target = script_globals()[name]
     else:
         target = getattr(import_module(module), name)

@@ -19,7 +19,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.states import peek_attribute
-from tiercluster.values.classes import SCRIPTS, module_of
+from tiercluster.values.classes import SCRIPTS, module_defining
 
 from .guards import Guards
 from .members import unwrap_descriptor
@@ -131,7 +131,7 @@ def _with_bases(classes: Iterable[type]) -> Collection[type]:
 
 
 def _attachments_in(owner: type) -> Iterator[Attachment]:
-    library_globals = globals_in(sys.modules.get(str(module_of(owner))))
+    library_globals = globals_in(module_defining(owner))
     for name, value in list(vars(owner).items()):
         kind = type(value)
         # Hot path: PyTorch has tens of thousands of members, most of which are plain methods.
@@ -181,7 +181,7 @@ def _is_user_definition(value: Any) -> bool:
     if type(value) is FunctionType:
         return _is_real_module(value.__globals__) and is_user_code(value)
     if issubclass(type(value), type):
-        module = sys.modules.get(str(module_of(value)))
+        module = module_defining(value)
         return _is_real_module(globals_in(module)) and is_user_code(value)
     return False
 

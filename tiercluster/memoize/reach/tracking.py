@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.hashing.fingerprints import HashBy, StandsFor
 from tiercluster.memoize.inputs.depends_on import DependsOn
+from tiercluster.values.classes import module_of
 
 # These attributes are hashed only if some code reads them, either directly or through one of the
 # listed names. Otherwise, editing a docstring would invalidate results.
@@ -83,7 +84,8 @@ class Tracking(NamedTuple):
         short_name = qualified_name.rpartition(".")[2]
         names = [qualified_name, short_name]
         if issubclass(type(value), FunctionType | type | Tracked):
-            names.append(f"{value.__module__}.{getattr(value, '__name__', '')}")
+            modules = {value.__module__, module_of(value)}
+            names += [f"{module}.{getattr(value, '__name__', '')}" for module in modules]
         return self.is_untracked(*names)
 
 

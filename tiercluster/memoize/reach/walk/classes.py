@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection
 from functools import partial
 from typing import Any
@@ -24,7 +23,7 @@ from tiercluster.memoize.reach.members import (
 )
 from tiercluster.memoize.reach.tracking import Context
 from tiercluster.memoize.symbols import Symbol, SymbolKind
-from tiercluster.values.classes import attributes, module_of
+from tiercluster.values.classes import attributes, module_defining
 
 from .introspection import Introspection
 from .state import WalkState
@@ -81,7 +80,7 @@ class ClassAnalyzer:
 
     def _add_annotations(self, kind: type, context: Context) -> None:
         annotations = annotations_of(kind)
-        namespace = globals_in(sys.modules.get(module_of(kind)))
+        namespace = globals_in(module_defining(kind))
         self._introspection.add_quoted_types(namespace, annotations.values(), context)
 
         # A library may fill these fields from environment variables of the same names.

@@ -10,7 +10,13 @@ from types import ModuleType
 from typing import Any
 
 from tiercluster.memoize.code.bytecode import Access, Use
-from tiercluster.memoize.code.origins import file_of, globals_in, is_user_code, module_name
+from tiercluster.memoize.code.origins import (
+    file_of,
+    globals_in,
+    is_script,
+    is_user_code,
+    module_name,
+)
 from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.reach import messages
@@ -32,7 +38,7 @@ from tiercluster.memoize.reach.uses import (
 from tiercluster.memoize.reach.variables import MISSING
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import os_path
-from tiercluster.values.classes import SCRIPT, attributes
+from tiercluster.values.classes import attributes
 
 from .partial_reads import PartialReads
 from .state import WalkState
@@ -102,7 +108,7 @@ class ReferenceResolver:
         return self.add_use(variable, use)
 
     def _record_module_access(self, namespace: dict[str, Any], name: str) -> None:
-        if module_name(namespace) == SCRIPT:
+        if is_script(namespace):
             self.script_namespaces.add(id(namespace))
 
         # Code that asks for its module's location probably reads files from there.
