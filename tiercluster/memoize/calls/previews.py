@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import is_dataclass
 from enum import Enum
 from functools import lru_cache
 from pathlib import PurePath
@@ -17,7 +18,7 @@ from tiercluster.memoize.hashing.columns import SCALARS
 from tiercluster.memoize.hashing.secrets import reveals_secret
 from tiercluster.memoize.keys.arguments import Argument, ClassOf
 from tiercluster.memoize.keys.call import Call
-from tiercluster.values.classes import module_of
+from tiercluster.values.classes import attributes, derives_from, module_of
 from tiercluster.values.keys import decode_text, encode_key
 from tiercluster.values.shapes import LIBRARIES
 
@@ -25,8 +26,11 @@ MAX_PREVIEW_CHARS: Final = 120
 MAX_VALUE_CHARS: Final = 32
 MAX_SCANNED_CHARS: Final = 32 * MAX_VALUE_CHARS  # of a string, when looking for secrets in it
 MAX_PREVIEW_ITEMS: Final = 4
+MAX_PREVIEW_FIELDS: Final = 12  # of a dict or a dataclass
 
 _REDACTED = "***"
+_RECORD_CLASSES = ("pydantic.main:BaseModel", "argparse:Namespace", "types:SimpleNamespace")
+_FIELD_NAME = lazy_pattern(r"[a-z][a-z_]*\d{0,2}[a-z_]*|[A-Z][A-Z_]*\d{0,2}")
 _SECRET_NAME = lazy_pattern(
     r"pass(word|wd|phrase|code|$)|pwd|secret|token$|key$|(api|access|private)_?(key|token)|cookie"
     r"|credential|auth(?!or$)|bearer|session_?id|(^|_)(pw|pin|otp|jwt|creds?|signature|dsn)(_|$)",
@@ -95,6 +99,9 @@ def _format_value(value: Any, hidden_types: tuple[type, ...]) -> str:
         return _truncate(str(value.name), MAX_VALUE_CHARS)
     if issubclass(cls, FunctionType | type):
         return str(value.__name__)
+    fields = _fields_of(value)
+    if fields:
+        return _format_fields(cls, fields, hidden_types)
     if cls in (list, tuple, dict, set, frozenset, bytes):
         return _format_collection(value, hidden_types)
     if _is_array_or_table(value):
@@ -129,6 +136,47 @@ def _format_collection(value: Any, hidden_types: tuple[type, ...]) -> str:
     hidden_in_items = (*hidden_types, str, list, tuple)
     items = ", ".join(_format_value(item, hidden_in_items) for item in value)
     return f"[{items}]" if cls is list else f"({items})"
+
+
+def _fields_of(value: Any) -> dict[str, Any]:
+    """Return the named items of a small dict, dataclass or like record; none for other values."""
+    cls = type(value)
+    fields = {}
+    if cls is dict and len(value) <= MAX_PREVIEW_FIELDS:
+        fields = value
+    elif issubclass(cls, tuple) and type(vars(cls).get("_fields")) is tuple:
+        fields = dict(zip(vars(cls)["_fields"], value, strict=False))
+    elif is_dataclass(cls) or any(derives_from(cls, name) for name in _RECORD_CLASSES):
+        fields = {name: item for name, item in attributes(value).items() if name[:1] != "_"}
+
+    # A key that is no plain name may be data, such as an e-mail address or a token.
+    has_names = all(type(name) is str and _FIELD_NAME().fullmatch(name) for name in fields)
+    return fields if has_names and len(fields) <= MAX_PREVIEW_FIELDS else {}
+
+
+def _format_fields(cls: type, fields: dict[str, Any], hidden_types: tuple[type, ...]) -> str:
+    """Show the numbers in a record, as in ``{depth: 3, rate: 0.1, ...}``, and none of its text."""
+    separator = ": " if cls is dict else "="
+    items = []
+    for name, item in fields.items():
+        is_numpy_number = derives_from(type(item), "numpy:number")
+        is_number = item is None or type(item) in (bool, int, float) or is_numpy_number
+        if is_number and not _is_secret_name(name):
+            items.append(f"{name}{separator}{_format_number(item, hidden_types)}")
+
+    if not items:
+        return f"<dict of {len(fields)}>" if cls is dict else f"<{cls.__name__}>"
+    if len(items) < len(fields):
+        items.append("...")
+    text = ", ".join(items)
+    return f"{{{text}}}" if cls is dict else f"{cls.__name__}({text})"
+
+
+def _format_number(number: Any, hidden_types: tuple[type, ...]) -> str:
+    """Round a float, so that all the numbers of a record fit into a preview."""
+    if isinstance(number, float) and not isinstance(number, hidden_types):
+        return str(float(f"{number:.6g}"))
+    return _format_value(number, hidden_types)
 
 
 def _announces_secret(items: Sequence[Any]) -> bool:
