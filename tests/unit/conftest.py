@@ -7,13 +7,22 @@ import pytest
 from tests.harness.memory_node import Memory
 from tiercluster.calls import api, circuit_breaker, failures, locks
 from tiercluster.common.chance import chance
-from tiercluster.memoize.calls import cached_calls, results, single_flight
+from tiercluster.memoize.calls import cached_calls, flights, results, single_flight
+
+
+class ForgetfulDict(dict):
+    def __setitem__(self, key: object, value: object) -> None:
+        pass
 
 
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
-    """The scripts use the memory's clock, and random numbers are always 0.5."""
+    """The scripts use the memory's clock, and random numbers are always 0.5.
+
+    Each script stands for a process of its own, so none waits for a flight of another.
+    """
     made = Memory()
+    monkeypatch.setattr(flights, "_flights", ForgetfulDict())
     for module in (api, circuit_breaker, failures, results, cached_calls, single_flight, locks):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     monkeypatch.setattr(chance, "random", lambda: 0.5)

@@ -30,6 +30,7 @@ from joblib._store_backends import CacheWarning, StoreBackendBase
 from tiercluster import Client
 from tiercluster.calls.api import Api
 from tiercluster.client.setup import api_of, runner_of, with_codec
+from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
@@ -221,6 +222,8 @@ class MemorizedFunc(_KeyedByCode):
 class _MetadataLoader:
     """The `Loader` of a single flight, for a function that stores its own output and metadata."""
 
+    owns_claim = False
+
     def __init__(self, api: Api, key: str, compute_and_store: Callable[[], None]) -> None:
         self.api = api
         self.encoded_key = api.space.encode_key(key)
@@ -288,13 +291,14 @@ class ResultStore:
 
     def once(self, call_id: CallId, compute_and_store: Callable[[], None]) -> None:
         """Compute a result, unless another caller is computing it; then wait for that caller."""
-        if self._why_unusable():
+        lock = single_flight_lock(self._lock)
+        if lock is None or self._why_unusable():
             compute_and_store()
             return
 
         api = api_of(self._client)
         loader = _MetadataLoader(api, _key(call_id, METADATA), compute_and_store)
-        load = load_missing(loader, single_flight_lock(self._lock), first_read_deadline(api))
+        load = load_missing(loader, lock, monotonic(), first_read_deadline(api))
         runner_of(self._client)(api.circuit_breaker.guard(load))
 
     def find(self, call_id: CallId) -> dict[str, Any]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import itertools
-import logging
 from collections import UserDict
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -148,18 +147,6 @@ def test_an_outage_explains_a_miss_only_if_it_may_hide_all_copies() -> None:
         assert f.explain(1).reason == "no longer stored"
         cluster.commit(failed("n2/cold"))
         assert f.explain(1).detail.startswith("n1/cold, n2/cold are out of service")
-
-
-def test_misses_are_logged_only_if_asked_for(
-    project: Project, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.DEBUG)
-    (app := project.load(APP)).f(1)
-    caplog.set_level(logging.INFO, "tiercluster.misses")
-    app.RATES[0] += 1
-    line = str(app.f.explain(1))
-    app.f(1), app.f(1)
-    assert [one.message for one in caplog.records if one.name == "tiercluster.misses"] == [line]
 
 
 def test_results_of_earlier_code_are_listed_and_pruned(project: Project, cache: Client) -> None:

@@ -19,7 +19,7 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
 from tiercluster import Client, cached_refresh, export_archive, import_archive, local
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize.calls import variants
+from tiercluster.memoize.calls import flights, variants
 from tiercluster.memoize.calls.batches import BatchedCalls, batch_caching
 from tiercluster.memoize.catalog import catalog, pruning
 from tiercluster.memoize.keys.trust import Trust
@@ -286,6 +286,7 @@ def test_overlapping_runs_keep_their_results_unless_invalidated(
         if (event, name) == ("failure", "a"):
             raise ZeroDivisionError
 
+    monkeypatch.setattr(flights, "MAX_WAIT_S", 0)  # each thread stands for a process
     app = project.load(PAUSING.format(decorator))
     app.pause = pause
     begun = Semaphore(0)

@@ -62,7 +62,7 @@ from .cached_calls import (
     why_uncached,
 )
 from .claims import MAX_BULK_KEYS, EarlyClaims
-from .explanations import Hit
+from .explanations import Hit, list_inputs
 from .inheritance import current_heir
 from .payoff import NOTICEABLE_CHECK_S
 from .results import CacheFill, RunResults, Storable
@@ -364,7 +364,8 @@ class BatchedCalls(CachedCalls):
             return (yield from self._explain_misses(batch, keys, missing_indexes))
 
         all_hits = [hit for hit in hits if hit is not None]
-        return self._explainer.explain_hits(all_hits, detail=f"{len(hits)} of {len(hits)} items")
+        explanation = self._explainer.explain_hits(all_hits, f"{len(hits)} of {len(hits)} items")
+        return replace(explanation, inputs=list_inputs(keys.item_calls[0], all_hits[0].trace))
 
     def _why_not_split(self, batch: Batch) -> str | None:
         if not batch.items:
@@ -409,7 +410,7 @@ class BatchedCalls(CachedCalls):
             f"the first at index {missing_indexes[0]}"
         )
         detail = f"{explanation.detail}; {summary}" if explanation.detail else summary
-        return replace(explanation, detail=detail)
+        return replace(explanation, detail=detail, inputs=list_inputs(missing_calls[0], b""))
 
     # --- keys -------------------------------------------------------------------------------------
 
@@ -669,7 +670,12 @@ class BatchedCalls(CachedCalls):
             # A script may have stored the other rows before its project was renamed.
             add_older_rows = self._add_rows_from_former_names(batch, lookup)
             yield from self._try_deriving_key(add_older_rows)
-            yield from self._report_misses(lookup)
+            self._report_misses(lookup)
+
+        hit_count = len(lookup.cached_rows)
+        missing_calls = (call for call in distinct_calls if call.key not in lookup.cached_rows)
+        first_miss = next(missing_calls, None) if has_misses else None
+        yield from self._log.batch(hit_count, len(distinct_calls) - hit_count, first_miss)
         return lookup
 
     def _add_rows_from_former_names(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
@@ -692,15 +698,11 @@ class BatchedCalls(CachedCalls):
                 if former_call.key in former_rows:
                     lookup.cached_rows[key] = former_rows[former_call.key]
 
-    def _report_misses(self, lookup: _Lookup) -> Procedure[None]:
-        """Count the lost time if no item has hit, and log the reason for the first miss."""
+    def _report_misses(self, lookup: _Lookup) -> None:
+        """Warn of changed libraries and secrets, and count the lost time if no item has hit."""
         self._trust.announce_changes(lookup.item_calls)
         if not lookup.cached_rows:
             self._count_miss(lookup.shared_call)
-        for call in lookup.item_calls:
-            if call.key not in lookup.cached_rows:
-                yield from self._log_miss(call)
-                return
 
     def _read_rows(self, calls: list[Call], called_at: float) -> Procedure[dict[Key, Row]]:
         """Return the cached result rows of these items by key, and count them as hits.

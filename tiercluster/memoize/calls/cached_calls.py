@@ -9,13 +9,12 @@ The methods are generators that yield their I/O steps, so that sync and async cl
 
 A result outlives its TTL only by the seconds of the ``stale`` option.
 
-With ``lock``, a miss first goes through `single_flight`, so that only one caller computes.
+A miss first goes through `single_flight`, so that only one caller computes.
 """
 
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -64,7 +63,7 @@ from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import api_for_results
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.operations import DeleteOp, GetOp
-from tiercluster.operations.steps import Compute, Just, Procedure, intercepted, with_one_timeout
+from tiercluster.operations.steps import Compute, Just, Procedure, intercepted
 from tiercluster.values.classes import current_scope
 from tiercluster.values.keys import Key
 from tiercluster.values.numbers import period
@@ -80,6 +79,7 @@ from tiercluster.values.serialization import (
 
 from . import claims
 from .bypassing import KeepReason, PayoffMonitor, payoff_for, warn_about_slow_download
+from .call_log import CallLog, log_uncached_call
 from .claims import Claim
 from .explanations import Explainer
 from .former_names import FormerNames
@@ -88,6 +88,7 @@ from .payoff import NOTICEABLE_CHECK_S
 from .results import RUNS_UNCACHED, CacheFill, RunResults, Storable, StoreContext
 from .runs import Run, begin_run, complete_key, repeat_earlier_imports, yield_to_event_loop
 from .single_flight import (
+    EXCLUDED,
     RENEWED_LOCK,
     LockState,
     Outcome,
@@ -103,8 +104,6 @@ from .variants import Choice, Variants
 T = TypeVar("T")
 
 INPUTS_CHANGED: Final = "its inputs changed between the cache lookup and the start of the function"
-
-_miss_log = logging.getLogger("tiercluster.misses")
 
 
 def function_and_ttl(function_or_ttl: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
@@ -328,7 +327,8 @@ class CachedCalls:
             has_previews=caching.previews,
             hidden_types=tuple(self.tracking.hash_by),
         )
-        self._decorated = Decorated(function, caching, context)
+        self._log = CallLog(context)
+        self._decorated = Decorated(function, caching, context, self._log)
 
     def _reason_to_keep_caching(self) -> KeepReason | None:
         """Return why the function must stay cached even if that is slower than running it."""
@@ -408,11 +408,13 @@ class CachedCalls:
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
         """Derive the key of a call, and use the cache as ``mode`` says: on, off or refresh."""
         if mode == switches.OFF:
+            log_uncached_call(self._keys.name, "caching is switched off")
             return (yield from self._run_uncached(args, kwargs))
 
         # Skip the cache if hashing the inputs has proved slower than running the function.
         payoff = self._payoff
         if payoff.was_last_check_slow and mode == switches.ON and self._monitor.should_bypass():
+            log_uncached_call(self._keys.name, "checking its inputs takes longer than running it")
             return (yield from self._monitor.time_uncached_run(self._run_uncached(args, kwargs)))
 
         if payoff.has_slow_keys:  # let other tasks run before hashing blocks them
@@ -512,6 +514,7 @@ class CachedCalls:
         # Count the hit. This repeats `_count_hit`, to save a method call on the hot path.
         self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, call.key)
         api.lookups.count(is_hit=True)
+        self._log.hit(call)
         return cached.value
 
     def _renew_and_count(
@@ -564,6 +567,7 @@ class CachedCalls:
         except UncheckableInput as error:
             consequence = "the call ran without the cache"
             self._api.swallowed.note(error, consequence, self._keys.name)
+            log_uncached_call(self._keys.name, str(error))
         except SerializationError as error:
             yield from self._report_missing_key(error)
         return None
@@ -586,6 +590,7 @@ class CachedCalls:
         else:
             self.caveats.add(caveat)
         brief = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
+        log_uncached_call(self._keys.name, brief)
         yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(brief))
 
     # --- a miss -----------------------------------------------------------------------------------
@@ -671,32 +676,29 @@ class CachedCalls:
     ) -> Procedure[Any]:
         """Compute and store a missing result, or wait for another caller that is doing so."""
         self._trust.announce_changes([call])
-        yield from self._log_miss(call)
 
         # A process that may not run the function must not take the lock. It would fail while
         # holding it, and all the callers that wait for it would then compute at once.
         lock = self._lock if switches.allows_runs() else None
         owned_claim = claim if claim.is_owned else None
-        loader = self._new_loader(call, owned_claim)
-        outcome = yield from with_lookup_counted(self._api, load_missing(loader, lock, deadline))
+        loader = self._new_loader(call, owned_claim, is_miss=True)
+        load = load_missing(loader, lock, started_at, deadline)
+        outcome = yield from with_lookup_counted(self._api, load)
+        if outcome.status is Status.ALREADY_CACHED:
+            yield from claims.withdraw([claim])
 
         self._count_outcome(loader.call, outcome, started_at)
         return outcome.value
 
     def _new_loader(
-        self, call: Call, claim: Claim | None = None, mode: str = switches.ON
+        self,
+        call: Call,
+        claim: Claim | None = None,
+        mode: str = switches.ON,
+        *,
+        is_miss: bool = False,
     ) -> CallLoader:
-        return CallLoader(self._decorated, call, self._stored_ttl_s, claim, mode)
-
-    def _log_miss(self, call: Call) -> Procedure[None]:
-        """Log the reason for a miss, if the logger ``tiercluster.misses`` is enabled.
-
-        The root logger's level does not turn this on, because it takes several requests.
-        """
-        if _miss_log.level and _miss_log.isEnabledFor(logging.INFO):
-            with suppress(TierclusterError):
-                explanation = yield from with_one_timeout(self._explainer.explain_miss(call))
-                _miss_log.info("%s", explanation)
+        return CallLoader(self._decorated, call, self._stored_ttl_s, claim, mode, is_miss=is_miss)
 
     # --- statistics -------------------------------------------------------------------------------
 
@@ -709,6 +711,7 @@ class CachedCalls:
 
     def _count_hit(self, call: Call, started_at: float) -> None:
         self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, call.key)
+        self._log.hit(call)
 
     def _count_miss(self, call: Call) -> None:
         """Subtract the time for deriving a missed key from the statistic of time saved.
@@ -761,6 +764,7 @@ class CachedCalls:
         current = yield from self._api.or_recompute(read)
         if current is not None and current.ttl_s > stale.ttl_s:  # a longer TTL means a new result
             return Outcome(current.value, Status.ALREADY_CACHED)
+        self._log.replacement(loader.call, "expired: this caller renews the stale result")
         return (yield from loader.compute_and_store(lock_state))
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
@@ -813,6 +817,7 @@ class CachedCalls:
             yield from self._delete_all_versions(common_key_prefix, except_key=call.key)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
+        self._log.replacement(call, "bypassed: a refresh was requested")
         loader = self._new_loader(call, mode=switches.REFRESH)
         without_lock = LockState()
         outcome = yield from loader.compute_and_store(without_lock)
@@ -1095,6 +1100,7 @@ class Decorated(NamedTuple):
     function: Callable[..., Any]
     caching: Caching
     context: StoreContext
+    log: CallLog
 
 
 class _TimedResult(NamedTuple):
@@ -1121,16 +1127,25 @@ class CallLoader:
         ttl_s: The TTL of the result.
         claim: The claim that the missed read has made on the key, if any.
         mode: `switches.REFRESH` if the user has asked for a new result, or else `switches.ON`.
+        is_miss: False if the run replaces a result that may still be stored.
     """
 
     def __init__(
-        self, decorated: Decorated, call: Call, ttl_s: float | None, claim: Claim | None, mode: str
+        self,
+        decorated: Decorated,
+        call: Call,
+        ttl_s: float | None,
+        claim: Claim | None,
+        mode: str,
+        *,
+        is_miss: bool,
     ) -> None:
         self.call = call
         self._decorated = decorated
         self._ttl_s = ttl_s
         self._claim = claim
         self._mode = mode
+        self._is_miss = is_miss
 
         self._context = decorated.context
         self.api = self._context.api
@@ -1142,6 +1157,10 @@ class CallLoader:
         """The key of the call's first variant, so that callers of all variants share one lock."""
         first_variant = self._keys.scheme.in_variant(self.call, 0)
         return self.api.space.encode_key(first_variant.key)
+
+    @property
+    def owns_claim(self) -> bool:
+        return self._claim is not None and self._claim.is_owned
 
     def read(self) -> Procedure[Just | None]:
         """Return the cached result if there is one by now, in any variant of the call."""
@@ -1156,12 +1175,14 @@ class CallLoader:
 
     def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
         """Run the function, and try to cache its result."""
-        # If the key has changed while we waited for the lock, the new key may have a result.
-        may_have_waited = lock_state.cache_lock is not None
-        if may_have_waited:
+        # If the key has changed while we waited for another caller, the new key may have a result.
+        if lock_state.may_have_waited:
             cached = yield from self._read_if_key_has_changed()
             if cached is not None:
                 return Outcome(cached.value, Status.ALREADY_CACHED)
+
+        if self._is_miss:
+            yield from self._decorated.log.miss(self.call)
 
         # `CacheFill` handles batches of calls, so this call is presented as a batch of one.
         def run_function(metadata_per_call: Sequence[Metadata | None]) -> Procedure[RunResults]:
@@ -1267,11 +1288,10 @@ class CallLoader:
         """Return False if another thread or task has changed an argument since the key was derived.
 
         A default key is verified after the run anyway, so it needs this extra check only after a
-        wait for the lock. An argument could be changed during that wait, and changed back during
-        the run.
+        wait for another caller. An argument could be changed during that wait, and changed back
+        during the run.
         """
-        may_have_waited_for_lock = lock_state.cache_lock is not None
-        if _has_default_key(self.call) and not may_have_waited_for_lock:
+        if _has_default_key(self.call) and not lock_state.may_have_waited:
             return True
         return self._keys.scheme.is_unchanged(self.call)
 
@@ -1314,5 +1334,5 @@ def reason_not_to_store(decorated: Decorated, value: Any) -> str | None:
         return "it returns a coroutine"
 
     if not decorated.caching.allows(value):
-        return "its result was excluded by unless= or cache_none="
+        return EXCLUDED
     return None

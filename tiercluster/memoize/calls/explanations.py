@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -16,8 +17,14 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.catalog.catalog import Catalog, peek_stored_results, shorten_digests
 from tiercluster.memoize.catalog.records import NO_TOKENS, NO_VERSION, Digests, Record
-from tiercluster.memoize.catalog.reports import NETWORK_NOTE, Explanation, Reason
+from tiercluster.memoize.catalog.reports import (
+    NETWORK_NOTE,
+    Explanation,
+    Reason,
+    escape_unprintable,
+)
 from tiercluster.memoize.catalog.versions import python_release_of
+from tiercluster.memoize.code.origins import readable_paths
 from tiercluster.memoize.inputs.traces import unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import listed
@@ -46,6 +53,7 @@ from .variants import read_stored_variants
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
 MAX_COMPARED_VERSIONS: Final = 8
 
+FUTILE_RUNS: Final = 2  # earlier runs without a hit, after which a changing global is reported
 _BY_TAG: Final = "by one of its tags"
 
 
@@ -54,10 +62,12 @@ class Hit(NamedTuple):
 
     Attributes:
         is_from_network: Whether the result has used the network, and has no expiry.
+        trace: The packed list of its inputs.
     """
 
     key: Key
     is_from_network: bool
+    trace: bytes
 
 
 class Explainer:
@@ -156,13 +166,17 @@ class Explainer:
         return Explanation(self._keys.name, reason, detail, tuple(changed))
 
     def explain(self, call: Call) -> Procedure[Explanation]:
-        """Say whether a call would hit, and why not."""
+        """Say whether a call would hit, and why not, and list its inputs."""
         hit = yield from self.find_hit(call)
         if hit is None:
-            return (yield from self.explain_miss(call))
+            explanation = yield from self.explain_miss(call)
+            entries = yield from self._read_stored_results(call)
+            newest_trace = next((entry.metadata.trace for entry in entries.values()), b"")
+            return replace(explanation, inputs=list_inputs(call, newest_trace))
+
         record = yield from self.catalog.read_record(hit.key)
         age = f"computed {short_time(record.age_s)} ago" if record else ""
-        return self.explain_hits([hit], detail=age)
+        return replace(self.explain_hits([hit], detail=age), inputs=list_inputs(call, hit.trace))
 
     def find_hit(self, call: Call) -> Procedure[Hit | None]:
         """Return the stored result that the call would get; None if it would miss."""
@@ -178,7 +192,7 @@ class Explainer:
                 self._keys.scheme.searches_all_variants = True
 
             is_from_network = _keeps_network_answer(entry.metadata)
-            return Hit(self._api.space.text(encoded_key), is_from_network)
+            return Hit(self._api.space.text(encoded_key), is_from_network, entry.metadata.trace)
         return None
 
     def explain_hits(self, hits: Iterable[Hit], detail: str) -> Explanation:
@@ -278,6 +292,32 @@ class Explainer:
 
         # The other reasons are inferred from finding nothing, which an outage would also explain.
         return (yield from self._prefer_outage(explanation))
+
+    def find_ever_changing_globals(self, call: Call) -> Procedure[list[Symbol]]:
+        """Return the globals that differed in each run of this call, if the function never hit."""
+        current_hashes = dict(shorten_digests(self._keys.scheme.symbols(call)))
+        if not any(Symbol.parse(label).kind is SymbolKind.GLOBAL for label in current_hashes):
+            return []
+
+        related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
+        newest_first = _sort_for_comparison(related.records, python_release_of(call.version))
+        versions = list(dict.fromkeys(record.version for record in newest_first))
+        if len(versions) < FUTILE_RUNS or call.version in versions:
+            return []
+        counters = yield from self.catalog.read_hit_counters()
+        if counters.hits:
+            return []
+
+        hashes_by_run = [current_hashes]
+        for version in versions[:FUTILE_RUNS]:
+            hashes_by_run.append(dict((yield from self.catalog.read_symbols(version)) or ()))
+
+        changing = []
+        for label in current_hashes:
+            values = {hashes[label] for hashes in hashes_by_run if label in hashes}
+            if len(values) == len(hashes_by_run):
+                changing.append(Symbol.parse(label))
+        return [symbol for symbol in changing if symbol.kind is SymbolKind.GLOBAL]
 
     def _take_load_failure(self, encoded_keys: Iterable[bytes]) -> str | None:
         """Return why this process has just failed to load one of these results, if it has."""
@@ -459,6 +499,18 @@ class Explainer:
 
         # The versions differ, so something has changed even if the details are no longer stored.
         return changed or ["its code or globals"]
+
+
+def list_inputs(call: Call, packed_trace: bytes) -> tuple[str, ...]:
+    """Name what is in a call's key, and then what the run of a stored result has used."""
+    symbols = [*call.inputs, *(symbol for code in call.reaches for symbol in code.symbols)]
+    labels = [readable_paths(symbol) for symbol in symbols if symbol.kind is not SymbolKind.OTHER]
+
+    trace = unpack_trace(packed_trace) if packed_trace else None
+    if trace is not None:
+        labels += [recorded.label for recorded in trace.inputs]
+        labels += [f"{library.label} {library.version}" for library in trace.libraries.used]
+    return tuple(dict.fromkeys(escape_unprintable(str(label)) for label in labels))
 
 
 def _sort_for_comparison(records: Iterable[Record], python: str | None) -> list[Record]:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from tiercluster.calls.api import NOT_CACHED, Api
+from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.memoize import switches
@@ -82,12 +83,17 @@ class ValueLoader:
         self._persist = persist
 
     @property
+    def owns_claim(self) -> bool:
+        return self._claim.is_owned
+
+    @property
     def was_superseded(self) -> bool:
         """Whether our value was refused, because the key was written or deleted meanwhile."""
         return self._claim.state is State.REJECTED
 
     def get_or_load(self, lock: SingleFlightLock | None) -> Procedure[Any]:
         """Return the cached value, or else one that this or another caller has computed."""
+        started_at = monotonic()
         deadline = first_read_deadline(self.api)
         if self._caller is not None:
             yield from self._caller.read_tokens(self._source, [self._tags], calls=None)
@@ -98,14 +104,18 @@ class ValueLoader:
             self.api.lookups.count(is_hit=True)
             return cached.value
 
-        outcome = yield from claims.withdraw_on_error([self._claim], self._load(lock, deadline))
+        load = self._load(lock, started_at, deadline)
+        outcome = yield from claims.withdraw_on_error([self._claim], load)
         yield from claims.withdraw([self._claim])
         return outcome.value
 
-    def _load(self, lock: SingleFlightLock | None, deadline: float) -> Procedure[Outcome]:
+    def _load(
+        self, lock: SingleFlightLock | None, started_at: float, deadline: float
+    ) -> Procedure[Outcome]:
         if callable(self._value_or_function):
             switches.check_run_allowed(repr(self._claim.key), "no value could be read for this key")
-        return (yield from with_lookup_counted(self.api, load_missing(self, lock, deadline)))
+        load = load_missing(self, lock, started_at, deadline)
+        return (yield from with_lookup_counted(self.api, load))
 
     def read(self) -> Procedure[Just | None]:
         return self.api.cached(self.encoded_key)

@@ -55,6 +55,7 @@ from tiercluster.memoize.reach.imports import is_loaded
 from tiercluster.operations.steps import Compute, FileWork, Procedure, YieldToEventLoop
 from tiercluster.values.classes import current_scope
 
+from . import flights
 from .draws import DrawDetector
 from .inheritance import current_heir, follow_into_threads
 from .payoff import NOTICEABLE_CHECK_S
@@ -169,6 +170,7 @@ class DefaultKeyRun:
         self._exclusions = Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
         self._watch = Watch(self._exclusions)
         follow_into_threads(self._watch)
+        flights.follow_into_threads(self._watch)
         self._loaders = Loaders(call, self._watch, current_heir())
         self._plugins = PluginInputs(scheme, call, self._watch)
 

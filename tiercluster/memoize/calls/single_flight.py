@@ -1,8 +1,9 @@
 """Single flight: one caller computes a missing value while the others wait for it.
 
 Without it, all callers that miss the same key at the same time would run the function (a cache
-stampede). `get_or_set` and cached functions use it when they are given a ``lock``. The lock is an
-entry in the cache (`calls/locks.py`), so it works across processes and machines.
+stampede). By default, `get_or_set` and cached functions wait only for callers in their own process
+(`flights`). With ``lock``, they use an entry in the cache (`calls/locks.py`) instead, which works
+across processes and machines.
 
     miss --> ask for the lock --granted--> read again; compute, store, release the lock
                ^     |
@@ -51,6 +52,9 @@ from tiercluster.values.serialization import (
     tag_ids,
 )
 
+from . import flights
+from .flights import Flight, Landing
+
 T = TypeVar("T")
 
 LOCK_NAME_PREFIX = b"m"
@@ -65,6 +69,9 @@ FIRST_POLL_INTERVAL_S = 0.02
 MAX_POLL_INTERVAL_S = 0.2
 POLL_BACKOFF_FACTOR = 1.5
 ABSENT_VERSION = 0  # the version that the store reports for a key without an entry
+# After waiting in vain for this many runs in their own process, callers all compute at once.
+MAX_FAILED_FLIGHTS = 2
+EXCLUDED = "its result was excluded by unless= or cache_none="  # a reason of an `Outcome`
 STORE_RETRY_INTERVAL_S = 0.5  # between a holder's tries to store its value
 
 _LOCK_LOST_WARNING = (
@@ -93,6 +100,16 @@ class Status(Enum):
     NOT_STORED = auto()  # for any other reason
 
 
+_LANDINGS = {
+    Status.ALREADY_CACHED: Landing.STORED,
+    Status.STORED: Landing.STORED,
+    Status.SUPERSEDED: Landing.FAILED,
+    Status.DEFERRED: Landing.UNCACHEABLE,
+    Status.UNPREPARED: Landing.UNCACHEABLE,
+    Status.NOT_STORED: Landing.UNCACHEABLE,
+}
+
+
 class Outcome(NamedTuple):
     """The value that a miss has produced, and whether it was stored.
 
@@ -114,6 +131,10 @@ class Loader(Protocol):
     def encoded_key(self) -> bytes:
         """The key that names the lock."""
 
+    @property
+    def owns_claim(self) -> bool:
+        """Whether the read that missed has put the caller's placeholder under the key."""
+
     def read(self) -> Procedure[Just | None]:
         """Return the cached value, if there is one by now."""
 
@@ -133,11 +154,18 @@ class LockState:
         is_exclusive: The caller holds the lock, and a second read under the lock still missed.
         keys_to_keep_alive: The encoded keys of the tags' tokens and of the claim, without which the
             value cannot be cached. Each renewal of the lock reads them, so they are not evicted.
+        has_waited: The caller has waited for a flight in its own process.
     """
 
     cache_lock: CacheLock | None = None
     is_exclusive: bool = False
     keys_to_keep_alive: list[bytes] = field(default_factory=list)
+    has_waited: bool = False
+
+    @property
+    def may_have_waited(self) -> bool:
+        """Whether time may have passed since the caller derived its key."""
+        return self.has_waited or self.cache_lock is not None
 
     def read_tag_tokens(
         self, api: Api, tags_per_value: Sequence[Sequence[Key]], base: Metadata
@@ -291,16 +319,71 @@ def first_read_deadline(api: Api) -> float:
 
 
 def load_missing(
-    loader: Loader, lock: SingleFlightLock | None, deadline: float
+    loader: Loader, lock: SingleFlightLock | None, started_at: float, deadline: float
 ) -> Procedure[Outcome]:
-    """Compute and store a value after a miss, with single flight if there is a ``lock``.
+    """Compute and store a value after a miss, unless another caller does so meanwhile.
 
-    ``deadline`` comes from `first_read_deadline`; once it has passed, the lock is skipped. A caller
-    waits for others until that deadline plus the longest time that the lock may be held.
+    Args:
+        loader: Reads and computes the value.
+        lock: The caller's option. With it, a caller waits until ``deadline`` plus the longest time
+            for which the lock may be held.
+        started_at: The monotonic time before the read that has missed.
+        deadline: From `first_read_deadline`. Once it has passed, the caller waits for nobody.
     """
-    if lock is not None and monotonic() < deadline:
+    if monotonic() >= deadline:
+        return loader.compute_and_store(LockState())
+    if lock is not None:
         return SingleFlight(loader, lock, deadline + lock.longest_s).load()
-    return loader.compute_and_store(LockState())
+    return _load_once_in_process(loader, started_at)
+
+
+def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcome]:
+    """Wait for a caller in this process that computes the same value, or else compute it."""
+    key = (id(loader.api.store), loader.encoded_key)
+    lock_state = LockState()
+    failures = 0
+
+    # During an outage, the other caller's value would not reach us.
+    while failures < MAX_FAILED_FLIGHTS and not loader.api.circuit_breaker.is_open:
+        flight, is_leader = flights.begin_or_find(key, owns_claim=loader.owns_claim)
+        if is_leader:
+            with flight.leading():
+                has_just_landed = not loader.owns_claim and flights.was_stored_since(
+                    key, started_at
+                )
+                return (yield from _lead(flight, loader, lock_state, read_first=has_just_landed))
+
+        landing = yield from flight.wait()
+        lock_state = LockState(has_waited=True)
+        if landing is None or landing is Landing.UNCACHEABLE:
+            break
+
+        started_at = monotonic()
+        cached = yield from loader.read()
+        if cached is not None:
+            return Outcome(cached.value, Status.ALREADY_CACHED)
+        if landing is not Landing.ABANDONED:
+            failures += 1
+
+    return (yield from loader.compute_and_store(lock_state))
+
+
+def _lead(
+    flight: Flight, loader: Loader, lock_state: LockState, *, read_first: bool
+) -> Procedure[Outcome]:
+    """Compute a value that others may wait for, and tell them what has become of it."""
+    try:
+        cached = (yield from loader.read()) if read_first else None
+        if cached is None:
+            outcome = yield from loader.compute_and_store(lock_state)
+        else:
+            outcome = Outcome(cached.value, Status.ALREADY_CACHED)
+    except Exception:
+        flight.land(Landing.FAILED)
+        raise
+
+    flight.land(Landing.FAILED if outcome.reason == EXCLUDED else _LANDINGS[outcome.status])
+    return outcome
 
 
 def lock_name(api: Api, encoded_key: bytes) -> bytes:

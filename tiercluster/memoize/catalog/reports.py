@@ -50,12 +50,16 @@ class Explanation:
         detail: A readable description of the reason. Its wording may change between releases.
         changed: What differs from the most similar call that was cached, such as
             ``"global shop.RATES"`` or ``"argument year"``.
+        inputs: Everything that the call's result depends on, such as ``"function shop.load"`` or
+            ``"file data/sales.csv"``. The files, variables and libraries that only a run shows are
+            those of the stored result, and are missing if there is none.
     """
 
     function: str
     reason: Reason
     detail: str = ""
     changed: tuple[str, ...] = ()
+    inputs: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
         return self.reason == "hit"

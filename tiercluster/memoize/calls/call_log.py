@@ -1,0 +1,91 @@
+"""Logs one line for each call of a cached function, and notices a function that can never hit."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Final
+
+from tiercluster.errors import TierclusterError
+from tiercluster.memoize.catalog.reports import escape_unprintable
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.hidden_inputs import untracked_option
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.errors import listed
+from tiercluster.operations.steps import Procedure, with_one_timeout
+
+from .previews import preview_arguments
+from .results import StoreContext
+
+_NEVER_HITS: Final = "has never had a cache hit, because the {} had another value in each run"
+
+_log = logging.getLogger("tiercluster.calls")
+
+
+class CallLog:
+    """Reports the hits and misses of one function, at the level DEBUG."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._has_missed = False
+
+    def hit(self, call: Call) -> None:
+        if _log.isEnabledFor(logging.DEBUG):
+            _log.debug("%s: hit", self._describe(call))
+
+    def miss(self, call: Call) -> Procedure[None]:
+        """Log a miss with its reason, which takes several requests."""
+        yield from self._warn_if_never_hit(call)
+        if _log.isEnabledFor(logging.DEBUG):
+            reason = yield from self._find_reason(call)
+            _log.debug("%s: miss, %s", self._describe(call), reason)
+
+    def replacement(self, call: Call, reason: str) -> None:
+        """Log a run that replaces a stored result."""
+        if _log.isEnabledFor(logging.DEBUG):
+            _log.debug("%s: miss, %s", self._describe(call), reason)
+
+    def batch(self, hit_count: int, miss_count: int, first_miss: Call | None) -> Procedure[None]:
+        """Log a call of a batched function, with the reason for its first miss."""
+        if first_miss is not None:
+            yield from self._warn_if_never_hit(first_miss)
+        if not _log.isEnabledFor(logging.DEBUG):
+            return
+
+        line = f"hit for {hit_count:,} of {hit_count + miss_count:,} items"
+        if first_miss is not None:
+            line += f"; first miss, {(yield from self._find_reason(first_miss))}"
+        _log.debug("%s: %s", self._context.keys.caveats.function, line)
+
+    def _describe(self, call: Call) -> str:
+        context = self._context
+        arguments = preview_arguments(call, context.hidden_types) if context.has_previews else "..."
+        return f"{context.keys.caveats.function}({arguments})"
+
+    def _find_reason(self, call: Call) -> Procedure[str]:
+        try:
+            explanation = yield from with_one_timeout(self._context.explainer.explain_miss(call))
+        except TierclusterError as error:
+            return escape_unprintable(f"unavailable: {error}")
+        parts = filter(None, (explanation.reason, explanation.detail))
+        return escape_unprintable(": ".join(parts))
+
+    def _warn_if_never_hit(self, call: Call) -> Procedure[None]:
+        """At the first miss in this process, look for a global that makes every run miss."""
+        if self._has_missed or not call.group:
+            return
+        self._has_missed = True
+
+        with suppress(TierclusterError):
+            search = self._context.explainer.find_ever_changing_globals(call)
+            changing = yield from with_one_timeout(search)
+            if changing:
+                option = untracked_option(symbol.name.rpartition(".")[2] for symbol in changing)
+                remedy = f"If that cannot affect the result, pass {option}"
+                self._context.keys.caveats.add(Caveat(_NEVER_HITS, listed(changing), remedy))
+
+
+def log_uncached_call(function: str, reason: str) -> None:
+    """Log a call that does not use the cache."""
+    if _log.isEnabledFor(logging.DEBUG):
+        _log.debug("%s", escape_unprintable(f"{function}: miss, bypassed: {reason}"))

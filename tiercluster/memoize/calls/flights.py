@@ -1,0 +1,143 @@
+"""Lets the threads and tasks of one process wait for each other's run of the same call.
+
+The first caller to miss a key begins a *flight*, and computes. Later callers wait until that flight
+has *landed*, and then read the cache like any hit. So each gets a copy of its own, and no caller
+gets a result that was invalidated, or that depends on inputs which differ for it.
+
+A caller never waits for a flight that is waiting for the caller, as in a recursion. It cannot see
+every such cycle, since one may pass through a lock of the program or a request to the program
+itself. So it also gives up after `MAX_WAIT_S`.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from enum import Enum, auto
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from tiercluster.common.clock import monotonic
+from tiercluster.common.recent import Recent
+from tiercluster.common.threads import fork_lock
+from tiercluster.memoize.inputs.watching import Watch, active_watches
+from tiercluster.operations.steps import Pause, Procedure
+
+MAX_WAIT_S: Final = 300.0
+MIN_POLL_INTERVAL_S: Final = 0.001
+MAX_POLL_INTERVAL_S: Final = 0.05
+POLL_SHARE: Final = 0.05  # polling lengthens a wait by at most this share
+MAX_REMEMBERED: Final = 1024  # keys whose latest landing is known
+
+
+class Landing(Enum):
+    """How a flight has ended."""
+
+    STORED = auto()
+    ABANDONED = auto()  # its caller was cancelled, which says nothing about the function
+    FAILED = auto()  # the function has raised, or this one result was not stored
+    UNCACHEABLE = auto()  # no later result is likely to be stored either
+
+
+class Flight:
+    """One run that other callers may wait for.
+
+    Attributes:
+        owns_claim: Whether its caller has put the placeholder under the key; see `claims`.
+        landing: How it has ended; None until then.
+    """
+
+    def __init__(self, key: Hashable, *, owns_claim: bool) -> None:
+        self._key = key
+        self._pid = os.getpid()  # in the child of a fork, the flight would never land
+        self._awaited: list[Flight] = []  # by the calls that its function has made
+        self.owns_claim = owns_claim
+        self.landing: Landing | None = None
+
+    @contextmanager
+    def leading(self) -> Iterator[None]:
+        """Mark the calls in this block as made by the flight. It must have landed at the end."""
+        token = _enclosing.set((*_enclosing_flights(), self))
+        try:
+            yield
+        finally:
+            self.land(Landing.ABANDONED)
+            with suppress(ValueError):  # an abandoned task is closed in another context
+                _enclosing.reset(token)
+
+    def land(self, landing: Landing) -> None:
+        """Let the waiting callers go on. A second call does nothing."""
+        if self.landing is not None:
+            return
+        with fork_lock():
+            _landings.put(self._key, (monotonic(), landing))
+            if _flights.get(self._key) is self:
+                del _flights[self._key]
+            self.landing = landing
+
+    def wait(self) -> Procedure[Landing | None]:
+        """Return how the flight has landed; None if waiting for it could last for ever."""
+        waiting_flights = _enclosing_flights()
+        with fork_lock():
+            if any(self._leads_to(flight) for flight in waiting_flights):
+                return None
+            for flight in waiting_flights:
+                flight._awaited.append(self)
+
+        # Polling needs no wake-up call, which would differ for threads, greenlets and event loops.
+        began_at = monotonic()
+        try:
+            while self.landing is None and (waited_s := monotonic() - began_at) < MAX_WAIT_S:
+                yield Pause(min(MIN_POLL_INTERVAL_S + POLL_SHARE * waited_s, MAX_POLL_INTERVAL_S))
+        finally:
+            for flight in waiting_flights:
+                flight._awaited.remove(self)
+        return self.landing
+
+    def _leads_to(self, other: Flight) -> bool:
+        """Return whether this flight is the other, or cannot land before the other has."""
+        return self is other or any(each._leads_to(other) for each in set(self._awaited))
+
+
+_flights: dict[Hashable, Flight] = {}
+_landings = Recent[Hashable, tuple[float, Landing]](MAX_REMEMBERED)
+_enclosing = ContextVar[tuple[Flight, ...]]("tiercluster_flights", default=())
+_flights_of_watch = WeakKeyDictionary[Watch, tuple[Flight, ...]]()
+
+
+def begin_or_find(key: Hashable, *, owns_claim: bool) -> tuple[Flight, bool]:
+    """Return the flight for a key that has missed, and whether the caller is to lead it."""
+    with fork_lock():
+        flight = _flights.get(key)
+        latest = _landings.get(key)
+        is_futile = latest is not None and latest[1] is Landing.UNCACHEABLE
+
+        # Two callers own a claim only if the first claim was deleted, which dooms its result.
+        if flight is not None and flight._pid == os.getpid():
+            is_doomed = flight.owns_claim and owns_claim
+            if not (is_futile or is_doomed):
+                return flight, False
+
+        flight = _flights[key] = Flight(key, owns_claim=owns_claim)
+        return flight, True
+
+
+def was_stored_since(key: Hashable, moment: float) -> bool:
+    """Return whether a flight has stored a result for a key since this monotonic time."""
+    latest = _landings.get(key)
+    return latest is not None and latest[0] >= moment and latest[1] is Landing.STORED
+
+
+def follow_into_threads(watch: Watch) -> None:
+    """Count the calls in the threads that ``watch`` sees as made by the current flights."""
+    _flights_of_watch[watch] = _enclosing_flights()
+
+
+def _enclosing_flights() -> tuple[Flight, ...]:
+    """Return the flights whose functions this thread or task works for."""
+    flights = _enclosing.get()
+    for watch in active_watches()[:1]:
+        flights += _flights_of_watch.get(watch, ())
+    return tuple(flight for flight in dict.fromkeys(flights) if flight.landing is None)
