@@ -100,6 +100,7 @@ nav:
       - Streamlit: integrations/streamlit.md
       - Jupyter: integrations/jupyter.md
       - Language models: integrations/language-models.md
+      - FastAPI: integrations/fastapi.md
       - Django, Flask and others: integrations/frameworks.md
       - Coming from diskcache and joblib: integrations/coming-from-diskcache.md
       - Coming from Redis and memcached: integrations/coming-from-redis.md
