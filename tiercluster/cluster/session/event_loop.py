@@ -12,7 +12,7 @@ import contextlib
 import math
 import os
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, TypeVar, cast
 
@@ -26,7 +26,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.operations.interface import ClientClosed, Counts
-from tiercluster.operations.operations import GetOp, Operation, Patience
+from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.platforms.polling import watches_descriptors
 
 from .attempt import Attempt
@@ -95,6 +95,7 @@ class LoopSession:
         self._queued_calls: list[_Call] = []  # not begun yet
         self._waiting: dict[Attempt, list[_Call]] = {}
         self._is_pump_scheduled = False
+        self._has_just_pumped = False  # for a readable socket, in this iteration of the loop
         self._must_check_zmq = False  # check the ZeroMQ sockets too, not only direct connections
         self._timer: asyncio.TimerHandle | None = None
 
@@ -150,7 +151,7 @@ class LoopSession:
         for descriptor in link.descriptors():
             self.loop.add_reader(descriptor, self._pump_all_soon)
         if link.direct is not None:
-            self.loop.add_reader(link.direct.socket.fileno(), self._pump_soon)
+            self.loop.add_reader(link.direct.socket.fileno(), self._on_readable)
         for descriptor in link.writers():
             self.loop.add_writer(descriptor, self._pump_soon)
 
@@ -168,6 +169,20 @@ class LoopSession:
         """Schedule a pass of sending and receiving on all sockets, including ZeroMQ's."""
         self._must_check_zmq = True
         self._pump_soon()
+
+    def _on_readable(self) -> None:
+        """Pump at once for a direct connection, but only once in an iteration of the loop.
+
+        If the pump were only scheduled, the socket would still be readable in the next iteration,
+        and cause a second pump. The loop reports the socket again for as long as it has data.
+        """
+        if not self._is_pump_scheduled and not self._has_just_pumped:
+            self._has_just_pumped = True
+            self.loop.call_soon(self._allow_next_pump)
+            self._pump()
+
+    def _allow_next_pump(self) -> None:
+        self._has_just_pumped = False
 
     def _pump_soon(self) -> None:
         if not self._is_pump_scheduled:
@@ -503,6 +518,7 @@ class MergedRead(ClusterOp):
         self.keys = [read.keys[0] for read in reads]
         self.until = min([read.until for read in reads])
         self.patience = reads[0].patience
+        self.meta = reads[0].meta
         self.answered = [False] * len(reads)
         self.calls = 0
 
@@ -510,8 +526,8 @@ class MergedRead(ClusterOp):
         keys = tuple([self.keys[i] for i in subset])
         claims = tuple([self.reads[i].claim for i in subset])
         claims = claims if any(claims) else ()
-        inline_bytes = max([read.inline_bytes for read in self.reads])
-        return Get(keys, at_once=True, claims=claims, inline_bytes=inline_bytes), b""
+        inline_bytes = self.reads[0].inline_bytes
+        return Get(keys, self.meta, at_once=True, claims=claims, inline_bytes=inline_bytes), b""
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         """Pass each value in the reply to the read that asked for it.
@@ -521,18 +537,32 @@ class MergedRead(ClusterOp):
         fields = reply.fields
         assert isinstance(fields, Values)
         check(len(fields.sizes) == len(fields.flags) == len(subset), "sizes of values")
+        if self.meta:
+            counts = {len(fields.versions), len(fields.ttls), len(fields.found_in)}
+            check(counts == {len(subset)}, "versions, TTLs and tiers")
 
         values = split_body(reply.body, fields.sizes)
-        for index, value, flags, size in zip(
-            subset, values, fields.flags, fields.sizes, strict=True
-        ):
+        for position, index in enumerate(subset):
+            if fields.sizes[position] == LEFT_OUT:
+                continue
+
             read = self.reads[index]
-            if size != LEFT_OUT:
-                read.datas[0] = value
-                read.flags[0] = flags
-                read.note_answer_of(self)
-                self.answered[index] = True
-                self.calls += 1
+            read.note_answer_of(self)
+            self.answered[index] = True
+            self.calls += 1
+            if self.meta:
+                read.fill(
+                    0,
+                    values[position],
+                    flags=fields.flags[position],
+                    version=fields.versions[position],
+                    ttl=fields.ttls[position],
+                    found_in=fields.found_in[position],
+                    node=self.answered_by,
+                )
+            else:
+                read.datas[0] = values[position]
+                read.flags[0] = fields.flags[position]
 
         for index, version in zip(subset, fields.claimed, strict=False):
             self.reads[index].claimed = version
@@ -540,23 +570,23 @@ class MergedRead(ClusterOp):
 
 
 def may_merge(operation: Operation) -> bool:
-    """Return whether this is a plain read of one key, which can share a request with others."""
-    return type(operation) is GetOp and len(operation.keys) == 1 and not operation.meta
+    """Return whether this is a read of one key, which can share a request with others."""
+    return type(operation) is GetOp and len(operation.keys) == 1
 
 
 def group_reads(calls: Iterable[C], router: Router) -> list[list[C]]:
-    """Group up to MAX_MERGED reads with the same owner and patience, and similar deadlines."""
-    groups_by_owner: defaultdict[tuple[str | None, Patience], list[list[C]]] = defaultdict(list)
+    """Group up to MAX_MERGED reads with the same owner and options, and similar deadlines."""
+    groups_by_kind: defaultdict[Hashable, list[list[C]]] = defaultdict(list)
     for call in calls:
-        operation = call.operation
+        operation = cast(GetOp, call.operation)
         owner = router.owner_of(operation.keys[0])
-        groups = groups_by_owner[owner, operation.patience]
+        groups = groups_by_kind[owner, operation.patience, operation.meta, operation.inline_bytes]
         if groups and _may_join(operation, groups[-1]):
             groups[-1].append(call)
         else:
             groups.append([call])
 
-    return [group for groups in groups_by_owner.values() for group in groups]
+    return [group for groups in groups_by_kind.values() for group in groups]
 
 
 def _may_join(operation: Operation, group: Sequence[PendingCall]) -> bool:

@@ -7,7 +7,13 @@ from typing import Any
 
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get, Kind, Reply, Status, Values
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.event_loop import DEADLINES_S, MAX_MERGED, MergedRead, group_reads
+from tiercluster.cluster.session.event_loop import (
+    DEADLINES_S,
+    MAX_MERGED,
+    MergedRead,
+    group_reads,
+    may_merge,
+)
 from tiercluster.operations.operations import GetOp, Patience
 from tiercluster.tiermap import Member, TierMap
 
@@ -38,6 +44,31 @@ def test_the_read_of_a_cached_function_is_not_merged_with_a_hurried_one() -> Non
     calls = [call(1), call(1), call(1)]
     calls[1].operation.patience = Patience.HURRIED
     assert sorted(map(len, group_reads(calls, ROUTER))) == [1, 2]
+
+
+def test_only_reads_that_ask_for_the_same_are_merged() -> None:
+    calls = [call(1) for _ in range(5)]
+    calls[1].operation.meta = calls[2].operation.meta = True
+    calls[3].operation.inline_bytes = 100
+    groups = group_reads(calls, ROUTER)
+    assert groups == [[calls[0], calls[4]], calls[1:3], [calls[3]]]
+
+
+def test_each_read_gets_its_own_version_and_ttl() -> None:
+    reads = [GetOp([key], meta=True) for key in (b"\0a", b"\0b", b"\0c")]
+    assert all(map(may_merge, reads))
+    merged = MergedRead(reads)
+    merged.answered_by = "n1"
+    asked, _ = merged.build_request((0, 2))
+    assert asked == Get((b"\0a", b"\0c"), meta=True, at_once=True)
+
+    values = Values((1, 1), b"\1\x81", (7, 8), (None, 60.0), b"\0\1")
+    merged.read_reply((0, 2), Reply(Kind.GET, 1, 5, 0, Status.OK, values, b"ac"))
+    assert [read.found(0) for read in reads] == [
+        (b"a", 1, 7, None, 0, False, "n1", 0),
+        None,
+        (b"c", 1, 8, 60.0, 1, True, "n1", 0),
+    ]
 
 
 def test_each_read_gets_its_own_value_and_one_left_out_gets_none() -> None:
