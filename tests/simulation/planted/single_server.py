@@ -8,7 +8,7 @@ from tests.simulation.checkers.durability import AWAITED
 from tests.simulation.worlds.single_server import IN_SERVICE, NOT_SILENT, UNCHANGED
 from tiercluster.node.control.loss_reports import LossReports
 from tiercluster.node.maintenance.missed_changes import MissedChanges
-from tiercluster.node.maintenance.restart import Shutdown
+from tiercluster.node.maintenance.shutdown import Shutdown
 from tiercluster.node.store.ledger.writer import LedgerWriter
 
 from .planting import STALE, Bug, Plant, only, set_to, wrapped

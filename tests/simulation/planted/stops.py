@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.simulation.checkers.copies import OLDER
 from tests.simulation.checkers.misses import COMPLETE, LOST
-from tiercluster.node.maintenance import restart
+from tiercluster.node.maintenance import shutdown
 from tiercluster.node.maintenance.restart import Startup
 from tiercluster.node.maintenance.saved_index import read_snapshot
 from tiercluster.node.peers.replication.sender import ReplicationSender
@@ -37,7 +37,7 @@ STOP_BUGS = {
         wrapped(Startup, "adopt", _only_owned), 4, only(COMPLETE), has_stops=True
     ),
     "a stop during the start forgets the disk": Bug(
-        wrapped(restart.Shutdown, "_build_marker_and_index", _forgets_its_disk),
+        wrapped(shutdown.Shutdown, "_build_marker_and_index", _forgets_its_disk),
         25,
         only(LOST),
         has_stops=True,

@@ -56,7 +56,9 @@ from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.failover.recovery import Recovery, Sized
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.maintenance.drain import Drains
-from tiercluster.node.maintenance.restart import LedgerHeaders, Shutdown, Startup
+from tiercluster.node.maintenance.ledger_headers import LedgerHeaders
+from tiercluster.node.maintenance.restart import Startup
+from tiercluster.node.maintenance.shutdown import Shutdown
 from tiercluster.node.peers.replication.auditor import Auditor
 from tiercluster.node.peers.replication.backfill import Backfill
 from tiercluster.node.peers.replication.check import Checks

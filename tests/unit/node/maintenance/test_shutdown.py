@@ -16,7 +16,7 @@ from tiercluster.node.common.cold_messages import ColdOpen, ColdProbe
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import ColdAwaited, Probed, StoreClosed, TierTripped
 from tiercluster.node.common.tier_index import COLD
-from tiercluster.node.maintenance import restart
+from tiercluster.node.maintenance import restart, shutdown
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.store.tables.packed_index import Leaf
@@ -285,7 +285,7 @@ def test_entries_that_a_full_disk_evicts_during_a_stop_count_as_unsaved() -> Non
 
 
 def test_a_large_index_gets_the_time_to_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restart, "SLOWEST_BYTES_PER_S", 10)
+    monkeypatch.setattr(shutdown, "SLOWEST_BYTES_PER_S", 10)
     world = only(Tier.COLD)
     fill(world, 10)
     world.hold_cold = True

@@ -1,0 +1,490 @@
+"""Saves a stopping node's entries on its disk, for the next process to reuse (`restart.py`).
+
+sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from functools import partial
+
+from tiercluster.cluster.protocol.messages import SlotHistory
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.common.cold_messages import (
+    ColdClose,
+    ColdWritten,
+)
+from tiercluster.node.common.effects import Outbox
+from tiercluster.node.common.failures import Failure
+from tiercluster.node.common.jobs import Job
+from tiercluster.node.common.messages import StoreClosed
+from tiercluster.node.common.tier_index import COLD, HOT
+from tiercluster.node.common.wall_clock import WallClock
+from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S
+from tiercluster.node.store.entries.block_writer import BlockWriter
+from tiercluster.node.store.entries.cold_queue import (
+    SERVICE_DEADLINE_S,
+    SYNC_ALLOWANCE_S,
+    ColdQueue,
+    ColdResult,
+)
+from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
+from tiercluster.node.store.entries.sweep import ExpirySweep
+from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.ledger.suspended import ChangedKeys
+from tiercluster.node.store.ledger.writer import LedgerWriter
+from tiercluster.tiermap import TierMap
+
+from .drain import Evacuation, HotEvacuation, WarmEvacuation
+from .ledger_headers import LedgerHeaders
+from .missed_changes import MissedChanges
+from .restart import Sealed, Startup
+from .saved_index import (
+    Header,
+    SlotSnapshot,
+    Unreplicated,
+    encode_index,
+    plain_log,
+    read_snapshot,
+)
+
+SLOTS_SWEPT_PER_TICK = 128  # slots swept for expired entries per tick
+STOP_STEP_BYTES = 4 * 2**20  # per tick
+
+
+class _Phase(Enum):
+    """The steps of a `Shutdown`, in order."""
+
+    SERVING = auto()
+    SWEEPING = auto()
+    MOVING = auto()
+    FLUSHING = auto()
+    CLOSING = auto()
+    OVER = auto()
+
+
+# These are read in every turn, and globals are faster than members of an enum.
+_SERVING = _Phase.SERVING
+_OVER = _Phase.OVER
+
+
+@dataclass(frozen=True)
+class _CleanStop:
+    """What is written when the disk store is closed. Without a marker, it looks like a crash.
+
+    Attributes:
+        marker: The node's incarnation and the generation of its cold tier.
+        index: The encoded index of the entries on disk.
+    """
+
+    marker: tuple[str, int] | None
+    index: bytes
+
+
+_NO_CLEAN_STOP = _CleanStop(marker=None, index=b"")
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
+class Shutdown(Job):
+    """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
+
+    Attributes:
+        snapshot: The slots that the node stored, and its tier map, when `seal` froze the store.
+        closed: How many entries were saved and lost; None until the store is closed.
+    """
+
+    store: EntryStore
+    tiering: Tiering
+    block_writer: BlockWriter
+    cold_queue: ColdQueue
+    sweep: ExpirySweep
+    process_id: str
+    wall: WallClock
+    startup: Startup
+    ledger_headers: LedgerHeaders
+    ledger_writer: LedgerWriter
+    outbox: Outbox
+
+    def __post_init__(self) -> None:
+        self._phase = _Phase.SERVING
+        self._deadline = 0.0
+        self._grace_s = 0.0
+        self._swept_slots = 0
+        self._evacuations: list[Evacuation] = []
+        self.closed: StoreClosed | None = None
+
+        # The progress that `_has_stalled` last saw.
+        self._moved_count = 0
+        self._written_count = 0
+
+        # These are recorded by `seal`.
+        self.snapshot = SlotSnapshot(
+            map=TierMap(),
+            incarnation="",
+            slots=frozenset(),
+            owned=frozenset(),
+            incomplete=frozenset(),
+        )
+        self._removed_before_seal = 0  # the number of entries that had left the store
+        self._unreplicated: Unreplicated = []
+        self._changes_in_flight: Mapping[int, ChangedKeys] = {}
+        self._change_logs: list[SlotHistory] = []
+
+    @property
+    def is_begun(self) -> bool:
+        return self._phase is not _SERVING
+
+    is_busy = is_begun  # until the process ends
+
+    @property
+    def is_over(self) -> bool:
+        return self._phase is _OVER
+
+    def seal(
+        self,
+        tier_map: TierMap,
+        incarnation: str,
+        unreplicated: Unreplicated,
+        changes_in_flight: Mapping[int, ChangedKeys],
+    ) -> None:
+        """Freeze the store before a stop, and take a snapshot of the slots that this node has.
+
+        Otherwise a later tier map would take the slots away, and discard the entries before they
+        are saved.
+
+        Args:
+            tier_map: The map under which this node holds the slots.
+            incarnation: This node's incarnation in that map.
+            unreplicated: The changes that other nodes may be missing, to be resent after the start.
+            changes_in_flight: The keys of those changes, by slot.
+        """
+        store = self.store
+        slots = frozenset(
+            slot for slot, epoch in enumerate(store.min_epochs) if epoch != EPOCH_NOT_KEPT
+        )
+        owned_slots = frozenset(slot for slot in slots if store.owned[slot])
+        self.snapshot = SlotSnapshot(
+            map=tier_map,
+            incarnation=incarnation,
+            slots=slots,
+            owned=owned_slots,
+            incomplete=self._incomplete_slots(),
+        )
+
+        change_logs = store.change_log.slots
+        logged_slots = sorted(owned_slots.intersection(change_logs))
+        self._change_logs = [change_logs[slot].history(slot) for slot in logged_slots]
+        self._unreplicated = unreplicated
+        self._changes_in_flight = changes_in_flight
+        self._removed_before_seal = store.removed_counts.total()
+
+        store.seal()
+
+    def _incomplete_slots(self) -> frozenset[int]:
+        """Return the slots in which this node may be missing entries."""
+        completeness = self.store.completeness
+        return frozenset(slot for slot in range(SLOTS) if completeness.may_be_missing_entries(slot))
+
+    def unseal(self) -> None:
+        """Unfreeze the store, because the cluster resumes while this process is still running.
+
+        `Startup` then resumes from the entries in memory.
+        """
+        self.store.unseal()
+        self.startup.in_memory = Sealed(self.snapshot, self._unreplicated)
+
+    def begin(self, now: float, grace_s: float) -> None:
+        """Start saving; call `seal` first. Saving ends after ``grace_s`` without progress."""
+        if self._phase is _Phase.SERVING:
+            self._deadline = now + grace_s
+            self._grace_s = grace_s
+            self._phase = _Phase.SWEEPING
+
+    def held_up(self, seconds: float) -> None:
+        """Extend the deadline by a time in which the shard did not run.
+
+        Otherwise a pause of the process would look like a stuck disk, and end the save.
+        """
+        self._deadline += seconds
+
+    def _has_stalled(self, now: float) -> bool:
+        """Return whether saving has made no progress for the grace period.
+
+        If there has been progress since the last call, the grace period starts again.
+        """
+        moved_count = sum(evacuation.moved for evacuation in self._evacuations)
+        written_count = self.block_writer.written + self.ledger_writer.commits
+
+        if moved_count != self._moved_count or written_count != self._written_count:
+            self._moved_count = moved_count
+            self._written_count = written_count
+            self._deadline = now + self._grace_s
+
+        return now >= self._deadline
+
+    def tick(self, now: float) -> None:
+        """Do the next step of the shutdown: drop expired entries, or save the others to disk.
+
+        If the disk store is still opening, wait for it first, so that the entries already on it are
+        not lost.
+        """
+        match self._phase:
+            case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
+                pass
+            case _Phase.SWEEPING if self.startup.is_reading(now):
+                # Reading the saved index counts as progress.
+                self._deadline = now + self._grace_s
+            case _Phase.SWEEPING if self.startup.is_opening and not self._has_stalled(now):
+                pass  # Keep waiting for the disk.
+            case _Phase.SWEEPING:
+                self._sweep_next_slots(now)
+            case _Phase.MOVING:
+                self._move_next_batch(now)
+            case _Phase.FLUSHING:
+                self._flush(now)
+
+    def _sweep_next_slots(self, now: float) -> None:
+        """Remove expired entries from the next slots, so that no time is spent on saving them."""
+        for _ in range(SLOTS_SWEPT_PER_TICK):
+            self.sweep.sweep_slot(now)
+        self._swept_slots += SLOTS_SWEPT_PER_TICK
+
+        if not self.store.is_disk_writable:
+            self._close(now)  # Nothing more can be saved.
+        elif self._swept_slots >= SLOTS:
+            self._begin_to_move()
+
+    def _begin_to_move(self) -> None:
+        """Start to move the entries of both memory tiers to disk, where they survive the exit."""
+        self._phase = _Phase.MOVING
+        self._evacuations = [
+            HotEvacuation(self.store, self.tiering),
+            WarmEvacuation(self.store, self.block_writer),
+        ]
+
+    def _move_next_batch(self, now: float) -> None:
+        """Move a batch of entries to the disk. Start flushing once no more can be moved."""
+        for evacuation in self._evacuations:
+            evacuation.step(STOP_STEP_BYTES, now)
+
+        is_done = all(evacuation.is_done for evacuation in self._evacuations)
+        if is_done or self._has_stalled(now) or not self.store.is_disk_writable:
+            self._phase = _Phase.FLUSHING
+
+    def _flush(self, now: float) -> None:
+        """Close the store once all pending writes are on disk, or the disk has stopped working."""
+        store = self.store
+        if self._has_stalled(now) or not store.is_disk_writable:
+            self._close(now)
+            return
+
+        has_entries_in_memory = store.count(HOT) > 0 or store.warm.blocks.size_bytes > 0
+        if has_entries_in_memory:
+            # A read that finished late has brought an entry back from the disk.
+            self._begin_to_move()
+            return
+
+        are_blocks_written = not self.block_writer.is_busy and self.cold_queue.is_empty
+        if are_blocks_written and self.ledger_writer.is_flushed:
+            self._trim_or_close(now)
+
+    def _trim_or_close(self, now: float) -> None:
+        """Close the store, unless the disk is over its size limit and must be trimmed first.
+
+        The log of cached blocks shares the disk with the persistent values, whose last commits may
+        have exceeded the limit. The log must shrink before its index is saved, or the disk would
+        stay too full until the next start.
+        """
+        budget = self.store.budget
+        is_disk_over_limit = budget.is_shared and budget.used_bytes > budget.capacity
+        must_shrink_log = is_disk_over_limit and budget.log_bytes > budget.log_target
+        if not must_shrink_log:
+            self._close(now)
+            return
+
+        # Wait until the space of removed entries is released, or live ones could be evicted for it.
+        if not self.store.packed.leaves_to_release:
+            self.block_writer.shrink_log_for_other_data(now)
+
+    def _close(self, now: float) -> None:
+        """Close the disk store, saving its index and a clean-shutdown marker if possible.
+
+        The disk answers asynchronously, and `_report_closed` then finishes the shutdown.
+        """
+        self._phase = _Phase.CLOSING
+        self.ledger_writer.stop()
+        clean_stop = self._build_marker_and_index(now)
+        on_closed = partial(
+            self._report_closed,
+            clean_stop=clean_stop,
+            saved_count=self._count_saved_entries(clean_stop),
+            total_count=self._count_entries_to_save(),
+        )
+
+        # Do not wait twice for a disk that hangs: `docker stop` kills the process after 10 s.
+        last_progress_at = self._deadline - self._grace_s
+        stalled_s = now - last_progress_at
+        index_write_s = len(clean_stop.index) / SLOWEST_BYTES_PER_S
+        timeout_s = max(SYNC_ALLOWANCE_S, SERVICE_DEADLINE_S - stalled_s) + index_write_s
+
+        make_request = partial(ColdClose, marker=clean_stop.marker, index=clean_stop.index)
+        self.cold_queue.submit(make_request, on_closed, now, timeout_s)
+
+    def _count_saved_entries(self, clean_stop: _CleanStop) -> int:
+        """Return how many entries the next process will find, if closing the store succeeds."""
+        if clean_stop.marker is None and not self.startup.has_crashed:
+            return 0
+
+        if self.startup.saved_entry_count:
+            # The previous process's entries were never loaded, and are still on the disk.
+            return self.startup.saved_entry_count
+        return self.store.log.count + self._committed_rows
+
+    def _count_entries_to_save(self) -> int:
+        """Return how many entries a stop without any loss would save."""
+        removed_since_seal = self.store.removed_counts.total() - self._removed_before_seal
+        return self.store.held + removed_since_seal + self.startup.saved_entry_count
+
+    def _report_closed(
+        self,
+        outcome: ColdResult,
+        now: float,
+        *,
+        clean_stop: _CleanStop,
+        saved_count: int,
+        total_count: int,
+    ) -> None:
+        """Finish the shutdown by reporting how many entries were saved, and how many were lost.
+
+        Args:
+            outcome: The disk's answer to the request to close.
+            now: Monotonic seconds.
+            clean_stop: The marker of a clean stop and the index that the disk was asked to write.
+            saved_count: How many entries are on the disk, if it has closed successfully.
+            total_count: How many entries a stop without any loss would have saved.
+        """
+        has_failed = isinstance(outcome, Failure)
+        has_marker = clean_stop.marker is not None and not has_failed
+        if has_failed:
+            saved_count = 0
+        elif isinstance(outcome, ColdWritten):
+            # The oldest blocks may have been evicted to make room for the index.
+            log = self.store.log
+            saved_count -= log.evict(min(outcome.oldest, log.end))
+
+        # The changes that did not reach the disk are saved elsewhere. If this process has none to
+        # collect, pass on those that it has inherited from the previous one.
+        missed_changes = self._collect_missed_changes(now)
+        if missed_changes is None:
+            missed_changes = self.startup.missed_changes
+        else:
+            missed_changes = missed_changes._replace(has_marker=has_marker)
+            if not has_marker:
+                saved_count = self._committed_rows  # The persistent entries survive regardless.
+
+        lost_count = max(0, total_count - saved_count)
+        is_intact = has_marker and lost_count == 0
+        self.closed = StoreClosed(
+            entries=saved_count,
+            lost=lost_count,
+            complete_in=read_snapshot(clean_stop.index).complete_in if is_intact else 0,
+            is_replicated=is_intact and self._is_replicated,
+            missed_changes=missed_changes.encode() if missed_changes else b"",
+            losses=tuple(self.store.missing.lost.items()),
+            has_marker=has_marker,
+        )
+        self._phase = _Phase.OVER
+        self.outbox.control(self.closed)
+
+    def _collect_missed_changes(self, now: float) -> MissedChanges | None:
+        """Collect the changes that the database on disk (the ledger) has not received.
+
+        They are saved separately, so that the next process can resume even if the disk is missing.
+
+        Returns:
+            None if this process has no ledger, or the cluster does not keep missed changes.
+        """
+        header = self.ledger_headers.make(now)
+        if header is None or not header.map.keeps_missed_changes:
+            return None
+
+        has_ledger = any(self.ledger_writer.commits_on_disk) and not self.startup.is_undecided
+        if not has_ledger:
+            return None
+
+        return MissedChanges.of(
+            self.store, header.encoded, self.process_id, self.snapshot.owned, now
+        )
+
+    @property
+    def _is_replicated(self) -> bool:
+        """Whether the replicas had confirmed all writes to this node's slots when it stopped."""
+        if not self.snapshot.slots:
+            return False
+
+        unconfirmed_slots: set[int] = set()
+        for change in self._unreplicated:
+            unconfirmed_slots.update(op.slot for op in change.ops)
+            if change.clear is not None:
+                unconfirmed_slots.update(change.clear.slots)
+
+        return unconfirmed_slots.isdisjoint(self.snapshot.owned)
+
+    @property
+    def _committed_rows(self) -> int:
+        """The number of persistent entries that the ledger has committed to disk."""
+        return max(0, self.store.ledger_index.row_count - len(self.store.ledger_index.pending))
+
+    def _build_marker_and_index(self, now: float) -> _CleanStop:
+        """Return what to write when closing the disk: a marker of a clean stop, and the index.
+
+        The index locates the entries on the disk. Neither is written if the disk is unreadable, or
+        its database of persistent values (the ledger) is out of date. The next process then starts
+        as after a crash.
+        """
+        # A store that is still opening would get an empty index, which would invalidate its data.
+        is_unopened = self.startup.is_opening or self.startup.has_crashed
+        if is_unopened or self.ledger_writer.has_stale_rows:
+            return _NO_CLEAN_STOP
+
+        tier_health = self.store.tier_health
+        cold_tier = tier_health.tiers[COLD]
+        unused_disk = self.startup.found_on_disk
+        if unused_disk is not None and unused_disk.marker is not None and not cold_tier.is_barred:
+            # The node stops before it has loaded the disk, so keep the previous process's index.
+            return _CleanStop(unused_disk.marker, unused_disk.index)
+
+        if not cold_tier.is_readable:
+            return _NO_CLEAN_STOP
+
+        incarnation = self.snapshot.incarnation or self.process_id
+        marker = (incarnation, tier_health.generation(COLD))
+        return _CleanStop(marker, self._build_index(now))
+
+    def _build_index(self, now: float) -> bytes:
+        """Encode the index of the entries on disk, from which the next process can reload them.
+
+        Its header says which slots the node stored, and which of them are missing entries. Blocks
+        that are still being written are left out.
+        """
+        store = self.store
+        entries_on_disk = store.log.count + self._committed_rows
+        if store.held > entries_on_disk:
+            # Some entries have not reached the disk, and they could be in any slot.
+            incomplete_slots = self.snapshot.slots
+        else:
+            incomplete_slots = self._incomplete_slots()
+
+        snapshot = replace(
+            self.snapshot,
+            incomplete=self.snapshot.incomplete | incomplete_slots,
+            entries=entries_on_disk,
+        )
+        header = Header.of(store, snapshot.encode(), self.wall.stamp(now), self._changes_in_flight)
+        header = header._replace(
+            commits=self.ledger_writer.commits_on_disk,
+            logs=[plain_log(log) for log in self._change_logs],
+        )
+        return encode_index(store, header, self._unreplicated)
