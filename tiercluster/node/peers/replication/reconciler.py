@@ -22,15 +22,11 @@ values have their own reconciler, `store/parts/replicator.py`.
 
 from __future__ import annotations
 
-from array import array
-from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
-from enum import Enum, auto
 from math import inf
-from typing import NamedTuple
 
-from tiercluster.cluster.large.placement import counts_as_copy, others_needed, takes_parts
 from tiercluster.cluster.protocol.messages import (
     MAX_OFFERED_ROWS,
     OK,
@@ -44,61 +40,26 @@ from tiercluster.cluster.protocol.messages import (
     WantRows,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
-from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import ACK, Answer, Outbox, ToPeer
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.common.tasks import Steps, Task, ask
-from tiercluster.node.store.background import BackgroundBudget, work_of
-from tiercluster.node.store.entries.block_reads import BlockReads, Reading
-from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, Keys, NeedsFetch
+from tiercluster.node.store.background import BackgroundBudget
+from tiercluster.node.store.entries.block_reads import BlockReads
+from tiercluster.node.store.entries.entry_store import EntryStore, Keys
 from tiercluster.node.store.entries.reads import RecentReads
-from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
-from tiercluster.node.store.ledger.ledger_table import address_of
+from tiercluster.node.store.ledger.batches import ROW_MASK
 from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, with_hits
-from tiercluster.node.store.second_copies import SecondCopies, is_new, stops_with_disk
+from tiercluster.node.store.second_copies import SecondCopies, is_new
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
 from tiercluster.operations.ranking import Amount, is_valuable
-from tiercluster.tiermap import Tier
 from tiercluster.values.keys import is_token
 
 from .backfill import Backfill
-from .intake import NO_ROOM, Intake
+from .intake import Intake
+from .offers import RECENT_WRITE_S, Copies, Offers
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
-
-# After examining this many rows, a pass finishes the current slot and waits for the next tick.
-ROWS_PER_TICK = 8192
-MAX_OFFER_BYTES = 16 * 2**20  # of the values in one offer
-STEPS_PER_OFFER = 4  # an offer has the rows for so many steps of a repair
-POLL_S = 0.05  # between two offers of rows that are on their way
-# How long to keep offering a batch if none of its rows arrives at the other holders.
-OFFER_TIMEOUT_S = 2.0
-MIN_PAUSE_S = 0.5  # between two passes
-MAX_PAUSE_S = 300.0
-# The pause after a pass is this many times as long as the time wasted on refused rows.
-PAUSE_FACTOR = 10
-RECENT_WRITE_S = 0.5  # for which a row may be newer than the one that another holder has evicted
-# The most recently written values that await `evict_if_refused`. Further ones are kept, and count
-# as lacking a copy.
-MAX_EVICTION_CANDIDATES = 8192
-
-_LACKING = bytes((RowState.LACKING,))
-
-
-class _Disk(NamedTuple):
-    """Identifies a member's disk: its id, its incarnation and the generation of its cold tier."""
-
-    node: str
-    incarnation: str
-    generation: int
-
-
-def _slot_of_row(row_id: int) -> int:
-    """Return the slot that is encoded in a row's id."""
-    return row_id >> ROW_BITS
 
 
 def _number_of_row(row_id: int) -> int:
@@ -110,25 +71,6 @@ def _in_batches(keys: list[bytes]) -> Iterator[tuple[bytes, ...]]:
     """Split keys into batches that each fit in one message."""
     for start in range(0, len(keys), MAX_OFFERED_ROWS):
         yield tuple(keys[start : start + MAX_OFFERED_ROWS])
-
-
-class _Copies(Enum):
-    """Whether this node's costly or often-read persistent values are fully replicated.
-
-    The state becomes CHECKING when owners or replicas change, and LACKING when a peer has not
-    stored a value that it was offered. It returns to COMPLETE when a repair pass ends with no value
-    left to copy.
-
-    While it is COMPLETE, the node's status does not report values that may lack a copy. A full disk
-    often evicts a value that the next repair pass brings back, so a healthy cluster would otherwise
-    never be called safe.
-    """
-
-    COMPLETE = auto()
-    # Values that may lack a copy are reported in the counter `rows_to_copy`.
-    CHECKING = auto()
-    # Values that lack a copy are reported in the counter `values_at_risk`.
-    LACKING = auto()
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -156,7 +98,7 @@ class Reconciler(Job):
 
     def __post_init__(self) -> None:
         self._ledger_index = self.store.ledger_index
-        self._offers = _Offers(
+        self._offers = Offers(
             view=self.view,
             store=self.store,
             block_reads=self.block_reads,
@@ -188,7 +130,7 @@ class Reconciler(Job):
     def counters(self) -> Counters:
         offers = self._offers
         return (
-            ("rows_to_copy", self.rows_to_copy if offers.copies is _Copies.CHECKING else 0),
+            ("rows_to_copy", self.rows_to_copy if offers.copies is Copies.CHECKING else 0),
             ("rows_too_large", min(offers.too_large, self.rows_to_copy)),
             ("copies_declined", self.intake.declined),
         )
@@ -198,7 +140,7 @@ class Reconciler(Job):
         """The number of costly or often-read persistent values known to have too few copies."""
         offers = self._offers
         return self._amount_in(
-            offers.under_replicated_slots, with_lacking=offers.copies is _Copies.LACKING
+            offers.under_replicated_slots, with_lacking=offers.copies is Copies.LACKING
         ).values
 
     @property
@@ -206,7 +148,7 @@ class Reconciler(Job):
         """The count and size of costly or often-read persistent values that may be only here."""
         offers = self._offers
         rows = self._amount_in(
-            offers.slots_without_other_disk, with_lacking=offers.copies is not _Copies.COMPLETE
+            offers.slots_without_other_disk, with_lacking=offers.copies is not Copies.COMPLETE
         )
         return Amount(rows.values, self.store.budget.room_of_rows(rows.size_bytes))
 
@@ -511,567 +453,3 @@ class Reconciler(Job):
                 self.backfill.repair("", keys)  # "" means: fetch them from our own replicas.
             else:
                 self._notify(owner, Kind.WANT_ROWS, WantRows(self.view.node, tuple(keys)))
-
-
-@dataclass(kw_only=True, eq=False, repr=False)
-class _Offers:
-    """Repeatedly offers other nodes the persistent entries (rows) of which they may lack a copy.
-
-    The ``evict`` callback takes a key and its slot. It removes the local copy of an entry that
-    another node has evicted.
-
-    Attributes:
-        under_replicated_slots: The slots of this node that have too few working disks for their
-            copies.
-        slots_without_other_disk: The slots whose rows no other member can have.
-        too_large: How many rows were too large for another holder in the last pass.
-        keeps_last_copies: Whether this node is stopping with a costly or often-read value for which
-            no other node had room.
-    """
-
-    view: MapView
-    store: EntryStore
-    block_reads: BlockReads
-    peers: PeerRequests
-    second_copies: SecondCopies
-    evict: Callable[[bytes, int], None]
-    background: BackgroundBudget
-
-    def __post_init__(self) -> None:
-        self._ledger_index = self.store.ledger_index
-        self._throttle = self.background.throttle()
-        # By row id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
-        self._eviction_candidates: dict[int, float] = {}
-        # The absent members that were expected back soon, when the last pass began.
-        self._members_expected_back: set[str] = set()
-        # By slot, the disks of the other members that should have its rows.
-        self._other_disks: list[tuple[_Disk, ...]] = [()] * SLOTS
-        self.is_leaving = False
-        # Whether a row must reach all of those disks. Otherwise one is enough.
-        self._needs_all_disks = True
-        self.copies = _Copies.COMPLETE
-        self.under_replicated_slots: set[int] = set()
-        self.slots_without_other_disk: set[int] = set()
-        self.too_large = 0
-        self.keeps_last_copies = False
-        # The slots with a new holder, whose rows have yet to be marked as missing a copy.
-        self._slots_to_recheck: set[int] = set()
-        self._pass = Task()  # one round of offers, through all the rows that may be missing a copy
-        self._now = -inf
-        self._next_pass_at = -inf
-        self._resolved_count = 0  # rows that have got their copies, or were evicted here too
-
-    @property
-    def _will_return(self) -> bool:
-        """Whether this node is only stopping, and will be back with its disk."""
-        return stops_with_disk(self.view.me)
-
-    @property
-    def _can_offer(self) -> bool:
-        store = self.store
-        is_readable = store.is_disk_readable
-        return self._ledger_index.row_count > 0 and is_readable and not store.is_sealed
-
-    @property
-    def rows_to_copy(self) -> int:
-        """The number of persistent values that may lack a copy, plus one per unexamined slot."""
-        if not self._can_offer:
-            return 0
-        return self._ledger_index.worths.lacking.count + len(self._slots_to_recheck)
-
-    @property
-    def is_busy(self) -> bool:
-        return not self._pass.is_idle or bool(self._slots_to_recheck and self._can_offer)
-
-    def evict_if_refused(self, row_id: int) -> None:
-        """Schedule a recently written value to be offered to peers, and evicted if one is full.
-
-        A peer has evicted either this value or an older one of the same key, and its reply to the
-        offer reveals which. If the value stayed here as a single copy, a healthy cluster would not
-        be reported as safe.
-        """
-        # The offer waits, because it could overtake the stream:
-        # 1. The replica evicts x = 1, while x = 2 is on its way there.
-        # 2. It is offered x, which it lacks and has no room for.
-        # 3. This node would evict x = 2, which was just written.
-        if len(self._eviction_candidates) < MAX_EVICTION_CANDIDATES:
-            self._eviction_candidates[row_id] = self._now + RECENT_WRITE_S
-
-    def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
-        """Update which other disks should store each slot, and start over if that has changed.
-
-        ``table`` lists the nodes that store each slot. Starting over cancels the current pass of
-        offers, and checks again which values the other disks are missing.
-        """
-        me = self.view.me
-        is_leaving = me is None or not takes_parts(me)
-        # A leaving node needs only one copy on a member that stays, which then makes the others.
-        needs_all = me is not None and counts_as_copy(me)
-
-        previous_disks = self._other_disks
-        self._other_disks = self._other_disks_by_slot(table)
-        self._find_slots_short_of_disks(table)
-
-        is_same_role = is_leaving == self.is_leaving and needs_all == self._needs_all_disks
-        if is_same_role and previous_disks == self._other_disks:
-            return
-
-        if needs_all and not self._needs_all_disks:
-            # So far only one of the disks had to confirm each row, so treat all of them as new.
-            previous_disks = [()] * SLOTS
-        self._recheck_changed_slots(previous_disks)
-
-        self.is_leaving = is_leaving
-        self._needs_all_disks = needs_all
-        self.copies = _Copies.CHECKING
-        self._eviction_candidates.clear()  # A new holder that has no room has evicted nothing.
-        self._pass.cancel()
-        self._next_pass_at = -inf
-
-    def _other_disks_by_slot(self, table: Sequence[tuple[str, ...]]) -> list[tuple[_Disk, ...]]:
-        """Return, for each slot, the disks of its other holders that count as a copy."""
-        disk_by_node = {
-            member.id: _Disk(member.id, member.incarnation, member.tier(Tier.COLD).generation)
-            for member in self.view.map.members
-            if counts_as_copy(member) and member is not self.view.me
-        }
-
-        # Many slots have the same holders, so each tuple of disks is built only once.
-        disks_by_holders = {
-            holders: tuple(disk_by_node[node] for node in holders if node in disk_by_node)
-            for holders in set(table)
-        }
-        return [disks_by_holders[holders] for holders in table]
-
-    def _recheck_changed_slots(self, previous_disks: Sequence[tuple[_Disk, ...]]) -> None:
-        """Queue the slots whose values may now be missing on another disk, to be offered again.
-
-        ``previous_disks`` lists, by slot, the other disks that stored it until now.
-        """
-        disk_pairs = zip(previous_disks, self._other_disks, strict=True)
-        for slot, (previous, current) in enumerate(disk_pairs):
-            if current == previous:
-                continue
-
-            # If every disk had to have each row, only a new disk can be missing any. If one copy
-            # was enough, that copy may have been on a disk that has gone.
-            has_new_disk = not set(previous).issuperset(current)
-            if has_new_disk or not self._needs_all_disks:
-                self._slots_to_recheck.add(slot)
-
-    def _find_slots_short_of_disks(self, table: Sequence[tuple[str, ...]]) -> None:
-        """Work out which of this node's slots have too few other disks, or none at all.
-
-        ``table`` lists the nodes that store each slot.
-        """
-        view = self.view
-        held_slots = [slot for slot, holders in enumerate(table) if view.node in holders]
-
-        needed_disks = others_needed(view.me, view.map)
-        self.under_replicated_slots = {
-            slot for slot in held_slots if len(self._other_disks[slot]) < needed_disks
-        }
-
-        # Without replicas, the members that replace a failed disk have received nothing from it.
-        has_only_copies = view.map.copies == 1 and not self.store.is_disk_readable
-        self.slots_without_other_disk = {
-            slot for slot in held_slots if has_only_copies or not self._other_disks[slot]
-        }
-
-    def tick(self, now: float) -> None:
-        """Keep offering the persistent values (rows) that may be missing a copy on another node.
-
-        This continues the current pass through those rows, or starts a new pass when one is due.
-        """
-        self._now = now
-        ledger = self._ledger_index
-        if not ledger.row_count:
-            self._slots_to_recheck.clear()
-
-        has_nothing_to_offer = not self._slots_to_recheck and not ledger.worths.lacking.count
-        if has_nothing_to_offer:
-            self.copies = _Copies.COMPLETE
-            self._eviction_candidates.clear()
-            self._next_pass_at = min(self._next_pass_at, now + MIN_PAUSE_S)
-
-        if not self._can_offer or ledger.unloaded:
-            self._pass.cancel()
-        elif not self._pass.is_idle:
-            self._pass.tick(now)
-        elif self.rows_to_copy:
-            # Start early if an absent member is no longer expected, as peers then accept more.
-            expected_back = self.second_copies.members_expected_back(now)
-            if now >= self._next_pass_at or expected_back != self._members_expected_back:
-                self._members_expected_back = expected_back
-                self._pass.start(self._offer_all(), now)
-
-    def _offer_all(self) -> Steps[None]:
-        """Offer the other nodes each persistent value (row) of which they may be missing a copy.
-
-        The most valuable rows go first. This generator is one pass, and is spread over many ticks.
-        """
-        started_at = self._now
-        resolved_before = self._resolved_count
-
-        # Forget the candidates for eviction whose rows no longer exist.
-        worths = self._ledger_index.worths
-        self._eviction_candidates = {
-            row_id: offer_at
-            for row_id, offer_at in self._eviction_candidates.items()
-            if worths.get(row_id)
-        }
-
-        row_ids = yield from self._find_rows_to_offer()
-        failures = Counter[int]()  # by `RowState`, the number of rows that still have no copy
-        for batch in self._split_into_batches(row_ids):
-            yield from self._pass.until(lambda: self._throttle.allows(self._now))
-            rows = yield from self._read_keys(batch)
-            failed_states = yield from self._offer_batch(rows)
-            failures.update(failed_states)
-            if failures:
-                self.copies = _Copies.LACKING
-
-        self.copies = _Copies.LACKING if failures else _Copies.COMPLETE
-        self.too_large = failures[RowState.TOO_LARGE]
-        self._schedule_next_pass(
-            duration_s=self._now - started_at,
-            resolved_count=self._resolved_count - resolved_before,
-            failures=failures,
-        )
-
-    def _find_rows_to_offer(self) -> Steps[Iterator[int]]:
-        """Return the ids of the persistent values (rows) that may be missing a copy, best first.
-
-        The scan pauses until the next tick after about ROWS_PER_TICK rows, to let requests through.
-        """
-        worths = self._ledger_index.worths
-        # A row's band ranks how much it is worth keeping. Arrays keep the many ids compact.
-        ids_by_band = defaultdict[int, "array[int]"](lambda: array("Q"))
-        rows_since_pause = 0
-
-        for slot in range(SLOTS):
-            if slot in self._slots_to_recheck:
-                self._slots_to_recheck.remove(slot)
-                worths.mark_slot_lacking(slot)
-
-            rows_to_offer, examined_count = worths.lacking_in(slot)
-            for row_id, band in rows_to_offer:
-                ids_by_band[band].append(row_id)
-
-            rows_since_pause += examined_count
-            if rows_since_pause >= ROWS_PER_TICK:
-                rows_since_pause = 0
-                yield [self._pass.next_tick]
-
-        return (
-            row_id for band in sorted(ids_by_band, reverse=True) for row_id in ids_by_band[band]
-        )
-
-    def _schedule_next_pass(
-        self, *, duration_s: float, resolved_count: int, failures: Counter[int]
-    ) -> None:
-        """Schedule the next round of offering values to peers: the more were refused, the later.
-
-        Otherwise a peer with a full disk would be offered the same values (rows) over and over.
-
-        Args:
-            duration_s: How long this pass took.
-            resolved_count: How many rows no longer need a copy.
-            failures: By `RowState`, how many rows are still missing a copy.
-        """
-        if resolved_count:
-            # Under writes, even a full disk takes a few rows in each pass. So look at the share of
-            # the rows that were refused, and not only at whether any row was taken.
-            refused_count = failures[RowState.FULL] + failures[RowState.TOO_LARGE]
-            wasted_share = refused_count / (resolved_count + failures.total())
-        else:
-            wasted_share = 1.0
-
-        pause_s = PAUSE_FACTOR * wasted_share * duration_s
-        self._next_pass_at = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
-
-    def _stop_offering(self, row_id: int) -> None:
-        """Stop offering a persistent value to peers.
-
-        The value has all its copies, needs none, or cannot get any.
-        """
-        self._ledger_index.worths.note_copies(row_id, is_lacking=False)
-        self.background.progress.advance("rows", self.rows_to_copy)
-
-    def _split_into_batches(self, row_ids: Iterable[int]) -> Iterator[list[int]]:
-        """Group persistent values (rows) into batches that are small enough for one offer."""
-        batch: list[int] = []
-        size_bytes = 0
-        for row_id in row_ids:
-            batch.append(row_id)
-            size_bytes += bytes_in(self._ledger_index.worths.get(row_id))
-
-            # The size of a step depends on the load, which may change between two batches.
-            rows_per_step = self._throttle.step(self._now).entries
-            max_rows = min(STEPS_PER_OFFER * rows_per_step, MAX_OFFERED_ROWS)
-            if len(batch) >= max_rows or size_bytes >= MAX_OFFER_BYTES:
-                yield batch
-                batch = []
-                size_bytes = 0
-
-        if batch:
-            yield batch
-
-    def _read_keys(self, row_ids: list[int]) -> Steps[dict[bytes, int]]:
-        """Read the keys of these persistent entries from disk, and return the entries' ids by key.
-
-        Entries that are unreadable, or need not be offered to other nodes now, are left out.
-        """
-        locations = self._locate_rows(row_ids)
-        fetched = yield from self._read_records(list(locations.values()))
-
-        ids_by_key = {}
-        for row_id, (slot, address) in locations.items():
-            record = fetched[address]
-            if not isinstance(record, Record):
-                continue  # The read has failed.
-
-            if self._is_current(record, slot, row_id):
-                ids_by_key[record.key] = row_id
-            else:
-                self._stop_offering(row_id)
-
-        return ids_by_key
-
-    def _locate_rows(self, row_ids: list[int]) -> dict[int, NeedsFetch]:
-        """Return, by id, where on disk each of these persistent values (rows) is.
-
-        Rows are left out if they no longer exist, or if their offer is scheduled for later. A row
-        that no other disk could take is not offered again.
-        """
-        locations: dict[int, NeedsFetch] = {}
-        for row_id in row_ids:
-            slot = _slot_of_row(row_id)
-            if not self._other_disks[slot]:
-                self._stop_offering(row_id)  # No other disk could take a copy.
-                continue
-
-            still_exists = bool(self._ledger_index.worths.get(row_id))
-            offer_at = self._eviction_candidates.get(row_id, -inf)
-            if still_exists and offer_at <= self._now:
-                locations[row_id] = NeedsFetch(slot, address_of(row_id))
-
-        return locations
-
-    def _read_records(self, locations: list[NeedsFetch]) -> Steps[Fetched]:
-        """Read the keys and metadata at these locations on disk, and return them by address."""
-        fetched = Fetched()
-        finish_times: list[float] = []  # gets its only item when the read has finished
-        reading = Reading(
-            locations, fetched, finish_times.append, self._now + TIMEOUT_S, metadata_only=True
-        )
-        self.block_reads.start(reading, self._now)
-
-        yield [self._pass.next_tick]
-        yield from self._pass.until(lambda: bool(finish_times))
-        return fetched
-
-    def _is_current(self, record: Record, slot: int, row_id: int) -> bool:
-        """Return whether a row from disk is still current: not replaced, deleted or expired."""
-        current_row = self._ledger_index.find(record.key, slot)
-        is_cleared = self.store.is_cleared(record.key, slot, record.version)
-        if current_row is None or is_cleared:
-            return False
-
-        current_id, expires = current_row
-        return current_id == row_id and expires > self._now
-
-    def _offer_batch(self, rows: dict[bytes, int]) -> Steps[list[int]]:
-        """Offer a batch of persistent values to the other nodes that should have copies.
-
-        Values that a peer had evicted earlier are evicted here too if it refuses them. A node that
-        is leaving offers refused values a second time, as their last copies.
-
-        Args:
-            rows: The values' row ids, by key.
-
-        Returns:
-            The peers' reply (a `RowState`) for each value that is still missing a copy.
-        """
-        eviction_candidates = {
-            key: row_id
-            for key, row_id in rows.items()
-            if self._eviction_candidates.get(row_id, inf) <= self._now
-        }
-        failures = yield from self._offer_until_fetched(rows, is_last=False)
-        self._evict_refused(eviction_candidates, failures)
-
-        if failures and self.is_leaving:
-            failed_rows = {key: rows[key] for key in failures}
-            failures = yield from self._offer_last_copies(failed_rows)
-
-        return list(failures.values())
-
-    def _offer_last_copies(self, rows: dict[bytes, int]) -> Steps[dict[bytes, int]]:
-        """As a leaving node, offer refused values a second time, flagged as their last copies.
-
-        Unless this disk is going to return, the receiver then makes room for them as it would for a
-        client's write.
-
-        Returns:
-            By key, the `RowState` of each value that is worth offering again later.
-        """
-        failures = yield from self._offer_until_fetched(rows, is_last=True)
-
-        # Give up on the values for which waiting would not help.
-        final_states = NO_ROOM if self._will_return else (RowState.TOO_LARGE,)
-        hopeless_keys = [key for key, state in failures.items() if state in final_states]
-        for key in hopeless_keys:
-            del failures[key]
-            self._stop_offering(rows[key])
-            if self._will_return:
-                self.keeps_last_copies = True
-            else:
-                self._ledger_index.counts["lost_in_handover"] += 1
-
-        return failures
-
-    def _evict_refused(self, row_ids: dict[bytes, int], failures: dict[bytes, int]) -> None:
-        """Evict the local copies of recently written values that a full peer has refused.
-
-        Args:
-            row_ids: By key, the ids of the rows that `evict_if_refused` has scheduled.
-            failures: The peers' reply for each key that is still missing a copy. The keys that are
-                given up here are removed from it.
-        """
-        ledger = self._ledger_index
-        for key, row_id in row_ids.items():
-            if failures.get(key) == RowState.FULL and ledger.is_open:
-                del failures[key]
-                self._resolved_count += 1
-                self._evict_unless_rewritten(key, row_id)
-
-            if key not in failures:
-                self._eviction_candidates.pop(row_id, None)
-
-    def _evict_unless_rewritten(self, key: bytes, row_id: int) -> None:
-        """Evict a row, unless its key was written again while the row was being offered."""
-        slot = _slot_of_row(row_id)
-        current_row = self._ledger_index.find(key, slot)
-        if current_row is None:
-            return
-
-        current_id, _expires = current_row
-        if current_id == row_id:
-            self.evict(key, slot)
-
-    def _offer_until_fetched(
-        self, rows: dict[bytes, int], is_last: bool
-    ) -> Steps[dict[bytes, int]]:
-        """Offer values repeatedly, until the peers have fetched those they want, or stall.
-
-        Args:
-            rows: The values' row ids, by key.
-            is_last: Whether these are the last copies of a node that is leaving.
-
-        Returns:
-            By key, the peers' reply (a `RowState`) for each value that is still missing a copy.
-        """
-        failures: dict[bytes, int] = {}
-        give_up_at = self._now + OFFER_TIMEOUT_S
-
-        while rows and self._now < give_up_at:
-            replies = yield from self._offer_once(rows, is_last)
-            self._record_replies(rows, replies, failures)
-
-            rows_in_transit = {
-                key: rows[key] for key in failures if RowState.WANTED in replies[key]
-            }
-            has_made_progress = len(rows_in_transit) < len(rows)
-            if has_made_progress:
-                give_up_at = self._now + OFFER_TIMEOUT_S
-            rows = rows_in_transit
-
-            # Give the peers time to fetch. This also keeps the next batch from starting too early.
-            ask_again_at = self._now + self._poll_interval_s(rows)
-            while rows and self._now < max(ask_again_at, self._throttle.next_batch_at):
-                yield [self._pass.next_tick]
-
-        return failures
-
-    def _record_replies(
-        self, rows: dict[bytes, int], replies: dict[bytes, set[int]], failures: dict[bytes, int]
-    ) -> None:
-        """Stop offering the rows that now have enough copies, and list the rest in ``failures``.
-
-        Args:
-            rows: The ids of the rows that were offered, by key.
-            replies: By key, the different replies (`RowState`) that the peers gave.
-            failures: By key, why a row is still missing a copy. This is updated in place.
-        """
-        for key, row_id in rows.items():
-            failures.pop(key, None)
-            is_held_by_any = RowState.HELD in replies[key]
-            other_states = replies[key] - {RowState.HELD}
-            is_held_by_all = is_held_by_any and not other_states
-
-            has_enough_copies = is_held_by_all if self._needs_all_disks else is_held_by_any
-            if has_enough_copies:
-                self._stop_offering(row_id)
-                self._resolved_count += 1
-            elif self._ledger_index.worths.get(row_id):  # The row still exists.
-                # The lowest state is the one that is likely to change soonest.
-                failures[key] = min(other_states, default=RowState.LACKING)
-
-    def _poll_interval_s(self, rows: dict[bytes, int]) -> float:
-        """Return the seconds to wait before asking again whether peers have fetched these values.
-
-        The wait is about half of the time that the transfer is expected to take.
-        """
-        worths = self._ledger_index.worths
-        size_bytes = sum(bytes_in(worths.get(row_id)) for row_id in rows.values())
-        transfer_s = self._throttle.rest_s(work_of(size_bytes, len(rows)), self._now)
-        return max(min(transfer_s, OFFER_TIMEOUT_S) / 2, POLL_S)
-
-    def _offer_once(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
-        """Offer persistent values to the peers once, and return their replies (`RowState`) by key.
-
-        ``rows`` has the values' ids by key. ``is_last`` says that this node is leaving and may have
-        the only copies. An offer names each key and its worth (size, cost and hits), but not its
-        value.
-        """
-        worths = self._ledger_index.worths
-        keys_by_node = self._group_by_recipient(rows, is_last)
-
-        requests = []
-        for node, keys in keys_by_node.items():
-            offered_worths = tuple(worths.get(rows[key]) for key in keys)
-            offer = OfferRows(tuple(keys), offered_worths, is_last, returns=self._will_return)
-            requests.append(ask(self.peers, node, Kind.OFFER_ROWS, offer))
-            self._throttle.spend(work_of(checks=len(keys)), self._now)
-
-        replies = yield requests
-        # The replies may evict rows, so `tick` must first check that the ledger is still usable.
-        yield [self._pass.next_tick]
-
-        # Each reply has one `RowState` byte for each key that was offered to that peer.
-        states_by_key = defaultdict[bytes, set[int]](set)
-        for keys, reply in zip(keys_by_node.values(), replies, strict=True):
-            states = b""
-            if reply is not None and isinstance(reply.fields, RowStates):
-                states = reply.fields.states
-            # A key for which the peer has not replied counts as LACKING.
-            for key, state in zip(keys, states.ljust(len(keys), _LACKING), strict=False):
-                states_by_key[key].add(state)
-
-        return states_by_key
-
-    def _group_by_recipient(self, rows: dict[bytes, int], is_last: bool) -> dict[str, list[bytes]]:
-        """Return the keys to offer to each peer. A last copy is offered to only one peer."""
-        keys_by_node = defaultdict[str, list[bytes]](list)
-        for key, row_id in rows.items():
-            if not self._ledger_index.worths.get(row_id):
-                continue  # The row no longer exists.
-
-            disks = self._other_disks[_slot_of_row(row_id)]
-            if is_last:
-                disks = disks[:1]
-            for disk in disks:
-                keys_by_node[disk.node].append(key)
-
-        return keys_by_node

@@ -23,7 +23,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common import tasks
 from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.common.tier_index import GONE
-from tiercluster.node.peers.replication import backfill, intake, reconciler
+from tiercluster.node.peers.replication import backfill, intake, offers
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, RecentReads
 from tiercluster.node.store.ledger.worths import hits_in
@@ -184,7 +184,7 @@ def test_a_value_that_is_read_gets_its_second_copy_though_its_owner_has_no_disk(
 def test_the_eviction_of_a_young_row_is_followed_once_its_lack_is_confirmed(
     monkeypatch: pytest.MonkeyPatch, max_undecided: int, single: range
 ) -> None:
-    monkeypatch.setattr(reconciler, "MAX_EVICTION_CANDIDATES", max_undecided)
+    monkeypatch.setattr(offers, "MAX_EVICTION_CANDIDATES", max_undecided)
     cluster = Cluster(cold=MiB, n1=MiB + 2 * SIZE)
     names = cluster.keys_of("n1", "n2", count=20)
     for number, name in enumerate(names):
