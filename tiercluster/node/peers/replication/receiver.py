@@ -43,7 +43,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Stored,
 )
-from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, serving_nodes, slots_of
+from tiercluster.cluster.protocol.routing import SLOTS, slots_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox, Remembered, ToPeer
 from tiercluster.node.common.invariants import InvariantError, require
@@ -62,7 +62,7 @@ from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import integer_of
 from tiercluster.node.store.tiers.entry import NEVER
-from tiercluster.tiermap import AdminState, Member, NodeState, Tier, TierMap
+from tiercluster.tiermap import Member, NodeState
 
 from .backfill import Backfill
 from .check import Checks
@@ -72,13 +72,12 @@ from .lag import OwnLag, is_change
 from .peering import Peering
 from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
+from .temporary_replicas import TemporaryReplicas
 from .uncommitted_suffix import UncommittedSuffix
 from .visits import Visits
 
 REQUEST_AGAIN_S = 1.0  # for slots that are still incomplete
 REQUEST_SOON_S = 0.1  # while no messages arrive
-RESTART_S = 90.0  # how long a member is expected back after a clean stop
-EXPECTED_BACKFILL_S = 900.0  # the same, for a member that has rejoined and is backfilling
 UNCHECKED_TIMEOUT_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
 _CHANGING_KINDS = OP_PUT, OP_DROP, OP_TOUCH, OP_RESENT
@@ -773,118 +772,6 @@ class ReplicationReceiver(Job):
         )
 
 
-class TemporaryReplicas:
-    """The slots that a node replicates only until a member is back from a planned restart.
-
-    Backfilling them would copy that member's whole share onto the others' disks, for a minute, and
-    might evict what those hold. So the slots stay incomplete while the member is expected back,
-    unless other planned work waits for complete copies. A slot that comes to this node after the
-    stop has lost a copy for another reason, and is backfilled.
-    """
-
-    def __init__(self, node: str) -> None:
-        self._node = node
-        self._stopped_at: dict[str, float] = {}
-        # The slots that this node has stored without a break since the latest of those stops.
-        self._slots_held_since_stop: set[int] = set()
-
-    def use_map(self, tier_map: TierMap, now: float) -> None:
-        """Record which members are restarting, and which slots this node has stored all the while.
-
-        A member counts as restarting from its clean stop until it has been refilled with its
-        entries. `slots` uses this to avoid copying entries that the member will take back.
-        """
-        previous_stops = self._stopped_at
-        self._stopped_at = {}
-        for member in tier_map.members:
-            is_returning = member.is_backfilling and member.id in previous_stops
-            if _has_stopped(member) or is_returning:
-                self._stopped_at[member.id] = previous_stops.get(member.id, now)
-        if not self._stopped_at:
-            return
-
-        held_slots = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
-        newly_stopped = self._stopped_at.keys() - previous_stops.keys()
-        if newly_stopped:
-            self._slots_held_since_stop = held_slots
-        else:
-            self._slots_held_since_stop = held_slots & self._slots_held_since_stop
-
-    def expected(self, tier_map: TierMap, now: float) -> set[str]:
-        """Return the members that are likely to be back from a planned restart soon."""
-        return {
-            member.id
-            for member in tier_map.members
-            if member.id in self._stopped_at
-            and _is_expected(member, away_s=now - self._stopped_at[member.id])
-        }
-
-    def usual_holders(self, tier_map: TierMap, now: float) -> Sequence[tuple[str, ...]]:
-        """Return the holders that each slot will have once the restarting members are back.
-
-        The result is empty if no member is expected back, or during a rebalance.
-        """
-        if tier_map.old_ring:  # A rebalance is in progress.
-            return ()
-
-        restarting_members = self.expected(tier_map, now)
-        if not restarting_members:
-            return ()
-
-        candidates = serving_nodes(tier_map) | restarting_members
-        return ring_of(tier_map).best(candidates, tier_map.copies, tier_map.unplaced)
-
-    def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
-        """Return the slots not worth copying here, as a restarting member will take them back.
-
-        Args:
-            tier_map: The current map.
-            leaving: The members that wait to hand over their slots. They need all others fully
-                synced, so nothing is postponed while any of them serves.
-            now: Monotonic seconds.
-        """
-        usual_holders = self.usual_holders(tier_map, now)
-        if not usual_holders:
-            return set()
-
-        serving = {member.id for member in tier_map.serving}
-        is_handover_waiting = not serving.isdisjoint(leaving)
-        is_drain_waiting = any(_is_draining(member) for member in tier_map.serving)
-        if is_handover_waiting or is_drain_waiting or self._node not in serving:
-            return set()
-
-        return {
-            slot for slot in self._slots_held_since_stop if self._node not in usual_holders[slot]
-        }
-
-
 def _expects_slots(member: Member) -> bool:
     """Whether the member is likely to get slots back that it has held."""
     return member.is_backfilling or member.state is NodeState.DOWN or bool(member.out_of_sync)
-
-
-def _is_expected(member: Member, away_s: float) -> bool:
-    """Whether a member that stopped ``away_s`` seconds ago is likely to take its slots back soon.
-
-    A member that has rejoined but cannot receive copies is not expected. It may serve only once its
-    temporary replacements have all entries (`control/replica_health`), so if they waited for it,
-    neither side would proceed.
-    """
-    if not member.is_backfilling:
-        return away_s < RESTART_S
-
-    can_receive_copies = not member.out_of_sync and member.tier(Tier.COLD).is_usable
-    return can_receive_copies and away_s < EXPECTED_BACKFILL_S
-
-
-def _has_stopped(member: Member) -> bool:
-    """Whether the member has made a planned stop with its data, and so is expected back."""
-    if not member.has_usable:
-        return False  # it was drained
-    if member.state is NodeState.UP:
-        return member.handed_over
-    return member.has_stopped_cleanly
-
-
-def _is_draining(member: Member) -> bool:
-    return any(record.admin is AdminState.DRAINING for record in member.tiers)

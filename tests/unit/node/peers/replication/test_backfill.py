@@ -14,7 +14,7 @@ from tiercluster.node import memory_budget
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.messages import DrainDone
 from tiercluster.node.peers.replication.backfill import MAX_AHEAD_BYTES, OUTAGE_S
-from tiercluster.node.peers.replication.receiver import EXPECTED_BACKFILL_S, RESTART_S
+from tiercluster.node.peers.replication.temporary_replicas import EXPECTED_BACKFILL_S, RESTART_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES

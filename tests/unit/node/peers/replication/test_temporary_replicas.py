@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.unit.node.maps import down, map_of
-from tiercluster.node.peers.replication.receiver import TemporaryReplicas
+from tiercluster.node.peers.replication.temporary_replicas import TemporaryReplicas
 from tiercluster.tiermap import Member, ReasonCode
 
 N1, N2, N3, N4 = (Member(f"n{i}", "a:1", incarnation=f"i{i}") for i in (1, 2, 3, 4))
