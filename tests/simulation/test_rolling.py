@@ -7,7 +7,7 @@ import pytest
 from tests.harness.seeds import seeds
 from tests.simulation.worlds.rolling import LAYOUTS, RollingWorld
 from tiercluster.node.control import rebalance
-from tiercluster.node.peers.replication.replica_state import DeduplicationWindow
+from tiercluster.node.peers.replication.dedup_window import DeduplicationWindow
 
 BUGS = {
     "an INCR under way at a return is in doubt": (

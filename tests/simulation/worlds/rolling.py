@@ -20,8 +20,8 @@ from tests.simulation.models.busy_host import BusyHost
 from tests.simulation.models.node_model import SimNode
 from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.node.peers.membership.timeout_multiplier import TimeoutMultiplier
-from tiercluster.node.peers.replication import replica_state
-from tiercluster.node.peers.replication.replica_state import OBSERVE_WRITES_S
+from tiercluster.node.peers.replication import dedup_window
+from tiercluster.node.peers.replication.dedup_window import OBSERVE_WRITES_S
 from tiercluster.tiermap import TIERS, AdminState, Command, Drain, HandedOver, Restore
 
 from . import workload
@@ -69,7 +69,7 @@ class RollingWorld(World):
         with (
             small_ring(self.plan.seed),
             patch.object(TimeoutMultiplier, "factor", lambda self, now: timeout_multiplier),
-            patch.object(replica_state, "OBSERVE_WRITES_S", OBSERVE_WRITES_S),
+            patch.object(dedup_window, "OBSERVE_WRITES_S", OBSERVE_WRITES_S),
             patch.object(workload, "TIMEOUTS_S", (TIMEOUT_S,)),
         ):
             self._join()

@@ -34,7 +34,7 @@ from tiercluster.node.control.quorum import LONG_QUORUM_LOSS_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.maintenance import restart
 from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
-from tiercluster.node.peers.replication import backfill, intake
+from tiercluster.node.peers.replication import backfill, dedup_window, intake
 from tiercluster.node.store import second_copies
 from tiercluster.node.store.entries import accounts, change_log, entry_store
 from tiercluster.node.store.ledger import writer
@@ -98,9 +98,9 @@ def small_ring(seed: int) -> Iterator[None]:
     replica_state: Any = tiercluster.node.peers.replication.replica_state
     changed.append((replica_state, "RETRY_PERIOD_S", replica_state.RETRY_PERIOD_S))
     replica_state.RETRY_PERIOD_S = max(TIMEOUTS_S) + 0.5
-    changed.append((replica_state, "OBSERVE_WRITES_S", replica_state.OBSERVE_WRITES_S))
+    changed.append((dedup_window, "OBSERVE_WRITES_S", dedup_window.OBSERVE_WRITES_S))
     # It only avoids doubts, and those are what the worlds should meet.
-    replica_state.OBSERVE_WRITES_S = 0.0
+    dedup_window.OBSERVE_WRITES_S = 0.0
     session: Any = tiercluster.cluster.session.session
     changed.append((session, "chance", session.chance))
     session.chance = Random(f"jitter {seed}")

@@ -9,12 +9,11 @@ import pytest
 from tests.unit.node.maps import down, map_of
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of
 from tiercluster.node.common.invariants import InvariantError
+from tiercluster.node.peers.replication.dedup_window import OBSERVE_WRITES_S, DeduplicationWindow
 from tiercluster.node.peers.replication.replica_state import (
-    OBSERVE_WRITES_S,
     RETRY_PERIOD_S,
     CopyEvent,
     CopyState,
-    DeduplicationWindow,
     ReplicaState,
     next_state,
 )

@@ -1,0 +1,141 @@
+"""Tracks since when this node would recognize the retry of any write to each slot."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from tiercluster.cluster.protocol.routing import (
+    SLOTS,
+    Choices,
+)
+
+OBSERVE_WRITES_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
+
+
+class DeduplicationWindow:
+    """Tracks, for each slot, since when this node would recognize the retry of any write.
+
+    ``since`` has that time, in monotonic seconds. A write first sent later either reached this node
+    or was never visible to any client, so an unknown retry of it is safe to apply.
+
+    A new replica counts from the first message, ping or pong which shows that the owner has the
+    same table of holders. It cannot count from the map: the owner may apply that map later, and its
+    earlier writes arrive by backfill, without idempotency keys. Only the last change of owner is
+    covered, because an owner that regains a slot may expose writes that it never replicated.
+    """
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        # By slot, the time since which this node would recognize the retry of any write.
+        self.since = [math.inf] * SLOTS
+        self._table: Choices = ((),) * SLOTS
+        self._owner_changed_at = [-math.inf] * SLOTS  # by slot
+        # The cached result of `unheard_slots_by_owner`; None if it must be recomputed.
+        self._unheard_slots: dict[str, list[int]] | None = None
+        # By slot, since when no node other than the current owner can be serving it.
+        self._sole_owner_since = [math.inf] * SLOTS
+        # By slot, since when the previous owner was the only node serving it, and was replicating
+        # every write to this node.
+        self._saw_last_owner_since = [math.inf] * SLOTS
+        self._are_owners_agreed = False  # no slot has changed owner since `note_owners_agreed`
+        self.written_at = -math.inf  # when a client's write last came in a stream
+
+    def ready_at(self, agreed_at: float) -> float:
+        """Return when a joining member may take over its slots without making retries fail.
+
+        The earliest time is ``agreed_at``, since which no previous owner can be serving. If clients
+        are writing, the member first observes the replicated writes for up to OBSERVE_WRITES_S
+        more, so that it can recognize their retries.
+        """
+        # With few entries, a backfill is quicker than a slow call:
+        # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
+        # 2. We backfill, get the value without its idempotency key, and take the slot over.
+        # 3. The owner answers MOVED. We cannot tell whether the retry was applied, so it fails.
+        observe_until = min(agreed_at, self.written_at) + OBSERVE_WRITES_S
+        return max(agreed_at, observe_until)
+
+    def note_write(self, now: float) -> None:
+        """Record that a client's write has come in a stream."""
+        self.written_at = now
+
+    def note_owners_agreed(self, now: float) -> None:
+        """Record that every previous owner has applied the current map or lost its lease.
+
+        From now on, only the owners in the current table can serve.
+        """
+        if not self._are_owners_agreed:
+            self._are_owners_agreed = True
+            self._sole_owner_since = [min(since, now) for since in self._sole_owner_since]
+
+    def would_have_seen(self, slots: Iterable[int], began: float) -> bool:
+        """Return whether this node would have seen a write first sent at ``began``, if applied.
+
+        That requires that only the last owner of these slots can have applied the write, and that
+        this node was receiving that owner's stream by then.
+
+        If so, an unknown retry is safe to apply even just after a change of owner, when
+        `shard.retries` would otherwise refuse it.
+        """
+        return all(
+            began > max(self._saw_last_owner_since[slot], self.since[slot]) for slot in slots
+        )
+
+    def begin(self, slot: int) -> None:
+        """Record that this node can no longer recognize every retried write to a slot.
+
+        The slot's copy may now contain writes that this node never saw. The next message from the
+        slot's owner starts a new period in which all writes are seen.
+        """
+        self.since[slot] = math.inf
+        self._unheard_slots = None
+
+    def use_table(self, table: Choices, now: float) -> None:
+        """Update, for new slot holders, since when this node has seen every write to each slot.
+
+        ``table`` lists the nodes that store each slot, the owner first.
+        """
+        if table is not self._table:
+            for slot, (old_holders, new_holders) in enumerate(zip(self._table, table, strict=True)):
+                has_new_owner = old_holders[:1] != new_holders[:1]
+                if has_new_owner:
+                    self._note_new_owner(slot, now)
+
+            self._table = table
+            self._unheard_slots = None
+
+        # In the slots that this node owns, it sees every write from now on.
+        self.note_message_from(self._node, now)
+
+    def _note_new_owner(self, slot: int, now: float) -> None:
+        """Shorten a slot's window, so that it covers only the latest change of owner."""
+        self.since[slot] = max(self.since[slot], self._owner_changed_at[slot])
+        self._owner_changed_at[slot] = now
+        self._saw_last_owner_since[slot] = max(self.since[slot], self._sole_owner_since[slot])
+
+        # The previous owner may still be serving, until `note_owners_agreed` is called.
+        self._sole_owner_since[slot] = math.inf
+        self._are_owners_agreed = False
+
+    def unheard_slots_by_owner(self) -> dict[str, list[int]]:
+        """Return the slots stored here whose writes may not all reach this node yet, by owner.
+
+        A message from the owner ends that uncertainty (see `note_message_from`).
+        """
+        if self._unheard_slots is None:
+            self._unheard_slots = {}
+            for slot, slot_holders in enumerate(self._table):
+                if self.since[slot] == math.inf and self._node in slot_holders:
+                    owner = slot_holders[0]
+                    self._unheard_slots.setdefault(owner, []).append(slot)
+
+        return self._unheard_slots
+
+    def note_message_from(self, owner: str, now: float) -> None:
+        """Record that this node sees every write to this owner's slots from ``now`` on.
+
+        Slots for which that was already known keep their earlier time. Call this only for a message
+        which proves that the owner agrees with this node on who the replicas are.
+        """
+        for slot in self.unheard_slots_by_owner().pop(owner, ()):
+            self.since[slot] = now
