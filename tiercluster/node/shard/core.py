@@ -81,7 +81,8 @@ from tiercluster.node.common.messages import (
 )
 from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.maintenance.restart import OPEN_REQUEST_ID
-from tiercluster.node.peers.membership.heartbeats import Heartbeats, HeartbeatSchedule
+from tiercluster.node.peers.membership.heartbeat_schedule import HeartbeatSchedule
+from tiercluster.node.peers.membership.heartbeats import Heartbeats
 from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings

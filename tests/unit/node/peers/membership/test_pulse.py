@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.peers.membership.heartbeats import (
+from tiercluster.node.peers.membership.heartbeat_schedule import (
     LATE_S,
     QUIET_S,
     HeartbeatSchedule,
