@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.common.messages import ConsensusReport, ServingChanged, StopServing
 from tiercluster.node.peers.membership.serving_lease import ELECTION_S
-from tiercluster.node.shard import core, retries
+from tiercluster.node.shard import pending_admin, retries
 from tiercluster.node.shard.events import PeerReplied, Requested, TurnBegan, TurnEnded
 from tiercluster.node.shard.retries import RequestDedup, SavedAnswer
 from tiercluster.tiermap import Member, TierMap, decode_delta, decode_map, patch
@@ -174,10 +174,10 @@ def test_admin_requests_that_were_lost_on_the_way_leave_room_for_others() -> Non
     """The control worker's inbox was full, so that no answer will come."""
     world = CoreWorld()
     request = Request(Kind.PROPOSE, 0, 2, 0, CLIENT, False, Propose(b"x"))
-    for rid in range(1, core.MAX_ADMIN_REQUESTS + 2):
+    for rid in range(1, pending_admin.MAX_ADMIN_REQUESTS + 2):
         world.step(Requested(b"new", replace(request, rid=rid)))
     assert [r.status for r in world.replies.values()] == [Status.SHED]
-    world.pass_by(core.ADMIN_TIMEOUT_S)
+    world.pass_by(pending_admin.ADMIN_TIMEOUT_S)
     world.replies.clear()
     world.step(Requested(b"new", request))
     assert not world.replies
