@@ -32,7 +32,7 @@ from tiercluster.node.shard.requests import RequestGate
 from tiercluster.node.shard.retries import RequestDedup
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.packed import PackedEntries
-from tiercluster.node.store.entries.tiering import SecondChance
+from tiercluster.node.store.entries.second_chance import SecondChance
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import machine
 

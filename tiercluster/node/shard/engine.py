@@ -79,8 +79,9 @@ from tiercluster.node.store.entries.cold_queue import ColdQueue
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import Lookup
 from tiercluster.node.store.entries.reads import ReadCounts
+from tiercluster.node.store.entries.second_chance import SecondChance
 from tiercluster.node.store.entries.sweep import ExpirySweep, Purge
-from tiercluster.node.store.entries.tiering import SecondChance, Tiering
+from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Verbs
 from tiercluster.node.store.entries.versions import Versions
 from tiercluster.node.store.entries.walk import Walk

@@ -22,7 +22,7 @@ from tiercluster.node.common.tasks import Steps, Task
 
 from .entries.block_writer import BlockWriter
 from .entries.entry_store import EntryStore
-from .entries.tiering import SecondChance
+from .entries.second_chance import SecondChance
 from .ledger.writer import LedgerWriter
 from .parts.service import PartService
 

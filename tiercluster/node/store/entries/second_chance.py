@@ -1,0 +1,246 @@
+"""Rewrites the entries that should stay, before a full disk evicts the log's oldest blocks."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common.blocks import MAX_ENTRIES, Record, record_of
+from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.failures import Failure
+from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.common.tier_index import (
+    COLD,
+)
+
+from .block_writer import BlockWriter
+from .cold_queue import BATCH_BYTES, ColdQueue, Excerpts
+from .entry_store import EntryStore
+from .tiering import Tiering
+
+# A step of `SecondChance` ends at either of these limits, or at BATCH_BYTES.
+STEP_ENTRIES = 256
+STEP_BLOCKS = 4096
+# The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
+# whose entries were all read would be rewritten completely to make room for one more.
+CREDIT_PER_WRITTEN_ENTRY = 0.8
+COMPACTED_BYTES = 64 * 2**20  # that the clock hand may pass in one step of a compaction
+MAX_CREDIT = 100_000  # entries
+
+_Locations = list[tuple[int, int]]  # for each entry, its block's serial and its index in the block
+
+
+class SecondChance(Job):
+    """Saves entries from eviction by rewriting them before a full disk drops their old blocks.
+
+        oldest block ... hand ... due ......................... newest block <-- warm <--.
+                           '-- still the key's entry, and read since it was packed -----'
+
+    This turns the disk's FIFO order into CLOCK. As long as the disk is not crowded, all live
+    entries are repacked, and writes wait for that: dead bytes leave before live ones.
+
+    One step is under way at a time.
+
+    Attributes:
+        kept: Counts the entries repacked while the disk was crowded with live entries.
+        compacted: Counts the other repacked entries.
+        is_stopped: A shutdown needs the disk for the entries in memory.
+    """
+
+    def __init__(
+        self, store: EntryStore, tiering: Tiering, queue: ColdQueue, writer: BlockWriter
+    ) -> None:
+        self._store = store
+        self._log = store.log
+        self._budget = store.budget
+        self._tiering = tiering
+        self._queue = queue
+        self._writer = writer
+
+        self.is_reading = False  # whether the disk is reading entries that are to be rewritten
+        self.is_stopped = False  # set during a shutdown
+        self._compacts_until = 0  # the block serial at which a compaction ends; 0 without one
+
+        # A crowded disk (one with mostly live entries) earns credit for rewrites by its writes.
+        self._credit = 0.0  # how many more entries it may rewrite
+        self._written_when_credited = 0  # the writer's entry count when credit was last added
+
+        self.kept = 0  # the number of entries rewritten while the disk was crowded
+        self.compacted = 0  # the number of entries rewritten at other times
+
+    @property
+    def is_busy(self) -> bool:
+        return self._log.waits_for_clock_hand and self._store.is_disk_writable
+
+    def compact(self, until: int) -> None:
+        """Start rewriting the disk log's live entries, so that its old blocks can be deleted.
+
+        This covers the blocks with serials below ``until``. With 0, it stops.
+        """
+        self._compacts_until = until
+        if until and not self.is_reading:
+            self._log.rewind()
+
+    def counters(self) -> Counters:
+        return ("second_chances", self.kept), ("compacted", self.compacted)
+
+    def stop(self) -> None:
+        self.is_stopped = True
+
+    @property
+    def is_compacting(self) -> bool:
+        return self._log.clock_hand < self._compacts_until and not self._log.is_crowded
+
+    @property
+    def _due_bytes(self) -> int:
+        """The bytes of the disk log that should now be scanned for entries to save from eviction.
+
+        A compaction continues only when its last step is on the disk, so that data does not pile up
+        in memory.
+        """
+        is_ready = self.is_compacting and not self._writer.is_busy
+        return max(self._log.due_bytes, COMPACTED_BYTES if is_ready else 0)
+
+    def tick(self, now: float) -> None:
+        """Start reading the next entries that should be rewritten before the disk evicts them."""
+        self._adjust_disk_space(now)
+        if self._due_bytes <= 0 or self.is_reading or not self._store.is_disk_writable:
+            return
+
+        # Every entry that is written earns credit for rewrites, which a crowded disk must ration.
+        newly_written = self._writer.written - self._written_when_credited
+        self._written_when_credited = self._writer.written
+        self._credit = min(self._credit + CREDIT_PER_WRITTEN_ENTRY * newly_written, MAX_CREDIT)
+
+        # A crowded disk (one with mostly live entries) rescues entries only if it can afford to.
+        if self._log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
+            return
+
+        locations, end_serial, size_bytes = self._choose_entries()
+        if not locations:
+            self._log.advance_clock_hand(end_serial)
+            return
+
+        serials, ordinals = zip(*locations, strict=True)
+        on_read = partial(self._repack_read_entries, locations, end_serial)
+        self.is_reading = self._queue.read(
+            serials, ordinals, on_read, now, until=now + TIMEOUT_S, size_bytes=size_bytes
+        )
+
+    def _adjust_disk_space(self, now: float) -> None:
+        """Keep the disk log within the space that it may use now.
+
+        The disk may borrow extra capacity for a while, which it repays once the log is idle. The
+        log shrinks if the file system is too full, or if large or persistent values need the space.
+        """
+        budget = self._budget
+        is_idle = not (
+            self._writer.is_busy or self.is_reading or self._store.packed.leaves_to_release
+        )
+
+        budget.borrow()
+        if budget.is_in_debt and is_idle and self._log.due_bytes <= 0:
+            budget.repay()
+
+        if self._store.is_sealed:
+            return
+        if budget.excess_bytes > 0:
+            self._writer.shrink_log_to_fit(now)
+        if is_idle and budget.is_shared:
+            self._writer.shrink_log_for_other_data(now)
+
+    def _choose_entries(self) -> tuple[_Locations, int, int]:
+        """Choose the entries to save from eviction in the next blocks of the disk log.
+
+        Returns:
+            The entries' locations, the serial of the block at which to continue, and the unpacked
+            size of the blocks that must be read.
+        """
+        log = self._log
+        locations = _Locations()
+        size_bytes = 0
+        serial = log.clock_hand
+        unscanned_bytes = self._due_bytes
+        is_crowded = log.is_crowded
+        end_serial = min(log.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
+
+        while (
+            serial < end_serial
+            and unscanned_bytes > 0
+            and len(locations) < STEP_ENTRIES
+            and size_bytes < BATCH_BYTES
+        ):
+            position = serial - log.first
+            # The masks have one bit for each entry of the block.
+            entry_bits = log.live[position]
+            if is_crowded:  # then only the entries that have been read are saved
+                entry_bits &= log.read[position]
+            if entry_bits:
+                ordinals = [
+                    ordinal
+                    for ordinal in range(entry_bits.bit_length())
+                    if (entry_bits >> ordinal) & 1
+                ]
+                locations += [(serial, ordinal) for ordinal in ordinals]
+                size_bytes += log.unpacked_kib[position] * 1024
+            serial += 1
+            unscanned_bytes -= log.disk_bytes[position]
+        return locations, serial, size_bytes
+
+    def _repack_read_entries(
+        self, locations: _Locations, end_serial: int, excerpts: Excerpts | Failure, now: float
+    ) -> None:
+        """Rewrite the entries that the disk has returned, and advance the clock hand past them."""
+        store = self._store
+        log = self._log
+        self.is_reading = False
+        if isinstance(excerpts, Failure) or not store.is_disk_writable:
+            return
+
+        is_crowded = log.is_crowded
+        for (serial, ordinal), record in zip(locations, map(record_of, excerpts), strict=True):
+            # Skip an entry that was deleted or overwritten while the disk was reading it, which has
+            # cleared its live bit. Rewriting the entry would bring the old value back.
+            entry_bit = 1 << ordinal
+            is_alive = serial >= log.oldest and log.live[serial - log.first] & entry_bit
+            if not is_alive:
+                continue
+
+            if record is None:
+                store.lose(None, "unreadable")
+            else:
+                self._repack(record, serial, ordinal, is_crowded, now)
+            log.release(serial - log.first, entry_bit)
+
+        log.advance_clock_hand(end_serial)
+        self._tiering.make_room(now)
+
+    def _repack(
+        self, record: Record, serial: int, ordinal: int, is_crowded: bool, now: float
+    ) -> None:
+        """Store an entry from an old disk block again, if it is still the key's current entry.
+
+        The entry was read from position ``ordinal`` of the block ``serial``. On a crowded disk it
+        goes back to the warm tier and uses up credit. Otherwise it goes straight to the end of the
+        disk log.
+        """
+        store = self._store
+        slot = slot_of(record.key)
+        address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)  # 0: no entry
+        _, current_serial, _ = store.packed.locate(address)
+        is_current_entry = current_serial == serial and address % MAX_ENTRIES == ordinal
+        if not is_current_entry:
+            return
+
+        store.packed.forget(record.key, slot)
+        is_expired = expires <= store.expired_before(slot, now)
+        if is_expired or store.is_cleared(record.key, slot, record.version):
+            return
+
+        if is_crowded:
+            self._tiering.move(record, slot, expires, now)
+            self.kept += 1
+            self._credit -= 1
+        else:
+            self._tiering.move(record, slot, expires, now, to=(COLD,))
+            self.compacted += 1
