@@ -2,66 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
-from typing import Any
+from dataclasses import dataclass, replace
 
-from .types import (
-    AUTOPILOT_IDLE,
-    NO_CHANGE,
-    NO_STOP,
-    AutopilotState,
-    ClusterStop,
-    Count,
-    Members,
-    Name,
-    NodeIds,
-    Quotas,
-    Replicas,
-    RingEntries,
-    Secret,
-    Share,
-    TierMap,
-    VoterChange,
-    Voters,
-)
+from .types import Count, Name, NodeIds, TierMap
 
 
 @dataclass(frozen=True, slots=True)
 class MapDelta:
     """The changes that turn one map into a later map.
 
-    ``base_version`` and ``base_digest`` identify the earlier map, so that a delayed delta is never
-    applied to another map. ``changed`` and ``gone`` list the members that differ. All other fields
-    are copied from the later map.
+    Attributes:
+        base_version: With ``base_digest``, identifies the earlier map, so that a delayed delta is
+            never applied to another map.
+        partial_map: The later map, with only those members that are new or different.
+        gone: The members that the later map no longer lists.
     """
 
     base_version: Count
     base_digest: Name
-    cluster: Name
-    version: Count
-    ring_version: Count
-    digest: Name
-    max_unavailable: Share
-    founded: Name
-    changed: Members = ()  # new or different
+    partial_map: TierMap
     gone: NodeIds = ()
-    replicas: Replicas = 0
-    old_ring: RingEntries = ()
-    voters_since: Count = 0
-    first_voters: Voters = ()
-    voter_change: VoterChange = NO_CHANGE
-    recovered_in: Count = 0
-    recovery: Name = ""
-    stop: ClusterStop = NO_STOP
-    displaced_in: Count = 0
-    has_ledgers: bool = False
-    taken_in: Count = 0
-    returned_after: Count = 0
-    holders_version: Count = 0
-    previous_holders_version: Count = 0
-    quotas: Quotas = ()
-    hash_secret: Secret = field(default=b"", repr=False)
-    autopilot: AutopilotState = AUTOPILOT_IDLE
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:
@@ -71,9 +31,8 @@ def diff(old: TierMap, new: TierMap) -> MapDelta:
     return MapDelta(
         base_version=old.version,
         base_digest=old.digest,
-        changed=changed_members,
+        partial_map=replace(new, members=changed_members),
         gone=dropped_ids,
-        **_fields_except_members(new),
     )
 
 
@@ -90,15 +49,10 @@ def patch(old: TierMap, delta: MapDelta) -> TierMap:
         )
 
     members_by_id = {member.id: member for member in old.members}
-    for member in delta.changed:
+    for member in delta.partial_map.members:
         members_by_id[member.id] = member
     for node in delta.gone:
         members_by_id.pop(node, None)
 
     members = tuple(members_by_id[node] for node in sorted(members_by_id))
-    return TierMap(members=members, **_fields_except_members(delta))
-
-
-def _fields_except_members(source: TierMap | MapDelta) -> dict[str, Any]:
-    """Return the fields that a map and a delta have in common, by name."""
-    return {f.name: getattr(source, f.name) for f in fields(TierMap) if f.name != "members"}
+    return replace(delta.partial_map, members=members)

@@ -16,7 +16,7 @@ NEW = TierMap("c", 9, 9, (replace(N1, state=NodeState.DOWN), N2), "ee")
 
 def test_a_delta_carries_what_changed_and_who_is_gone() -> None:
     delta = diff(OLD, NEW)
-    assert [m.id for m in delta.changed] == ["n1", "n2"]
+    assert [m.id for m in delta.partial_map.members] == ["n1", "n2"]
     assert delta.gone == ("n3",)
     assert patch(OLD, delta) == NEW
 
@@ -27,7 +27,7 @@ def test_a_delta_from_the_empty_map_brings_the_limit_of_the_guard() -> None:
 
 
 def test_nothing_changed_is_an_empty_delta() -> None:
-    assert diff(OLD, OLD) == MapDelta(4, "dd", "c", 4, 2, "dd", 1 / 3, "")
+    assert diff(OLD, OLD) == MapDelta(4, "dd", replace(OLD, members=()))
     assert patch(OLD, diff(OLD, OLD)) == OLD
 
 
@@ -43,4 +43,4 @@ def test_a_delta_is_encoded_and_decoded_unchanged() -> None:
 
 def test_a_delta_with_members_out_of_order_is_refused() -> None:
     with pytest.raises(ValueError, match="order"):
-        decode_delta(encode_delta(replace(diff(OLD, NEW), changed=(N3, N1))))
+        decode_delta(encode_delta(MapDelta(4, "dd", replace(NEW, members=(N3, N1)))))

@@ -1098,7 +1098,8 @@ class MapFeed:
 
             # A delta applies only to the exact map from which it was made.
             delta = decode_delta(update.data)
-            if self.router is None or (delta.cluster, delta.founded) != self.cluster:
+            cluster = delta.partial_map.cluster, delta.partial_map.founded
+            if self.router is None or cluster != self.cluster:
                 return False
             current_map = self.router.tier_map
             if delta.base_version != self.version or delta.base_digest != current_map.digest:

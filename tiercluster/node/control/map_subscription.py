@@ -341,7 +341,10 @@ class MapSubscriber:
         was_trusted = self._is_upstream_trusted
 
         is_full_map = update.base == 0
-        received = _decode_map_cached(update.data) if is_full_map else decode_delta(update.data)
+        if is_full_map:
+            received = _decode_map_cached(update.data)
+        else:
+            received = decode_delta(update.data).partial_map
         if are_different_clusters(received.founded, known_map.founded):
             has_our_name = received.cluster == known_map.cluster
             self._on_foreign_cluster(self._address, has_our_name)
