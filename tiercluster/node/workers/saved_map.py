@@ -77,6 +77,7 @@ class MapSaver:
         self._wake = threading.Event()
         self._closing = threading.Event()
         self._has_failed = False
+        self._has_written = False
         self._thread = threading.Thread(target=self._run, name="map-saver", daemon=True)
 
     def start(self) -> None:
@@ -112,6 +113,13 @@ class MapSaver:
         if not state.map.members or state.map.digest == self._written.map.digest:
             return
 
+        # If someone is deleting the data directory, a new file would make the deletion fail.
+        # So a file that has vanished is written again only after a pause.
+        has_vanished = self._has_written and not self._path.exists()
+        if has_vanished and not (self._has_failed or self._closing.is_set()):
+            self._has_failed = True
+            return
+
         content = f"{self._node}\n".encode() + encode_state(replace(state, outcomes=()))
         try:
             replace_file(self._path, seal(MAGIC, content), mode=0o600)
@@ -125,4 +133,5 @@ class MapSaver:
             self._has_failed = True
         else:
             self._written = state
+            self._has_written = True
             self._has_failed = False

@@ -28,6 +28,24 @@ def test_the_last_map_is_there_after_a_stop_with_its_events(tmp_path: Path) -> N
     assert (found.saved, found.owner, found.damage) == (replace(THREE, outcomes=()), "n1", "")
 
 
+def test_a_deleted_file_is_not_written_again_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(saved_map, "RETRY_S", 3600)
+    saver = MapSaver(tmp_path, "n1", NO_STATE)
+    saver.start()
+    saver.save(ALONE)
+    wait_until((tmp_path / NAME).exists, "the first map is saved")
+
+    (tmp_path / NAME).unlink()
+    saver.save(THREE)
+    wait_until(lambda: saver._has_failed, "the write is put off")  # noqa: SLF001 - it has no effect
+    assert list(tmp_path.iterdir()) == []
+
+    saver.close()
+    assert examine(tmp_path).saved.map == THREE.map
+
+
 def test_a_node_without_a_cluster_saves_nothing(tmp_path: Path) -> None:
     save(tmp_path, MapState())
     assert list(tmp_path.iterdir()) == []
