@@ -14,8 +14,7 @@ from .compression import LENGTH, Header
 from .part_files import regroup_buffers
 from .steps import CpuWork, Procedure
 
-MAX_EARLY_FRAMES = 2  # A follower compresses only while fewer frames wait for an earlier one.
-MIN_FOLLOWED_BYTES = 2**16  # Each send has a fixed cost at both ends, so small frames are joined.
+MIN_FOLLOWED_BYTES = 2**17  # Each send has a fixed cost at both ends, so small frames are joined.
 
 
 def compress_if_worthwhile(value: Large) -> Procedure[Large]:
@@ -116,10 +115,8 @@ class Compressor:
 
     def _await_output(self, position: int) -> bool:
         """Wait until the output has a buffer at this position. Return False if it never will."""
-        # If later frames pile up, the helper with the awaited one may need this thread's core.
-        while position >= len(self._ready) and len(self._early_frames) < MAX_EARLY_FRAMES:
-            if not self._compress_next_frame():
-                break
+        while position >= len(self._ready) and self._compress_next_frame():
+            pass
         with self._output_changed:
             self._output_changed.wait_for(lambda: position < len(self._ready) or self._is_idle)
             self._raise_any_error()
