@@ -18,6 +18,7 @@ BENCHMARKS = {
     "disks": "a job on a disk of 125 MB/s, beside plain files (needs root)",
     "team": "16 workers with more results than memory, beside Redis and Kvrocks",
     "small": "gets and sets of 1 KB, beside Redis",
+    "interfaces": "each interface with small and large inputs, beside what it would replace",
     "memory": "a node's peak memory, beside the sizing formula",
     "repair": "the time to replace the copies of a dead disk",
     "failover": "the picture of a disk that fails under load",
@@ -27,7 +28,7 @@ BENCHMARKS = {
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="./dev bench",
-        description="\n".join(f"  {name:10}{subject}" for name, subject in BENCHMARKS.items()),
+        description="\n".join(f"  {name:12}{subject}" for name, subject in BENCHMARKS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("name", nargs="?", choices=BENCHMARKS, metavar="NAME")

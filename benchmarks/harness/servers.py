@@ -99,6 +99,9 @@ class Site(ExitStack):
     def new_directory(self) -> Path:
         return Path(self.enter_context(tempfile.TemporaryDirectory(dir=self._run.directory)))
 
+    def free_port(self) -> int:
+        return next(self._ports)
+
     def start_cluster(self, nodes: int, *flags: str, launcher: Sequence[str] = ()) -> Cluster:
         keys = self.new_directory() / "keys"
         _output_of(*COMMAND, "keygen", f"--out={keys}")

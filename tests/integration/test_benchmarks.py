@@ -19,6 +19,7 @@ from tests import ROOT
 from tests.harness.process import python_output
 
 PEERS = {
+    "interfaces": ["redis-server"],
     "links": ["redis-server", "tc"],
     "small": ["redis-server"],
     "team": ["redis-server", "kvrocks"],
