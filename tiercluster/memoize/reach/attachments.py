@@ -21,6 +21,7 @@ from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.values.classes import SCRIPTS, module_defining
 
+from .class_versions import ClassVersions
 from .guards import Guards
 from .members import unwrap_descriptor
 from .variables import closure_of
@@ -63,7 +64,7 @@ class _Search(NamedTuple):
     """
 
     attachments: list[Attachment]
-    guards: Guards
+    versions: ClassVersions
     modules: Sequence[str]
 
 
@@ -74,12 +75,11 @@ def attachments_to(package: str) -> list[Attachment]:
     """Return the user's code that is attached to the classes in a library's loaded modules."""
     modules = _group_modules(len(sys.modules)).get(package, ())
     search = _searches.get(package)
-    if search is None or search.modules != modules or not search.guards.all_pass():
+    if search is None or search.modules != modules or not search.versions.are_current():
         classes = _with_bases(_classes_in(modules))
-        guards = Guards()
-        guards.watch_contents(*(vars(kind).values() for kind in classes))
+        versions = ClassVersions(classes)
         attachments = [attachment for kind in classes for attachment in _attachments_in(kind)]
-        search = _Search(attachments, guards, modules)
+        search = _Search(attachments, versions, modules)
         _searches.put(package, search)
     return search.attachments
 
