@@ -6,9 +6,9 @@ Python reports only its own writes. For native code and other processes, this ha
 from __future__ import annotations
 
 import time
-from functools import cached_property
 
 from tiercluster.common.file_stamps import stamp_of
+from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.platforms.files import open_for_writing
 from tiercluster.platforms.paths import os_path
@@ -73,7 +73,7 @@ class FileChanges:
         changed_at_ns = files.changed_at_ns(path, status)
         return self._watch.began_ns < changed_at_ns <= time.time_ns()
 
-    @cached_property
+    @lazy_property
     def added_or_removed(self) -> set[str]:
         """The paths that appeared in or vanished from a `Path` argument during the run."""
         names = [name for old in self._watch.snapshots for name in old.find_added_or_removed()]
@@ -94,7 +94,7 @@ class FileChanges:
         )
         return may_have_written and path not in self.read and self.has_changed(path)
 
-    @cached_property
+    @lazy_property
     def may_write_natively(self) -> bool:
         """Whether the code suggests that the run may write files without Python's knowledge.
 
@@ -113,7 +113,7 @@ class FileChanges:
         writer_pattern = _NATIVE_WRITER()  # matches names such as ``to_parquet`` or ``imwrite``
         return any(writer_pattern.fullmatch(word) for word in words)
 
-    @cached_property
+    @lazy_property
     def _library_output_directories(self) -> set[str]:
         """The directories in which a library wrote a file, and may have written more natively."""
         return {
@@ -122,7 +122,7 @@ class FileChanges:
             if write.caller is Caller.LIBRARY
         }
 
-    @cached_property
+    @lazy_property
     def modified_directories(self) -> set[str]:
         """The directories in or below which the run wrote a file or created a directory."""
         new_paths = (*self.written, *self._watch.created_directories)
@@ -145,6 +145,6 @@ class FileChanges:
             return False
         return (status.st_dev, status.st_ino) in self._inodes_open_for_writing
 
-    @cached_property
+    @lazy_property
     def _inodes_open_for_writing(self) -> set[tuple[int, int]]:
         return open_for_writing()

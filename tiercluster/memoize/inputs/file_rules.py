@@ -16,11 +16,12 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from functools import cached_property
 from glob import has_magic
+from types import FunctionType, ModuleType, NoneType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.file_stamps import TICK_NS
+from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
@@ -40,6 +41,7 @@ from .watching import Caller, FileRead, ListingResult, Watch
 
 # If the files of one group are larger in total, only their sizes and times are checked.
 MAX_HASHED_BYTES: Final = 2**30
+_NAMELESS_TYPES = (str, int, float, bool, NoneType, ModuleType, FunctionType)  # or already searched
 ALL_FILE_TYPES: Final = ()  # as the ``file_types`` of a folder
 
 # The exceptions that code may catch in order to carry on without a missing file.
@@ -182,7 +184,7 @@ class FileRules:
         was_used = self._choices.is_opened(name) or path in self.changes.modified_directories
         return not (was_passed_over or was_used or self.changes.is_output(path))
 
-    @cached_property
+    @lazy_property
     def _choices(self) -> FileChoices:
         return FileChoices(
             self._watch,
@@ -291,7 +293,7 @@ class FileRules:
             return
         self.files.setdefault(path, file)
 
-    @cached_property
+    @lazy_property
     def _secret_filter(self) -> SecretFilter:
         return SecretFilter(self._strings)
 
@@ -374,7 +376,7 @@ class FileRules:
             if not is_remote(text) and has_common_suffix(text):
                 yield text
 
-    @cached_property
+    @lazy_property
     def _missing_named_files(self) -> dict[str, str]:
         """The call's paths, and its missing names that are safe to store, by absolute name."""
         names = [*self._strings.find_missing(self._is_clearly_file_name), *self._strings.paths]
@@ -387,7 +389,7 @@ class FileRules:
             return True
         return is_clearly_path(text)
 
-    @cached_property
+    @lazy_property
     def _catches_read_errors(self) -> bool:
         return any(map(_READ_ERROR().fullmatch, self._strings.identifiers))
 
@@ -409,7 +411,7 @@ class FileRules:
 
         # A larger value, such as a table, may have a whole column of file names.
         for value in (*self._strings.argument_values, *self._strings.variable_values):
-            if type(value) not in (str, int, float):
+            if type(value) not in _NAMELESS_TYPES:
                 self._add_files_in_value(value)
 
     def _add_files_named_in_full(self, command_words: Sequence[str]) -> None:

@@ -6,6 +6,7 @@ seeded a generator, one draw is as good as another, so all its unseeded states c
 
 from __future__ import annotations
 
+import _random
 import struct
 import sys
 from collections.abc import Callable
@@ -28,6 +29,10 @@ _TWISTER = struct.Struct(f"<{seeds.WORDS + 1}I?d")
 _TWISTER_TAIL = struct.Struct("<I?d")
 _NUMPY_BYTES = 4 * (seeds.WORDS + 1)  # the same words and position, in NumPy's memory
 
+_HEADER_BYTES = object.__basicsize__
+_PYTHON_BYTES = _random.Random.__basicsize__ - _HEADER_BYTES
+
+_python_states: dict[tuple[bytes, float | None], Any] = {}  # the latest one, by its memory
 _packed_numpy_states: dict[bytes, bytes] = {}  # the latest one, by that memory
 
 
@@ -83,7 +88,23 @@ def _ctypes() -> Any:
 
 
 def _snapshot_python(random: Any) -> Snapshot:
-    state = random.getstate()
+    # `getstate` creates 625 numbers, so it is called only if the generator's memory has changed.
+    generator = random.getstate.__self__
+    if not isinstance(generator, _random.Random):  # the program has replaced the function
+        return _snapshot_of_python_state(random.getstate())
+
+    memory = _ctypes().string_at(id(generator) + _HEADER_BYTES, _PYTHON_BYTES)
+    contents = (memory, generator.gauss_next)
+    state = _python_states.get(contents)
+    if state is None:
+        state = random.getstate()
+        _python_states.clear()
+        _python_states[contents] = state
+    return _snapshot_of_python_state(state)
+
+
+def _snapshot_of_python_state(state: Any) -> Snapshot:
+
     _version, words_and_position, normal = state
     return Snapshot(
         state,

@@ -14,9 +14,9 @@ native code unseen, so only the bytecode can show that it is harmless (`code.pat
 from __future__ import annotations
 
 import sys
-from functools import cached_property
 from typing import Any, Final
 
+from tiercluster.common.lazy import lazy_property
 from tiercluster.platforms.paths import os_path
 
 from .named_files import CallStrings, is_specific_path
@@ -79,7 +79,7 @@ class HandedPaths:
         is_parent_named = parent in self._strings.named_directories and is_specific_path(parent)
         return is_parent_named and self._is_never_text(parent)
 
-    @cached_property
+    @lazy_property
     def names(self) -> list[str]:
         """The handed paths in the named folders, as the run spelled them; none if some went unseen.
 
@@ -88,14 +88,14 @@ class HandedPaths:
         has_any = bool(self._watch.path_texts)
         return self._names_in_named_folders if has_any and self._is_complete else []
 
-    @cached_property
+    @lazy_property
     def _names_in_named_folders(self) -> list[str]:
         is_in_named_folder = self._strings.directory_above
         return sorted(
             name for path, name in self._names_by_path.items() if is_in_named_folder(path)
         )
 
-    @cached_property
+    @lazy_property
     def _is_complete(self) -> bool:
         """Whether each path that the run has handed over was seen."""
         watch = self._watch
@@ -108,7 +108,7 @@ class HandedPaths:
         unfinished = [name for name in self._names_in_named_folders if not os_path.exists(name)]
         return len(unfinished) <= MAX_UNFINISHED
 
-    @cached_property
+    @lazy_property
     def _may_read_unseen(self) -> bool:
         """Whether the call has a library or an object that may read files in native code."""
         if self._strings.has_unknown_objects:
@@ -118,7 +118,7 @@ class HandedPaths:
         is_opaque = not _OPAQUE_STANDARD_MODULES.isdisjoint(packages)
         return is_opaque or not _OPEN_LIBRARIES.issuperset(packages - sys.stdlib_module_names)
 
-    @cached_property
+    @lazy_property
     def _names_by_path(self) -> dict[str, str]:
         """The handed paths as the run spelled them, by their absolute names."""
         texts = dict(self._watch.path_texts)
@@ -131,7 +131,7 @@ class HandedPaths:
             }
         return {self._watch.absolute(name): name for name in texts}
 
-    @cached_property
+    @lazy_property
     def _used_paths(self) -> set[str]:
         """The absolute names of all paths that the run was seen to use in any way."""
         watch = self._watch

@@ -15,12 +15,12 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
 from itertools import islice, product
 from pathlib import PurePath
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
+from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import PARAMETER, analyze
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
@@ -328,24 +328,24 @@ class CallStrings:
                 patterns.append(pattern)
         return max(patterns, key=len)
 
-    @cached_property
+    @lazy_property
     def _argument_base_names(self) -> set[str]:
         return set(map(_base_name, self.argument_strings))
 
-    @cached_property
+    @lazy_property
     def _code_base_names(self) -> set[str]:
         return set(map(_base_name, self.code_strings))
 
-    @cached_property
+    @lazy_property
     def _base_names_in_containers(self) -> set[str]:
         return {_base_name(text) for holder, text, _ in self.variable_strings if not holder}
 
-    @cached_property
+    @lazy_property
     def _hard_coded_segments(self) -> set[str]:
         segments = {segment for text in self.code_strings for segment in text.split("/")}
         return segments - self._argument_base_names
 
-    @cached_property
+    @lazy_property
     def _argument_stems(self) -> set[str]:
         """The parts of the arguments that may reappear in the name of an output file."""
         texts = sorted(self.argument_strings)[:MAX_SEARCHED]
@@ -354,11 +354,11 @@ class CallStrings:
         stems.discard("")
         return stems
 
-    @cached_property
+    @lazy_property
     def _directory_prefixes(self) -> tuple[str, ...]:
         return tuple(f"{os_path.abspath(directory)}/" for directory in self._data_directories)
 
-    @cached_property
+    @lazy_property
     def _template_prefixes(self) -> tuple[str, ...]:
         """The absolute directories with which the code's f-strings and glob patterns begin.
 
@@ -379,12 +379,12 @@ class CallStrings:
 
     # --- the directories in which a name may lie ------------------------------------------------
 
-    @cached_property
+    @lazy_property
     def named_directories(self) -> list[str]:
         """The existing directories that the call names, or can build from several strings."""
         return self._search_directories[1:]
 
-    @cached_property
+    @lazy_property
     def _search_directories(self) -> list[str]:
         """The working directory (first, as ""), followed by the directories that the call names."""
         existing_paths = [path for path in self.paths if os_path.isdir(path)]
@@ -453,15 +453,17 @@ class CallStrings:
 
         return sorted(filter(_may_be_directory, texts), key=sort_key)
 
-    @cached_property
+    @lazy_property
     def _top_level_arguments(self) -> set[str]:
         """The strings that are arguments themselves, rather than parts of an argument."""
         texts = {slashed(text_of(value)) for value in self.arguments.values()}
         return texts & self.argument_strings
 
-    @cached_property
+    @lazy_property
     def _data_directories(self) -> list[str]:
         """The named directories, without general ones like the project unless passed as a Path."""
+        if not self.named_directories:
+            return []
         path_arguments = set(map(slashed, self.argument_paths)).difference(user_cache_directories())
         return [
             directory
@@ -469,13 +471,13 @@ class CallStrings:
             if directory in path_arguments or is_specific_path(directory)
         ]
 
-    @cached_property
+    @lazy_property
     def uses_home_directory(self) -> bool:
         """Whether the call refers to the user's home, by ``~``, ``Path.home()`` or ``$HOME``."""
         has_tilde = any(text.startswith("~") for text in self.all_strings)
         return has_tilde or "home" in self.identifiers or "HOME" in self.all_strings
 
-    @cached_property
+    @lazy_property
     def _outer_directories(self) -> list[str]:
         """The user's home and the parents of the call's paths, if the code refers to those."""
         directories = []
@@ -557,12 +559,12 @@ class CallStrings:
         roles = [use.role for use in uses if with_paths or not use.is_path]
         return max(roles, default=Role.PARTIAL)
 
-    @cached_property
+    @lazy_property
     def _plain_argument_strings(self) -> set[str]:
         """The ``argument_strings`` without `pathlib`'s paths."""
         return {text for value in self.argument_values for text in plain_strings_in(value)}
 
-    @cached_property
+    @lazy_property
     def _uses_by_name(self) -> dict[str, set[_StringUse]]:
         """What the code does with each of the call's strings, by the string's base name."""
         roles = find_roles(
@@ -598,14 +600,14 @@ class CallStrings:
                 if any(os_path.exists(path) for path in in_named_directories):
                     yield parameter
 
-    @cached_property
+    @lazy_property
     def _strings_in_arguments(self) -> set[HeldString]:
         strings = set[HeldString]()
         for parameter, value in self.arguments.items():
             strings |= held_strings(parameter, value)
         return strings
 
-    @cached_property
+    @lazy_property
     def _unread_setting_names(self) -> set[str]:
         """The file and folder names in those attributes of the arguments that the code never reads.
 
@@ -646,7 +648,7 @@ class CallStrings:
 
     # --- the names that the code may build ------------------------------------------------------
 
-    @cached_property
+    @lazy_property
     def _complete_names(self) -> list[str]:
         """The possible file names in the code and the arguments that have no unknown parts."""
         names = {text for text in self._code_names if "{}" not in text and "*" not in text}
@@ -655,7 +657,7 @@ class CallStrings:
                 names.add(text)
         return sorted(names)
 
-    @cached_property
+    @lazy_property
     def _code_names(self) -> list[str]:
         """The possible file names in the code, with ``{}`` for each part that is not known."""
         names = set[str]()

@@ -8,9 +8,9 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
 from typing import Any, Final, NamedTuple
 
+from tiercluster.common.lazy import lazy_property
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.file_names import file_names_in
@@ -259,7 +259,7 @@ class Recording:
             )
         return inputs
 
-    @cached_property
+    @lazy_property
     def _relocator(self) -> Relocator:
         return Relocator(self._watch, self._strings, self._checker)
 
@@ -466,7 +466,7 @@ class Recording:
         states = [environment.settings_digest(current), environment.settings_digest(original)]
         return _make_input(Kind.SETTINGS, name="", states=states)
 
-    @cached_property
+    @lazy_property
     def _variables(self) -> dict[str, str | None]:
         """The values of the environment variables that the result depends on.
 
