@@ -203,12 +203,12 @@ def cheapest_mean(samples: Sequence[Counts], calls: int) -> Counts:
 
 
 def once_replicated(store: Callable[..., Any]) -> Callable[..., Any]:
-    def wait_and_store(*arguments: Any) -> Any:
+    def wait_and_store(*arguments: Any, **options: Any) -> Any:
         if is_counting.is_set():
             confirmed = ReplicationSender.confirmed.__qualname__
             wait_until(lambda: confirmed in in_nodes.counts, "the claim is replicated")
         with turn_lock:
-            return store(*arguments)
+            return store(*arguments, **options)
 
     return wait_and_store
 
