@@ -100,7 +100,8 @@ def output_of(program: str, folder: Path) -> Any:
 
 def test_a_miss_changes_what_the_page_lists_and_a_hit_nothing(tmp_path: Path) -> None:
     miss = output_of(PROGRAM, tmp_path)
-    assert set(miss.pop("during")) == listed("While a miss runs")
+    wrapped = {name.replace(os.path.__name__, "os.path") for name in miss.pop("during")}
+    assert wrapped == listed("While a miss runs")
     assert miss == {"before": [], "after": [], "hooks": ["sys.addaudithook"]}
     assert output_of(PROGRAM, tmp_path) == {"before": [], "after": [], "hooks": []}
     assert {re.sub(r"\d+$", "UID", path.name) for path in tmp_path.glob("*/*")} <= listed("Files")

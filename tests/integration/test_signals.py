@@ -56,9 +56,10 @@ def test_a_node_reloads_its_keys_and_stops_whichever_thread_gets_the_signal(
     cluster: ClusterUnderTest,
 ) -> None:
     process = cluster.processes["n1"]
-    hits = threads(process.pid)
-    assert len(hits) >= 4  # main, shard, control, cold
-    for thread in hits:
+    hits: list[int] = []
+    # Some threads end when they are idle, so the list is read again before each signal.
+    while others := [thread for thread in threads(process.pid) if thread not in hits]:
+        hits.append(thread := others[0])
         before = cluster.log("n1").count("keys_renewed")
         hit(process.pid, thread, signal.SIGHUP)
         wait_until(
@@ -66,7 +67,8 @@ def test_a_node_reloads_its_keys_and_stops_whichever_thread_gets_the_signal(
             f"keys are read when thread {hits.index(thread)} is hit",
             SOON_S,
         )
-    hit(process.pid, hits[-1], signal.SIGTERM)
+    assert len(hits) >= 4  # main, shard, control, cold
+    hit(process.pid, hits[3], signal.SIGTERM)
     assert process.wait(SOON_S) == 0
 
 

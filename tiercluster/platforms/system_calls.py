@@ -6,6 +6,8 @@ import subprocess
 import sys
 from functools import cache
 
+from tiercluster.common.interpreter import interpreter
+
 TIMEOUT_S = 5.0
 
 # The first call is prctl(PR_SET_DUMPABLE, 0), so that a killed child leaves no core dump.
@@ -21,7 +23,7 @@ def allows_mincore() -> bool:
     if sys.platform != "linux":
         return True
     try:
-        command = [sys.executable, "-I", "-S", "-c", _CALL_MINCORE]
+        command = [interpreter(), "-I", "-S", "-c", _CALL_MINCORE]
         subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT_S)
     except (OSError, subprocess.SubprocessError):
         return False

@@ -71,6 +71,7 @@ def test_each_call_logs_one_line_at_the_level_debug(
     [
         ({"depth": 3, "rate": 0.1 + 0.2, "early": True}, "{depth: 3, rate: 0.3, early: True}"),
         ({"depth": 3, "pin": 1234, "user": "ada"}, "{depth: 3, ...}"),
+        ({"tree": {"depth": 3, "user": "ada"}}, "{tree: {depth: 3, ...}}"),
         ({"ada@example.org": 3}, "<dict of 1>"),
         (Parameters(3, 0.5, "ada"), "Parameters(depth=3, rate=0.5, ...)"),
     ],
@@ -98,8 +99,8 @@ def test_an_explanation_lists_the_inputs_of_a_result(project: Project, tmp_path:
 def test_a_global_that_differs_in_each_run_is_reported_once(
     project: Project, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for rate in (1, 2, 3):
-        assert caplog.messages == []
+    for rate in (1, 2, 3, 4):
+        assert len(caplog.messages) == (1 if rate == 4 else 0)
         shop = project.load(SHOP.replace("RATE = 2", f"RATE = {rate}"))
         shop.price(1)
         shop.price(2)

@@ -577,13 +577,14 @@ def test_a_directory_that_is_only_made_is_no_input(project: Project) -> None:
     assert app.f.explain()
 
 
-def test_a_name_is_sought_only_so_far_above_a_path(project: Project) -> None:
-    for levels, is_noticed in ((MAX_LEVELS, True), (MAX_LEVELS + 1, False)):
+def test_a_file_is_an_input_however_far_above_a_path(project: Project) -> None:
+    for levels in MAX_LEVELS, MAX_LEVELS + 1:
         above = f"DEEP = Path('data{'/x' * levels}')"
         app = defined(project, "polars.read_csv(DEEP.parents[-2] / 'a1.csv')", above=above)
         app.f()
+        assert app.f.explain()
         write(levels)
-        assert bool(app.f.explain()) is not is_noticed
+        assert not app.f.explain()
 
 
 # --- colleagues -----------------------------------------------------------------------------------

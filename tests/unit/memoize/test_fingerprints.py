@@ -33,6 +33,7 @@ import typing_extensions
 
 from tiercluster import Client
 from tiercluster.errors import SerializationError
+from tiercluster.memoize.keys.errors import advise_hash_by
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.values.serialization import ValueCodec
@@ -420,6 +421,12 @@ def test_a_zone_from_a_file_is_not_taken_for_the_zone_whose_name_it_has() -> Non
         fingerprint(zone)
     with pytest.raises(SerializationError, match="from a file"):
         ValueCodec("cbor").encode(zone)
+
+
+def test_the_repr_of_a_proxy_is_not_advised() -> None:
+    """For Flask's `current_app`, it shows the same name whatever the configuration is."""
+    advice = advise_hash_by([pytest.importorskip("werkzeug.local").LocalProxy])
+    assert "LocalProxy: lambda value" in advice
 
 
 @pytest.mark.parametrize("key", [None, "page:{x}"])

@@ -11,13 +11,16 @@ from typing import Any
 import pytest
 
 from tiercluster import Client
+from tiercluster.memoize.calls import stalls
 
 CALLERS = 12
 UPSTREAM_S = 0.2  # long enough for all callers to miss; a late one only hits instead
 
 
 def cached(cache: Client, function: Any, **options: Any) -> Any:
-    return cache.cached(untracked=["runs", "turns", "started", "barrier"], **options)(function)
+    return cache.cached(untracked=["runs", "turns", "started", "barrier", "lock"], **options)(
+        function
+    )
 
 
 @pytest.mark.parametrize("interface", ["cached", "get_or_set"])
@@ -117,3 +120,59 @@ def test_a_call_after_an_invalidation_does_not_get_the_earlier_run(cache: Client
         assert call() == 2
         turns.set()
     assert (earlier.result(), call()) == (1, 2)
+
+
+def test_a_caller_that_holds_a_lock_of_the_function_stops_waiting(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stalls, "MAX_BLOCKED_S", 0.1)
+    lock, started = threading.RLock(), threading.Event()
+
+    def price() -> int:
+        started.set()
+        with lock:
+            return 7
+
+    call = cached(cache, price)
+    with ThreadPoolExecutor(1) as pool, lock:
+        earlier = pool.submit(call)
+        started.wait(30)
+        assert call() == 7
+    assert earlier.result() == 7
+
+
+def test_a_call_on_a_stopped_event_loop_is_not_awaited(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stalls, "MAX_BLOCKED_S", 0.1)
+    started = asyncio.Event()
+
+    async def price() -> int:
+        started.set()
+        await asyncio.sleep(UPSTREAM_S)
+        return 7
+
+    call = cached(cache, price)
+    with asyncio.Runner() as stopped:
+        earlier = stopped.get_loop().create_task(call())
+        stopped.run(started.wait())
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(asyncio.run, call()).result() == 7
+        assert stopped.get_loop().run_until_complete(earlier) == 7
+
+
+def test_a_function_that_waits_for_its_own_thread_is_still_computed_once(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stalls, "MAX_BLOCKED_S", 0.1)
+    runs = []
+
+    def fetch() -> None:
+        runs.append(1)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(time.sleep, 4 * UPSTREAM_S).result()
+
+    call = cached(cache, fetch)
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda _: call(), range(3)))
+    assert len(runs) == 1

@@ -77,6 +77,7 @@ PARTITIONS = [
     "settings.table('events') / ('day=%d' % day)",
     "os.path.join(TEXT, 'events', f'day={day}')",
     "Path(TEXT, 'events', f'day={day}', 'part.parquet')",
+    "os.path.join(TEXT, 'events', 'day=' + str(day), '*.parquet')",
 ]
 
 
@@ -148,3 +149,39 @@ def test_the_paths_that_a_loader_has_handed_over_reach_its_later_users(project: 
 
     write_day(2, amount=100)
     assert project.load(APP.format(expression="all_events()"), HUB).total(2) == 101
+
+
+CONFIGURED = """
+import functools, json, pandas, polars
+from pathlib import Path
+from caches import cache
+
+@functools.cache
+def get_config():
+    return json.loads(Path("config.json").read_text())
+
+@cache.cached
+def total(day):
+    return int({expression}["a"].sum())
+"""
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "polars.read_parquet(Path(get_config()['root']) / 'events' / 'day=1' / 'part.parquet')",
+        "polars.read_parquet(get_config()['root'] + '/events/day=1')",
+        "pandas.read_parquet(Path(json.loads(Path('config.json').read_text())['root'], 'events'))",
+    ],
+)
+def test_a_folder_that_only_a_settings_file_names_is_an_input(
+    project: Project, expression: str
+) -> None:
+    Path("config.json").write_text('{"root": "data"}')
+    write_day(1, amount=1)
+    app = project.load(CONFIGURED.format(expression=expression))
+    assert [app.total(1), app.total(2)] == [1, 1]
+
+    write_day(1, amount=20)
+    app = project.load(CONFIGURED.format(expression=expression))
+    assert [app.total(2), app.total(1)] == [20, 20]

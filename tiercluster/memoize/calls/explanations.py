@@ -302,7 +302,7 @@ class Explainer:
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
         newest_first = _sort_for_comparison(related.records, python_release_of(call.version))
         versions = list(dict.fromkeys(record.version for record in newest_first))
-        if len(versions) < FUTILE_RUNS or call.version in versions:
+        if len(versions) != FUTILE_RUNS or call.version in versions:  # so only one run warns
             return []
         counters = yield from self.catalog.read_hit_counters()
         if counters.hits:

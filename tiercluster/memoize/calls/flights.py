@@ -5,8 +5,8 @@ has *landed*, and then read the cache like any hit. So each gets a copy of its o
 gets a result that was invalidated, or that depends on inputs which differ for it.
 
 A caller never waits for a flight that is waiting for the caller, as in a recursion. It cannot see
-every such cycle, since one may pass through a lock of the program or a request to the program
-itself. So it also gives up after `MAX_WAIT_S`.
+every such cycle. So it also gives up if the flight is blocked by another thread (`stalls`), and in
+any case after `MAX_WAIT_S`, since the function may even send a request to its own program.
 """
 
 from __future__ import annotations
@@ -25,10 +25,13 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.memoize.inputs.watching import Watch, active_watches
 from tiercluster.operations.steps import Pause, Procedure
 
+from .stalls import StallDetector
+
 MAX_WAIT_S: Final = 300.0
 MIN_POLL_INTERVAL_S: Final = 0.001
 MAX_POLL_INTERVAL_S: Final = 0.05
 POLL_SHARE: Final = 0.05  # polling lengthens a wait by at most this share
+STALL_CHECK_INTERVAL_S: Final = 0.2
 MAX_REMEMBERED: Final = 1024  # keys whose latest landing is known
 
 
@@ -53,6 +56,9 @@ class Flight:
         self._key = key
         self._pid = os.getpid()  # in the child of a fork, the flight would never land
         self._awaited: list[Flight] = []  # by the calls that its function has made
+        self._stalls = StallDetector()
+        self._checked_at = 0.0
+        self._has_stalled = False
         self.owns_claim = owns_claim
         self.landing: Landing | None = None
 
@@ -76,6 +82,7 @@ class Flight:
             if _flights.get(self._key) is self:
                 del _flights[self._key]
             self.landing = landing
+        self._stalls.watch = None  # `_flights_of_watch` would otherwise keep the watch alive
 
     def wait(self) -> Procedure[Landing | None]:
         """Return how the flight has landed; None if waiting for it could last for ever."""
@@ -89,12 +96,22 @@ class Flight:
         # Polling needs no wake-up call, which would differ for threads, greenlets and event loops.
         began_at = monotonic()
         try:
-            while self.landing is None and (waited_s := monotonic() - began_at) < MAX_WAIT_S:
+            while self.landing is None:
+                waited_s = monotonic() - began_at
+                if waited_s >= MAX_WAIT_S or self._is_stalled():
+                    break
                 yield Pause(min(MIN_POLL_INTERVAL_S + POLL_SHARE * waited_s, MAX_POLL_INTERVAL_S))
         finally:
             for flight in waiting_flights:
                 flight._awaited.remove(self)
         return self.landing
+
+    def _is_stalled(self) -> bool:
+        """Look at the flight's thread now and then, however many callers are waiting."""
+        if monotonic() >= self._checked_at + STALL_CHECK_INTERVAL_S:
+            self._checked_at = monotonic()
+            self._has_stalled = self._stalls.has_stalled()
+        return self._has_stalled
 
     def _leads_to(self, other: Flight) -> bool:
         """Return whether this flight is the other, or cannot land before the other has."""
@@ -132,7 +149,9 @@ def was_stored_since(key: Hashable, moment: float) -> bool:
 
 def follow_into_threads(watch: Watch) -> None:
     """Count the calls in the threads that ``watch`` sees as made by the current flights."""
-    _flights_of_watch[watch] = _enclosing_flights()
+    flights = _flights_of_watch[watch] = _enclosing_flights()
+    for flight in flights:
+        flight._stalls.watch = flight._stalls.watch or watch
 
 
 def _enclosing_flights() -> tuple[Flight, ...]:

@@ -88,7 +88,7 @@ def _format_value(value: Any, hidden_types: tuple[type, ...]) -> str:
     An object's own `repr` is never used: it may be slow, fail, or show a password.
     """
     cls: Any = type(value)
-    if issubclass(cls, hidden_types) or hasattr(cls, "__cache_key__"):
+    if _is_hidden(cls, hidden_types):
         return f"<{cls.__name__}>"
 
     if cls is str:
@@ -107,6 +107,10 @@ def _format_value(value: Any, hidden_types: tuple[type, ...]) -> str:
     if _is_array_or_table(value):
         return _format_array(value, hidden_types)
     return f"<{cls.__name__}>"
+
+
+def _is_hidden(cls: type, hidden_types: tuple[type, ...]) -> bool:
+    return issubclass(cls, hidden_types) or hasattr(cls, "__cache_key__")
 
 
 def _format_string(value: str) -> str:
@@ -154,15 +158,22 @@ def _fields_of(value: Any) -> dict[str, Any]:
     return fields if has_names and len(fields) <= MAX_PREVIEW_FIELDS else {}
 
 
-def _format_fields(cls: type, fields: dict[str, Any], hidden_types: tuple[type, ...]) -> str:
+def _format_fields(
+    cls: type, fields: dict[str, Any], hidden_types: tuple[type, ...], *, may_nest: bool = True
+) -> str:
     """Show the numbers in a record, as in ``{depth: 3, rate: 0.1, ...}``, and none of its text."""
     separator = ": " if cls is dict else "="
     items = []
     for name, item in fields.items():
         is_numpy_number = derives_from(type(item), "numpy:number")
         is_number = item is None or type(item) in (bool, int, float) or is_numpy_number
-        if is_number and not _is_secret_name(name):
+        if _is_secret_name(name):
+            continue
+        if is_number:
             items.append(f"{name}{separator}{_format_number(item, hidden_types)}")
+        elif may_nest and _fields_of(item) and not _is_hidden(type(item), hidden_types):
+            nested = _format_fields(type(item), _fields_of(item), hidden_types, may_nest=False)
+            items.append(f"{name}{separator}{nested}")
 
     if not items:
         return f"<dict of {len(fields)}>" if cls is dict else f"<{cls.__name__}>"

@@ -355,7 +355,7 @@ class DefaultKeyRun:
         self._watch.libraries.update(call_with_plugins.library_modules - call.library_modules)
 
         # Native code opens files unseen, so any string that the function had may name an input.
-        extra_values = (*batch_items, *self._environment_values())
+        extra_values = (*batch_items, *self._environment_values(call))
         strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
 
         passed = [*batch_items, *(argument.value for argument in call.arguments)]
@@ -392,13 +392,16 @@ class DefaultKeyRun:
             for name in SERVICE_VARIABLES.recall(functions, possible_libraries):
                 self._watch.record_variable(name, os.environ.get(name), Caller.LIBRARY)
 
-    def _environment_values(self) -> Iterator[str]:
+    def _environment_values(self, call: Call) -> Iterator[str]:
         """Yield the values of the variables that the user's code read, since they may be paths."""
-        for name, read in list(self._watch.variables.items()):
-            if not read.value or read.caller is not Caller.USER:
-                continue
-            if environment.may_be_setting(name) and not is_secret(name, read.value):
-                yield read.value
+        reads = list(self._watch.variables.items())
+        values = {name: read.value for name, read in reads if read.caller is Caller.USER}
+        if self._watch.has_iterated_environment:  # as a class of settings does
+            values |= self._scheme.input_checker_for(call).read_settings()
+
+        for name, value in values.items():
+            if value and environment.may_be_setting(name) and not is_secret(name, value):
+                yield value
 
     def _inherit_from_workers(self, call: Call) -> Procedure[None]:
         """Account for the cached functions that the run may have called in other processes."""

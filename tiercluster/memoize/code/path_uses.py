@@ -18,6 +18,7 @@ from .bytecode import (
     ITEM,
     MAX_CODES,
     Instruction,
+    Span,
     indexes_of_f_string_text,
     instructions_of,
     operand_spans,
@@ -135,8 +136,9 @@ class _UseClassifier:
         self._direct_join_indexes = {
             index
             for arguments in joins
-            if not any(instructions[each].name in ("CALL", "CALL_KW") for each in arguments)
-            for index in arguments
+            for start, end in _split_arguments(instructions, arguments)
+            if not any(each.name in ("CALL", "CALL_KW") for each in instructions[start:end])
+            for index in range(start, end)
         }
 
     def classify(self) -> Iterator[_Use]:
@@ -314,3 +316,12 @@ def _arguments_of_joins(instructions: Sequence[Instruction]) -> Iterator[range]:
             if stack_depth < 0 or (stack_depth == 0 and instructions[end].name == "CALL"):
                 yield range(start + 1, end)
                 break
+
+
+def _split_arguments(instructions: Sequence[Instruction], arguments: range) -> Iterator[Span]:
+    """Yield the instructions of each argument of a call; none unless all are positional."""
+    call = instructions[arguments.stop]
+    if call.name == "CALL":
+        has_precall = instructions[arguments.stop - 1].name == "PRECALL"
+        end = arguments.stop - 1 if has_precall else arguments.stop
+        yield from operand_spans(instructions, end, count=call.argument)

@@ -324,8 +324,10 @@ def on_path_text(text: object) -> None:
 
         # A thread that was started earlier may work for any run, and its reads go unrecorded.
         if not watches:
-            watches = list(watching.RUNNING)
-            caller = Caller.LIBRARY
+            for watch in list(watching.RUNNING):
+                watch.record_stray_path_text(text)
+            return
+
         codes = _user_code_on_stack(calling_frame)
         for watch in watches:
             watch.record_path_text(text, caller, codes)

@@ -32,7 +32,7 @@ from .file_changes import FileChanges
 from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, path_and_parents
 from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
-from .handed_paths import HandedPaths
+from .handed_paths import MAX_UNFINISHED, HandedPaths
 from .named_files import CallStrings, is_specific_path
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .traces import Kind
@@ -193,7 +193,7 @@ class FileRules:
             listings=self._seen_listings,
             files_in_key=self._files_in_key.values(),
             named=self.named,
-            handed=self._handed.names,
+            handed=self._handed.choices,
         )
 
     # --- rule 1: what the run opens or looks for ------------------------------------------------
@@ -407,7 +407,7 @@ class FileRules:
         self._add_files_named_in_full(command_words)
         self._add_files_named_by_patterns(command_words)
         self._add_named_folders(command_words)
-        self._add_handed_paths(self._handed.names)
+        self._add_handed_paths()
 
         # A larger value, such as a table, may have a whole column of file names.
         for value in (*self._strings.argument_values, *self._strings.variable_values):
@@ -455,18 +455,34 @@ class FileRules:
         for name, file_types in sorted(self._watch.folders):
             self._add_check_for_new_files(name, file_types)
 
-    def _add_handed_paths(self, names: Sequence[str]) -> None:
-        """Add the paths in named folders that the run has handed to code which may read them."""
+    def _add_handed_paths(self) -> None:
+        """Add the files, folders and globs that the run has handed to code which may read them."""
+        names = [*self._handed.in_named_folders, *filter(self._may_be_data, self._handed.elsewhere)]
         self._add_possibly_read_files(list(filter(os_path.isfile, names)))
 
+        unfinished = []
         for name in names:
             if os_path.isdir(name):
                 if not self._strings.is_only_a_prefix(name):
                     self._add_folder(name)
             elif not os_path.exists(name) and self._path_of(name) not in self.changes.read:
-                # The reader may expand a glob, or append a suffix to the name.
-                pattern = name if has_magic(name) else f"{name}*"
-                self._add_glob([Listing.from_glob(pattern, start="")])
+                unfinished.append(name)
+
+        # The reader may expand a glob, or append a suffix to the name.
+        patterns = list(filter(has_magic, unfinished))
+        patterns += [f"{name}*" for name in unfinished[:MAX_UNFINISHED] if not has_magic(name)]
+        self._add_glob([Listing.from_glob(pattern, start="") for pattern in patterns])
+
+    def _may_be_data(self, name: str) -> bool:
+        """Return whether a path that the call does not name is more than a library's own."""
+        path = self._path_of(name)
+        if self._is_software(path) or files.is_code(path) or self.changes.is_output(path):
+            return False
+        if os_path.isdir(path):
+            return is_specific_path(path) and path not in self.changes.modified_directories
+        if has_magic(name):
+            return is_specific_path(Listing.from_glob(name, start="").directory)
+        return os_path.isfile(path)
 
     def _add_files_in_value(self, value: Any) -> None:
         """Add the files and folders that a table, a long list or a library's object names."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from tiercluster.memoize.code.bytecode import digest_of
 
@@ -94,7 +94,7 @@ def _snapshot_python(random: Any) -> Snapshot:
         return _snapshot_of_python_state(random.getstate())
 
     memory = _ctypes().string_at(id(generator) + _HEADER_BYTES, _PYTHON_BYTES)
-    contents = (memory, generator.gauss_next)
+    contents = (memory, cast("Any", generator).gauss_next)
     state = _python_states.get(contents)
     if state is None:
         state = random.getstate()

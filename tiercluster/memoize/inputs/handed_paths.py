@@ -1,4 +1,4 @@
-"""Tells which paths below a named folder a run has really handed to code that may read them.
+"""Tells which paths a run has really handed to code that may read them.
 
 A call that names the folder ``data`` may pass it to native code, which reads all of it unseen. But
 often the folder is only the start of a longer path, however that is built. A run shows this:
@@ -9,6 +9,8 @@ often the folder is only the start of a longer path, however that is built. A ru
 
 In both cases, the handed paths below the folder are inputs in its place. Any other string may reach
 native code unseen, so only the bytecode can show that it is harmless (`code.path_uses`).
+
+Handed paths also reveal folders that the call does not name, such as one from a settings file.
 """
 
 from __future__ import annotations
@@ -79,17 +81,22 @@ class HandedPaths:
         is_parent_named = parent in self._strings.named_directories and is_specific_path(parent)
         return is_parent_named and self._is_never_text(parent)
 
-    @lazy_property
-    def names(self) -> list[str]:
-        """The handed paths in the named folders, as the run spelled them; none if some went unseen.
+    @property
+    def choices(self) -> list[str]:
+        """The handed paths in the named folders, if the run can have used no others there."""
+        return self.in_named_folders if self._watch.path_texts and self._is_complete else []
 
-        A path need not exist. It may then be a glob, or the start of a file's name.
-        """
-        has_any = bool(self._watch.path_texts)
-        return self._names_in_named_folders if has_any and self._is_complete else []
+    @property
+    def elsewhere(self) -> list[str]:
+        """The handed paths outside the named folders, as the run spelled them."""
+        if not self._watch.path_texts:
+            return []
+        names = set(self._names_by_path.values()).intersection(self._watch.path_texts)
+        return sorted(names.difference(self.in_named_folders))
 
     @lazy_property
-    def _names_in_named_folders(self) -> list[str]:
+    def in_named_folders(self) -> list[str]:
+        """The handed paths in the named folders. One that is missing may be a glob or a prefix."""
         is_in_named_folder = self._strings.directory_above
         return sorted(
             name for path, name in self._names_by_path.items() if is_in_named_folder(path)
@@ -105,7 +112,7 @@ class HandedPaths:
             return False
         if self._may_read_unseen and not _SHORTENERS.isdisjoint(self._strings.identifiers):
             return False
-        unfinished = [name for name in self._names_in_named_folders if not os_path.exists(name)]
+        unfinished = [name for name in self.in_named_folders if not os_path.exists(name)]
         return len(unfinished) <= MAX_UNFINISHED
 
     @lazy_property
@@ -129,7 +136,8 @@ class HandedPaths:
                 for name, caller in texts.items()
                 if caller is Caller.LIBRARY or name in returned
             }
-        return {self._watch.absolute(name): name for name in texts}
+        names = [*list(self._watch.stray_path_texts), *texts]
+        return {self._watch.absolute(name): name for name in names}
 
     @lazy_property
     def _used_paths(self) -> set[str]:

@@ -127,6 +127,7 @@ class Watch:
         path_texts: The paths that were turned into text or joined, with `Caller.LIBRARY` for those
             that a library has got; see `handed_paths`.
         path_texts_by_code: Those that arose during each function of the user's.
+        stray_path_texts: Those that arose in a thread which may not work for this run.
         has_all_path_texts: False if there were too many to record.
         folders: The name of each folder that an inner cached call depends on, with the file types
             in it that matter.
@@ -141,6 +142,7 @@ class Watch:
         command_words: The arguments of the programs that the run started, and their words.
         programs: The names of those programs that are not declared, and whose code started each.
         has_workers: Whether worker processes existed during the run. Set after its end.
+        running_jobs: An item for each job that a thread pool is now running for the run.
         unpickled: The module and name of each class or function that a pickle referred to.
         imports: The modules that Python began to import, or that `import_module` was asked for.
         globals: The valid hashes of each global that is checked at a hit, by ``module.name``.
@@ -174,6 +176,7 @@ class Watch:
         self.examined: set[str] = set()
         self.path_texts: dict[str, Caller] = {}
         self.path_texts_by_code: dict[CodeType, set[str]] = {}
+        self.stray_path_texts: set[str] = set()
         self.has_all_path_texts = True
 
         self.folders: set[tuple[str, tuple[str, ...]]] = set()
@@ -191,6 +194,7 @@ class Watch:
         self.command_words: set[str] = set()
         self.programs: dict[str, Caller] = {}
         self.has_workers = False
+        self.running_jobs: list[None] = []  # unlike a counter, a list needs no lock
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
         self.globals: dict[str, Sequence[bytes]] = {}
@@ -289,6 +293,12 @@ class Watch:
         self.path_texts[name] = min(caller, self.path_texts.get(name, caller))
         for code in codes:
             self.path_texts_by_code.setdefault(code, set()).add(self.absolute(name))
+
+    def record_stray_path_text(self, text: str) -> None:
+        if len(self.stray_path_texts) < MAX_WATCHED:
+            self.stray_path_texts.add(self._normalize(text))
+        else:
+            self.has_all_path_texts = False
 
     def record_path_argument(self, name: str) -> None:
         """Record what is at a `Path` argument that is not a file, to detect new files later."""
@@ -488,10 +498,21 @@ def run_job(
 ) -> Any:
     """Call a job while the given watches are active."""
     token = _context_watches.set(watches)
+    for watch in watches:
+        watch.running_jobs.append(None)
     try:
         return job(*args, **kwargs)
     finally:
+        for watch in watches:
+            watch.running_jobs.pop()
         _context_watches.reset(token)
+
+
+def has_busy_threads(watch: Watch) -> bool:
+    """Return whether a job or a thread that a run has started is still running."""
+    if watch.running_jobs:
+        return True
+    return any(ref(watch) in _thread_watches.get(each, ()) for each in threading.enumerate())
 
 
 def _watches_of_thread() -> Sequence[Watch | None]:

@@ -9,7 +9,7 @@ from typing import Final
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.code.pythons import NEWEST_TESTED, RUNNING
-from tiercluster.memoize.hashing.states import is_standard
+from tiercluster.memoize.hashing.states import is_proxy, is_standard
 from tiercluster.memoize.hidden_inputs import HiddenInput, describe_reasons, describe_remedies
 from tiercluster.memoize.reach.findings import HashedVariable
 from tiercluster.memoize.symbols import Symbol
@@ -115,8 +115,12 @@ def advise_hash_by(classes: Collection[type]) -> str:
 def _has_own_repr(kind: type) -> bool:
     """Return whether a class's repr may identify its objects.
 
-    That of a standard class, such as a file or a generator, shows only a name or an address.
+    That of a standard class, such as a file or a generator, shows only a name or an address. That
+    of a proxy shows another object, whose class we do not know.
     """
+    if is_proxy(kind):
+        return False
+
     return any("__repr__" in vars(base) for base in kind.__mro__ if not is_standard(base))
 
 

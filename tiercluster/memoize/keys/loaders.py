@@ -22,6 +22,7 @@ from tiercluster.memoize.inputs import memo_values
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.memoize.inputs.watching import MAX_WATCHED, RUNNING, Caller, Watch
 from tiercluster.memoize.reach.lazy_loads import may_load_attribute
+from tiercluster.platforms.paths import os_path
 
 from .call import Call
 
@@ -130,11 +131,11 @@ class Loaders:
             has_hits = info.hits > self._hits_before.get(helper, 0)
             if has_hits:
                 self._recall(helper)
-                if history.has_unseen_values:  # it may have turned a path into text unseen
-                    for text in values.plain_strings():
-                        self._watch.record_path_text(text, Caller.USER)
             if has_hits or info.misses != history.seen_misses:
                 hidden_inputs += self._record_values(helper, values, history)
+                # The run may have passed a folder from the helper's settings to native code.
+                for text in filter(os_path.isdir, values.plain_strings()):
+                    self._watch.record_path_text(text, Caller.USER)
 
             self._remember(helper, [innermost(helper)], arguments)
             history.seen_misses = info.misses

@@ -54,7 +54,8 @@ WALL_CLOCK = {
     "memoize/calls/plugins.py",  # whether a file is newer than its import
     "memoize/inputs/urls.py",  # whether a server has changed a file just now
     "platforms/hashing_process.py",  # whether a file may have unsaved pages
-    "memoize/hashing/models.py",
+    "common/clock.py",  # whether a file is newer than this process
+    "contrib/joblib.py",  # joblib times its calls with it
     "values/classes.py",
     "memoize/calls/explanations.py",
 }
