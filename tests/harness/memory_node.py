@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from tests.harness.options import cluster_options
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Swallowed
 from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import MapOp, build_request, read_reply

@@ -79,10 +79,7 @@ from tiercluster.values.serialization import (
     with_cost,
 )
 
-from .failures import NotSigned
-from .failures import Swallowed as Swallowed
-from .failures import Unlogged as Unlogged
-from .failures import no_room_error as no_room_error
+from .failures import NotSigned, Swallowed, no_room_error
 from .locks import LockRegistry
 from .lookups import LookupCounts
 from .results import Item

@@ -33,7 +33,8 @@ from tiercluster.values.serialization import (
     Metadata,
 )
 
-from .api import Api, no_room_error
+from .api import Api
+from .failures import no_room_error
 
 BUFFERED_PIECES = 16
 EARLIER_WRITE_FAILED = "an earlier write to this file failed: open it again"

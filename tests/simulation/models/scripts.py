@@ -8,7 +8,7 @@ from itertools import count
 from typing import Any
 
 from tests.simulation.checkers.promises import Call
-from tiercluster.calls.api import Swallowed
+from tiercluster.calls.failures import Swallowed
 from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.steps import CpuWork, FileWork, Pause, Procedure

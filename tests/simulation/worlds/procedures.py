@@ -8,7 +8,8 @@ from typing import Any
 from tests.harness.options import cluster_options
 from tests.simulation.checkers.invariants import Call, Checkers
 from tests.simulation.models.client_model import SimClient
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Swallowed
 from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.operations import Operation

@@ -8,7 +8,8 @@ import pytest
 
 from tests.harness.memory_node import Going, Memory
 from tests.harness.options import cluster_options
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Swallowed
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.get_or_set import get_or_set

@@ -9,7 +9,8 @@ import pytest
 
 from tests.harness.options import cluster_options
 from tiercluster import local
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Swallowed
 from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
 from tiercluster.cluster.protocol.routing import POSITION_BITS, Router, slot_of

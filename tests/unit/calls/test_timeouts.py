@@ -10,7 +10,8 @@ import pytest
 
 from tests.harness.memory_node import Memory
 from tests.harness.options import cluster_options
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Swallowed
 from tiercluster.contrib import procedures
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.get_or_set import get_or_set

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from tests.harness.memory_node import Going, Memory
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Swallowed
 from tiercluster.calls.unconfirmed import MAX_BULK_DELETES, MAX_KEYS, BulkDelete, Unconfirmed
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.errors import DeadlineExceeded, Unavailable

@@ -11,8 +11,9 @@ import pytest
 from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.harness.memory_node import Going, Memory, Takes, calls
 from tiercluster.calls import circuit_breaker
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
 from tiercluster.calls.circuit_breaker import STORE_TRIES, CircuitBreaker
+from tiercluster.calls.failures import Swallowed
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching

@@ -13,7 +13,8 @@ import pytest
 import tiercluster
 from tests.harness.pages import DOCS
 from tests.harness.projects import Project
-from tiercluster.calls.api import NOT_CACHED, Swallowed
+from tiercluster.calls.api import NOT_CACHED
+from tiercluster.calls.failures import Swallowed
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.calls import batches, cached_calls
 from tiercluster.memoize.caveats import Caveat, Caveats

@@ -21,7 +21,8 @@ from itertools import compress, islice
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Swallowed
 from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.common import codec
 from tiercluster.common.clock import monotonic

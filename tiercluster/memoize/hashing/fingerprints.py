@@ -78,7 +78,7 @@ from .models import is_model, is_torch_module, model_state, with_sorted_indices
 from .references import DataPath, data_path_in, possible_references, variables_in
 from .secrets import masked_attributes, may_hold_secret
 from .set_order import SetSorter
-from .stand_ins import StandsFor as StandsFor
+from .stand_ins import StandsFor
 from .states import (
     State,
     find_singletons,

@@ -16,7 +16,8 @@ from itertools import islice
 from stat import S_ISDIR, S_ISREG
 from typing import Any, Final, NamedTuple
 
-from tiercluster.calls.api import Api, Unlogged
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Unlogged
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from tiercluster.common.patching import unpatched
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
-from tiercluster.memoize.hashing.fingerprints import StandsFor
+from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.values.classes import SCRIPTS, module_defining
 

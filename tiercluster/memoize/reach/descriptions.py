@@ -32,11 +32,11 @@ from tiercluster.memoize.hashing.fingerprints import (
     HashBy,
     Holder,
     Scope,
-    StandsFor,
     TooLarge,
     is_inert,
 )
 from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_record, is_standard
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import slashed, spellings_of

@@ -39,8 +39,9 @@ from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_pa
 from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.hashing.callables import is_library_closure
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
-from tiercluster.memoize.hashing.fingerprints import StandsFor, is_inert
+from tiercluster.memoize.hashing.fingerprints import is_inert
 from tiercluster.memoize.hashing.models import is_model
+from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.hashing.states import is_connection_class, is_standard, peek_attribute
 from tiercluster.memoize.inputs.environment import ENVIRONMENT_ACCESSORS
 from tiercluster.memoize.inputs.value_strings import strings_in

@@ -9,7 +9,8 @@ from fnmatch import fnmatchcase
 from types import FunctionType
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.hashing.fingerprints import HashBy, StandsFor
+from tiercluster.memoize.hashing.fingerprints import HashBy
+from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.inputs.depends_on import DependsOn
 from tiercluster.values.classes import module_of
 

@@ -16,8 +16,8 @@ from tiercluster.memoize.code.bytecode import ITEM, Access, CodeAnalysis, Use, a
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
 from tiercluster.memoize.code.writes import RECORDERS
 from tiercluster.memoize.hashing.cache_attributes import is_written
-from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.hashing.states import is_proxy
 from tiercluster.memoize.inputs.environment import selects_service
 from tiercluster.values.classes import attributes, derives_from, module_of

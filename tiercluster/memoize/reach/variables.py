@@ -8,7 +8,7 @@ from types import CellType, FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.origins import globals_in, is_user_code, module_name
-from tiercluster.memoize.hashing.fingerprints import StandsFor
+from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.values.classes import module_of, package_of
 

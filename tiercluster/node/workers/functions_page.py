@@ -9,7 +9,8 @@ from typing import Any
 
 import zmq
 
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Swallowed
 from tiercluster.cluster.cluster_store import ClusterStore
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.common.clock import monotonic

@@ -12,7 +12,8 @@ from tests.harness.memory_cluster import failed, joined
 from tests.harness.memory_parts import PIECE, Make, Nodes, make, value
 from tests.unit.node.shard_world import key
 from tests.unit.node.store.ledger.world import Node, store
-from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.api import Api
+from tiercluster.calls.failures import Swallowed
 from tiercluster.cluster.protocol.messages import Mode, MovePart, Peek, Status, Store, Via
 from tiercluster.node.common.cold_messages import ColdCommit
 from tiercluster.node.settings import MiB
