@@ -38,6 +38,7 @@ MAX_FLATTENED_LENGTH: Final = 1024
 MAX_SHARED_CHARS: Final = 100
 MAX_JOINED_CHARS: Final = 64  # Strings that are longer on average gain nothing from being joined.
 MAX_GROUPS: Final = 32  # Collecting each group takes a pass over the whole list.
+ITEMS_PER_IDENTITY: Final = 10  # Checking so many types takes as long as adding an id to a set.
 SAMPLED_ITEMS: Final = 256  # how many items are examined to guess whether a list has repeats
 FILLED_ROWS: Final = 1024  # So many dicts stay in the CPU's cache while their keys are set.
 POINTER_BYTES: Final = 8  # the memory that a list needs for each item
@@ -259,8 +260,10 @@ def _split_collections(collections: list[Any]) -> list[Any] | None:
 
     if type(collections[0]) is list:
         # A list that contains itself many times would grow each time that it is flattened.
-        are_distinct = len(set(map(id, collections))) == len(collections)
-        can_flatten = are_distinct or are_primitives(items)
+        checks = [partial(_are_distinct, collections), partial(are_primitives, items)]
+        if item_count < ITEMS_PER_IDENTITY * len(collections):
+            checks.reverse()  # the quicker one first
+        can_flatten = any(check() for check in checks)
     else:
         # Other members of a set would have to be checked for hash collisions.
         can_flatten = are_strings(items)
@@ -268,6 +271,10 @@ def _split_collections(collections: list[Any]) -> list[Any] | None:
     if not can_flatten:
         return None
     return [bytes(lengths) if max(lengths) < 2**8 else lengths, items]
+
+
+def _are_distinct(objects: list[Any]) -> bool:
+    return len(set(map(id, objects))) == len(objects)
 
 
 def _join_collections(cls: type, lengths: Any, items: Any) -> Iterable[Any]:

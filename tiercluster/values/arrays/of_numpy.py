@@ -47,6 +47,9 @@ MAX_PACKED_BYTES: Final = 32 * 1024  # see `pack_small_array`
 HASH_BATCH_BYTES: Final = 2**20  # how much of a non-contiguous array is copied at a time to hash it
 MIN_CODED_CELLS: Final = 2048  # A shorter array of objects is quicker to store as a list.
 CODED_BLOCK_CELLS: Final = 2**19  # The search needs several times the memory of the cells.
+SAMPLED_CELLS: Final = (
+    4096  # so many neighbours, and as many distant cells, are checked for repeats
+)
 MAX_REPEATED_CHARS: Final = 1024  # for each cell, on average
 
 _CODED = "coded"  # the first component of an array of objects that is stored with codes
@@ -639,6 +642,12 @@ def _encode_repeated_objects(cells: Any) -> list[Any] | None:
     factorize = getattr(sys.modules.get("pandas"), "factorize", None)
     if factorize is None or len(cells) < MIN_CODED_CELLS:
         return None
+
+    if len(cells) > 4 * SAMPLED_CELLS:  # Looking in vain takes as long as encoding the cells.
+        step = len(cells) // SAMPLED_CELLS
+        sample = numpy.concatenate([cells[:SAMPLED_CELLS], cells[SAMPLED_CELLS::step]])
+        if len(factorize(numpy.frombuffer(sample, numpy.intp))[1]) == len(sample):
+            return None
 
     components = []
     block_count = math.ceil(len(cells) / CODED_BLOCK_CELLS)
