@@ -11,7 +11,7 @@ import pytest
 from tiercluster.platforms.system_calls import allows_mincore
 
 UNDER_FILTER = """
-import ctypes
+import ctypes, sys
 from tiercluster.platforms.system_calls import allows_mincore
 
 ALLOW, KILL_PROCESS = ctypes.c_uint32(0x7FFF0000), ctypes.c_uint32(0x80000000)
@@ -20,12 +20,12 @@ seccomp.seccomp_init.restype = ctypes.c_void_p
 rules = ctypes.c_void_p(seccomp.seccomp_init(ALLOW))
 seccomp.seccomp_rule_add(rules, KILL_PROCESS, seccomp.seccomp_syscall_resolve_name(b"mincore"), 0)
 assert seccomp.seccomp_load(rules) == 0
-print(allows_mincore())
+print(allows_mincore(sys.executable))
 """
 
 
 def test_mincore_is_allowed_without_a_filter() -> None:
-    assert allows_mincore()
+    assert allows_mincore(sys.executable)
 
 
 @pytest.mark.linux

@@ -30,6 +30,7 @@ from tiercluster.cluster.large.tickets import MAGIC, REUSE_S, IdleChannels, read
 from tiercluster.cluster.net.tls import server_context
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import sync_directory
+from tiercluster.common.interpreter import interpreter
 from tiercluster.errors import ProtocolError
 from tiercluster.node.common.cold_messages import (
     MAX_TRANSFERS,
@@ -668,7 +669,7 @@ class _Transfer:
         Bytes that are in the page cache do not have to wait for a permit.
         """
         read_semaphore = self._workers.read_semaphore
-        may_look = read_semaphore.is_full and allows_mincore()
+        may_look = read_semaphore.is_full and allows_mincore(interpreter())
         if may_look and is_cached(file.descriptor, start, size_bytes):
             yield
             return
