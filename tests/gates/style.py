@@ -1,7 +1,4 @@
-"""The rules of style that ruff lacks. Usage: ``python -m tests.gates.style [--words] PATH...``.
-
-With ``--words``, it checks the vocabulary of Python and Markdown files instead of the code.
-"""
+"""The rules of style that ruff lacks. Usage: ``python -m tests.gates.style PATH...``."""
 
 from __future__ import annotations
 
@@ -12,17 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 PRONOUNS = frozenset(("one", "ones", "it", "its"))
-# The code's words, and the synonyms that they replace. A bare "chunk" has other meanings too.
-SYNONYMS = {
-    "part": "chunk (file|files)|chunks? of (a )?large values?",
-    "slot": "hash (slot|slots)",
-    "band": "priority (class|classes)",
-}
-
 MAX_POSITIONAL_ARGUMENTS = 6
 HOT_PATH = "# Hot path:"  # begins a comment that exempts the statement below it from that limit
 
-_BETWEEN_WORDS = r"""[\s#"-]+"""  # also a line break within a comment or a string
 _STARTS_WITH_PARAMETER = re.compile(r"``\w+``((,| and) ``\w+``)*:")
 
 
@@ -83,34 +72,23 @@ def is_packed(node: ast.Assign) -> bool:
     return False
 
 
-def synonyms(text: str) -> Iterator[tuple[int, str]]:
-    """Yield the line and the advice for each synonym of one of the code's words."""
-    lowered = text.lower()
-    for word, pattern in SYNONYMS.items():
-        for found in re.finditer(rf"({pattern.replace(' ', _BETWEEN_WORDS)})\b", lowered):
-            yield lowered.count("\n", 0, found.start()) + 1, f"say {word!r}, as the code does"
-
-
-def main(paths: list[Path], *, checks_words: bool = False) -> int:
+def main(paths: list[Path]) -> int:
     """Print the violations in these files and directories, and return the exit status."""
-    check = synonyms if checks_words else findings
-    suffixes = (".py", ".md") if checks_words else (".py",)
     status = 0
-    for file in files_in(paths, suffixes):
-        for line, advice in sorted(check(file.read_text("utf-8"))):
+    for file in python_files_in(paths):
+        for line, advice in sorted(findings(file.read_text("utf-8"))):
             print(f"{file}:{line}: {advice}")
             status = 1
     return status
 
 
-def files_in(paths: list[Path], suffixes: tuple[str, ...]) -> Iterator[Path]:
+def python_files_in(paths: list[Path]) -> Iterator[Path]:
     for path in paths:
         if path.is_dir():
-            yield from sorted(file for file in path.rglob("*") if file.suffix in suffixes)
+            yield from sorted(path.rglob("*.py"))
         else:
             yield path
 
 
 if __name__ == "__main__":
-    named = [Path(name) for name in sys.argv[1:] if name != "--words"]
-    sys.exit(main(named, checks_words="--words" in sys.argv))
+    sys.exit(main([Path(name) for name in sys.argv[1:]]))

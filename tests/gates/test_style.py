@@ -1,6 +1,6 @@
 import pytest
 
-from tests.gates.style import findings, main, synonyms
+from tests.gates.style import findings, main
 
 
 @pytest.mark.parametrize(
@@ -74,27 +74,3 @@ def test_a_violation_is_printed_and_fails_the_check(tmp_path, capsys):
     (tmp_path / "a.py").write_text("a, b = 1, 2")
     assert main([tmp_path]) == 1
     assert capsys.readouterr().out == f"{tmp_path / 'a.py'}:1: write one assignment a line\n"
-
-
-@pytest.mark.parametrize("gap", [" ", "-", "\n    ", "\n    # ", ' "\n    "'])
-@pytest.mark.parametrize(
-    ("synonym", "word"),
-    [
-        ("Chunk_files", "part"),
-        ("chunk_of_a_large_value", "part"),
-        ("hash_slot", "slot"),
-        ("priority_classes", "band"),
-    ],
-)
-def test_a_synonym_is_found_even_across_lines(synonym, word, gap):
-    text = f"A first line.\nThe {synonym.replace('_', gap)}."
-    assert list(synonyms(text)) == [(2, f"say {word!r}, as the code does")]
-
-
-def test_other_uses_of_the_same_words_are_allowed():
-    assert not list(synonyms("a chunk of a snapshot, or a persistent value stored by its hash"))
-
-
-def test_a_synonym_on_a_page_fails_the_check(tmp_path):
-    (tmp_path / "a.md").write_text("a hash\nslot")
-    assert main([tmp_path], checks_words=True) == 1
