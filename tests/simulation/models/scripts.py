@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import Context, copy_context
 from functools import partial
 from itertools import count
 from typing import Any
@@ -39,12 +40,12 @@ class Scripts:
     def __init__(self, network: Network) -> None:
         self._loop = network.loop
         self._network = network
-        self._working = 0
+        self._working: dict[Procedure[None], Context] = {}  # Like a task, each has its own context.
         self._steps = count()
         self._running: dict[int, Callable[[], None]] = {}  # what each job calls at its end, by id
 
     def start(self, client: SimClient, procedure: Procedure[None]) -> None:
-        self._working += 1
+        self._working[procedure] = copy_context()
         self._go_on(client, procedure)
 
     def wait(self) -> None:
@@ -88,10 +89,11 @@ class Scripts:
         if not client.is_running:
             self._loop.after(0.05, self._go_on, client, procedure, error, answer)
             return
+        run = self._working[procedure].run
         try:
-            step = procedure.send(answer) if error is None else procedure.throw(error)
+            step = run(procedure.send, answer) if error is None else run(procedure.throw, error)
         except StopIteration:
-            self._working -= 1
+            del self._working[procedure]
             return
         if isinstance(step, Pause):
             self._loop.after(step.seconds, self._go_on, client, procedure)

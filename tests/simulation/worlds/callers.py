@@ -27,7 +27,15 @@ from tiercluster.calls.api import Api
 from tiercluster.cluster.cluster_store import PERSIST_FROM_S
 from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.calls import cached_calls, explanations, results, single_flight
+from tiercluster.memoize.calls import (
+    cached_calls,
+    explanations,
+    flights,
+    inheritance,
+    results,
+    single_flight,
+    stalls,
+)
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog import catalog, hits
@@ -63,7 +71,10 @@ def in_virtual_time(loop: Loop) -> Iterator[None]:
             locks,
             unconfirmed,
             cached_calls,
+            flights,
+            inheritance,
             results,
+            stalls,
             single_flight,
             catalog,
             hits,
