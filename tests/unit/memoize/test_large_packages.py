@@ -103,6 +103,30 @@ def test_its_settings_count_and_its_caches_do_not(project: Project, change: str)
     assert app.f() == app.big.near() != 101
 
 
+def test_its_own_generator_counts_once_it_is_seeded(project: Project) -> None:
+    generator = "import random\nRNG = random.Random()\ndef near(): return RNG and far()"
+    files = edited("big/core.py", "def near(): return far()", generator)
+    project.load(APP, files).f()
+    app = project.load(APP, files)
+    assert app.f.explain()
+
+    keys = {app.f.key_for()}
+    for seed in (1, 2, 1):
+        app.big.RNG.seed(seed)
+        keys.add(app.f.key_for())
+    assert len(keys) == 3
+
+
+def test_a_variable_that_differs_in_each_run_is_reported(
+    project: Project, caplog: pytest.LogCaptureFixture
+) -> None:
+    files = edited("big/config.py", "RATE = 1", "import random\nRATE = random.random()")
+    for _ in range(4):
+        project.load(APP, files).f()
+    (warning,) = caplog.messages
+    assert "never had a cache hit, because the variable big.config.RATE" in warning
+
+
 def test_a_patch_that_takes_the_name_of_its_function_is_followed(project: Project) -> None:
     patch = "import big, functools\nbig.core.far = functools.wraps(big.far)(lambda: N)\nN = %d"
     sources = [program(patch % number, "return big.near() + big.far()") for number in (1, 2)]

@@ -296,7 +296,7 @@ class Explainer:
     def find_ever_changing_globals(self, call: Call) -> Procedure[list[Symbol]]:
         """Return the globals that differed in each run of this call, if the function never hit."""
         current_hashes = dict(shorten_digests(self._keys.scheme.symbols(call)))
-        if not any(Symbol.parse(label).kind is SymbolKind.GLOBAL for label in current_hashes):
+        if not any(_is_global(Symbol.parse(label)) for label in current_hashes):
             return []
 
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
@@ -317,7 +317,7 @@ class Explainer:
             values = {hashes[label] for hashes in hashes_by_run if label in hashes}
             if len(values) == len(hashes_by_run):
                 changing.append(Symbol.parse(label))
-        return [symbol for symbol in changing if symbol.kind is SymbolKind.GLOBAL]
+        return [symbol for symbol in changing if _is_global(symbol)]
 
     def _take_load_failure(self, encoded_keys: Iterable[bytes]) -> str | None:
         """Return why this process has just failed to load one of these results, if it has."""
@@ -567,3 +567,9 @@ def _changed_labels(old_digests: Digests, new_digests: Digests) -> list[str]:
     differing = [label for label in new if label in old and old[label] != new[label]]
     added_or_removed = old.keys() ^ new.keys()
     return differing or sorted(added_or_removed)
+
+
+def _is_global(symbol: Symbol) -> bool:
+    """Return whether a symbol is a global, be it one of a large package, but not of a closure."""
+    is_in_package = symbol.kind is SymbolKind.VARIABLE and " " not in symbol.name
+    return symbol.kind is SymbolKind.GLOBAL or is_in_package

@@ -19,6 +19,7 @@ import random
 from collections.abc import Sequence
 from functools import cache
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from tiercluster.platforms.portable import system
 
@@ -38,14 +39,14 @@ State = tuple[Any, ...]  # as from `random.getstate`
 
 
 class SeedDetector:
-    """Follows the global generator, starting from its state at this moment."""
+    """Follows a generator from a state; by default, the global one from its present state."""
 
-    def __init__(self) -> None:
-        self._first_state: State | None = random.getstate()
+    def __init__(self, first_state: State | None = None) -> None:
+        self._first_state: State | None = first_state or random.getstate()
         self._unseeded_state: State | None = None  # a recent one; None once there was a seed
 
     def is_seeded(self, state: State) -> bool:
-        """Return whether a recent state of the global generator comes from a seed."""
+        """Return whether a recent state of the generator comes from a seed."""
         first_state = self._first_state
         if first_state is not None:
             if not _may_be_seeded(first_state):
@@ -160,6 +161,27 @@ _detector = SeedDetector()
 def is_seeded(state: State) -> bool:
     """Return whether a recent state of the generator in `random` comes from a seed."""
     return _detector.is_seeded(state)
+
+
+class _Followed:
+    """The detector for a generator other than the global one, and its latest answer."""
+
+    def __init__(self, state: State) -> None:
+        self.detector = SeedDetector(state)
+        self.latest = (state, self.detector.is_seeded(state))
+
+
+_followed = WeakKeyDictionary[random.Random, _Followed]()
+
+
+def has_seed(generator: random.Random) -> bool:
+    """Like `is_seeded`, for the present state of a generator that the program has created."""
+    state = generator.getstate()
+    followed = _followed.get(generator) or _followed.setdefault(generator, _Followed(state))
+    latest = followed.latest
+    if state != latest[0]:
+        latest = followed.latest = (state, followed.detector.is_seeded(state))
+    return latest[1]
 
 
 def _start_over() -> None:

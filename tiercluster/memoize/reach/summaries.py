@@ -21,6 +21,7 @@ from inspect import isclass
 from numbers import Number
 from operator import is_
 from pathlib import PurePath
+from random import Random
 from threading import local
 from types import (
     BuiltinFunctionType,
@@ -44,6 +45,7 @@ from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.hashing.states import is_connection_class, is_standard, peek_attribute
 from tiercluster.memoize.inputs.environment import ENVIRONMENT_ACCESSORS
+from tiercluster.memoize.inputs.seeds import has_seed
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
@@ -454,6 +456,10 @@ class _Summarizer:
 
     def _describe_library_object(self, name: str, value: Any, levels: int) -> Any:
         """Describe a library's function by its name, and have its other objects hashed in full."""
+        if type(value) is Random and not has_seed(value):  # Its state differs in every process.
+            self._guards.expect(partial(has_seed, value), value=False)
+            return "unseeded"
+
         is_named = callable(value) and type(peek_attribute(value, "__name__")) is str
         holds_data = type(value) is FunctionType and is_library_closure(value)
         if (is_named and not holds_data) or _has_no_state(type(value)):
