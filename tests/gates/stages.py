@@ -108,7 +108,7 @@ ON_A_FULL_CLUSTER = _rows(
     *("healthy-disk_failure", "healthy-node_drain", "dead_disk-kill"),
 )
 TEN_BUDGETS = _rows(
-    "integration/test_budgets.py::test_the_largest_request_stays_within_its_budget",
+    "integration/performance/test_budgets.py::test_the_largest_request_stays_within_its_budget",
     *("GET-direct", "GET-zmq", "STORE-direct", "STORE-zmq", "DELETE_PREFIX-direct", "SCAN-zmq"),
     *("MOVE_PART-direct", "INSPECT-zmq", "REPLICATE-zmq", "TOP_KEYS-zmq"),
 )
@@ -167,7 +167,7 @@ WEEKLY = [
         subject=("tiercluster/embedded/", "tiercluster/operations/"),
     ),
     Stage("many-files", ("chaos/test_many_files.py",), timeout_s=LONG_S, subject=REAL_NODES),
-    Stage("all-budgets", ("integration/test_budgets.py",), subject=NODES),
+    Stage("all-budgets", ("integration/performance/test_budgets.py",), subject=NODES),
     Stage("fuzzers", ("chaos/fuzz/",), subject=(*NODES, "tiercluster/values/")),
     Stage(
         "runbooks",
@@ -178,10 +178,10 @@ WEEKLY = [
             "chaos/test_node_runbooks.py",
             "chaos/test_operator_guides.py",
             "chaos/test_voter_runbooks.py",
-            "integration/test_deploy_files.py",
-            "integration/test_help_examples.py",
-            "integration/test_monitoring.py",
-            "integration/test_page.py",
+            "integration/deployment/test_deploy_files.py",
+            "integration/docs/test_help_examples.py",
+            "integration/monitoring/test_monitoring.py",
+            "integration/monitoring/test_page.py",
         ),
         timeout_s=LONG_S,
         subject=(
@@ -195,8 +195,8 @@ WEEKLY = [
     Stage(
         "other-suites",
         (
-            "integration/test_foreign_suites.py",
-            "integration/test_checkout_commands.py::test_the_suite_of_django",
+            "integration/contrib/test_foreign_suites.py",
+            "integration/docs/test_checkout_commands.py::test_the_suite_of_django",
         ),
         workers=1,  # the suites install into one virtual environment
         timeout_s=LONG_S,
@@ -211,7 +211,7 @@ WEEKLY = [
             "chaos/test_embed_documents.py",
             "integration/contrib/test_directories.py::test_langchain",
             "integration/contrib/test_langchain.py",
-            "integration/test_benchmarks.py::test_the_job_with_a_real_model",
+            "integration/performance/test_benchmarks.py::test_the_job_with_a_real_model",
             "compatibility/stack/",
             "unit/memoize/test_bookkeeping.py::test_real",
             "unit/memoize/test_models.py::test_a_sentence_transformer",
@@ -222,7 +222,7 @@ WEEKLY = [
     ),
     Stage(
         "object-store",
-        ("integration/test_object_store.py",),
+        ("integration/archives/test_object_store.py",),
         workers=1,  # s3fs is installed once
         subject=("tiercluster/client/archives/", "tiercluster/cli/admin/archives.py"),
     ),
@@ -240,7 +240,10 @@ WEEKLY = [
     ),
     Stage(
         "commands",
-        ("integration/test_benchmarks.py", "integration/test_checkout_commands.py"),
+        (
+            "integration/performance/test_benchmarks.py",
+            "integration/docs/test_checkout_commands.py",
+        ),
         timeout_s=LONG_S,
         subject=("benchmarks/", "dev", "pyproject.toml", "README.md"),
     ),

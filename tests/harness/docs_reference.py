@@ -16,7 +16,7 @@ WIDTH = 100
 _HEAD = """# Command line
 
 <!-- Generated: python -m tests.harness.docs_reference > docs/reference/cluster/cli.md -->
-<!-- page tested by: tests/integration/test_help_examples.py::test_the_examples_of_the_help_work -->
+<!-- page tested by: tests/integration/docs/test_help_examples.py::test_the_examples_of_the_help_work -->
 
 This page has the same text as `tiercluster COMMAND --help`.
 
@@ -58,7 +58,7 @@ command. For commands that list `--local`, see
 ## Commands
 
 | Command | Purpose |
-| --- | --- |"""
+| --- | --- |"""  # noqa: E501
 _CONNECTION = ("cluster", "credentials", "proxy")
 _EXAMPLE = re.compile(r"^Examples?:\n", re.MULTILINE)
 _CODE = re.compile(

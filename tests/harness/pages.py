@@ -1,6 +1,6 @@
 """The pages of the documentation, and their blocks of code.
 
-`tests/integration/test_docs.py` runs a block unless a comment on the line above it says otherwise:
+`tests/integration/docs/test_docs.py` runs a block unless a comment on the line above says not to:
 
     <!-- tested by: tests/FILE.py::test_NAME -->    that test reads it from the page and runs it
     <!-- sample -->                                 output that is only an illustration

@@ -15,23 +15,28 @@ VOTERS = "chaos/test_voter_runbooks.py"
 SECTION = re.compile(r"^# --- (.+?) -+\n(?:(?!# --- ).*\n)*?def test_", re.MULTILINE)
 ELSEWHERE = {
     "Credentials and certificates": [
-        "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
+        "integration/cluster/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "chaos/test_rotation.py::test_all_keys_are_rotated",
     ],
     "Nodes are too far apart": ["chaos/test_slow_links.py::test_doctor_names_a_node_that_is_too"],
     "A saturated disk": ["chaos/test_busy_disks.py::test_a_job_that_saturates_the_disks"],
     "A stuck disk": ["chaos/test_raft_disk.py::test_a_member_whose_journal_hangs"],
-    "Start a cluster": ["integration/test_secrets.py::test_no_secret_is_shown_by_a_running"],
+    "Start a cluster": [
+        "integration/security/test_secrets.py::test_no_secret_is_shown_by_a_running"
+    ],
     "Two clusters share an address": ["chaos/test_directories.py::test_a_stranger_is_critical"],
     "Add a node": [
-        "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
-        "integration/test_cluster_members.py::test_a_non_voter_joins_owns_keys_and_leaves",
+        "integration/cluster/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
+        "integration/cluster/test_cluster_members.py::test_a_non_voter_joins_owns_keys_and_leaves",
     ],
     "Unequal disks": [
         "integration/cli/run/test_disk_size.py::test_the_default_weight_follows_the_size",
-        "integration/cli/run/test_foreign_disks.py::test_a_swapped_disk_is_refused_but_not_a_new_one",
+        "integration/cli/run/test_foreign_disks.py"
+        "::test_a_swapped_disk_is_refused_but_not_a_new_one",
     ],
-    "Remove a node": ["integration/test_cluster_members.py::test_a_non_voter_joins_owns_keys"],
+    "Remove a node": [
+        "integration/cluster/test_cluster_members.py::test_a_non_voter_joins_owns_keys"
+    ],
     "Change the number of shards": [
         "chaos/test_shards.py::test_a_machine_that_is_the_whole_cluster_changes_its_shards",
     ],
@@ -44,11 +49,13 @@ ELSEWHERE = {
         "chaos/test_lost_domain.py::test_three_hosts_of_four_shards_lose_no_value_with_a_host",
     ],
     "Open the ports": [
-        "integration/test_direct_with_keys.py::test_values_of_every_size_take_the_direct_connection",
-        "integration/test_direct_with_keys.py::test_calls_take_zeromq_while_the_port_does_not_answer",
+        "integration/security/test_direct_with_keys.py"
+        "::test_values_of_every_size_take_the_direct_connection",
+        "integration/security/test_direct_with_keys.py"
+        "::test_calls_take_zeromq_while_the_port_does_not_answer",
     ],
     "Use etcd instead of Raft": [
-        "integration/test_map_on_etcd.py::test_nodes_go_on_while_etcd_is_away",
+        "integration/cluster/test_map_on_etcd.py::test_nodes_go_on_while_etcd_is_away",
         f"{VOTERS}::test_most_nodes_die_while_etcd_has_a_quorum",
     ],
     "Take a machine out of service": [
@@ -59,7 +66,9 @@ ELSEWHERE = {
         "chaos/test_stop_of_all.py::test_the_command_keeps_every_value",
         "chaos/test_stop_of_all.py::test_the_keys_of_a_node_that_stays_away",
     ],
-    "Rolling restart": ["integration/test_planned_work.py::test_a_rolling_restart_by_status_wait"],
+    "Rolling restart": [
+        "integration/cluster/test_planned_work.py::test_a_rolling_restart_by_status_wait"
+    ],
 }
 NOTHING_TO_DO = {
     "Size the cluster",

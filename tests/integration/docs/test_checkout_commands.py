@@ -1,6 +1,6 @@
 """The commands that the pages give for a checkout: the demo, test suites and benchmarks.
 
-    ./dev pytest -m "" tests/integration/test_checkout_commands.py
+    ./dev pytest -m "" tests/integration/docs/test_checkout_commands.py
 
 They run in a fresh copy of the tracked files, and install from PyPI. Those that take hours are cut
 short by `SHORTER`, or by selecting a few of their tests.

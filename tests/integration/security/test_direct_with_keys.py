@@ -20,6 +20,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.options import preferring_entries
 from tests.harness.ports import free_ports
 from tests.harness.process import WAIT_TIMEOUT_S
+from tests.integration.both_clients import Blocking
 from tiercluster import AsyncClient
 from tiercluster.client.admin import Admin
 from tiercluster.cluster.net import direct, link
@@ -31,8 +32,6 @@ from tiercluster.cluster.protocol.messages import Hello, Kind, Request, Welcome
 from tiercluster.cluster.session import attempt, members, session
 from tiercluster.errors import Unauthorized
 from tiercluster.tiermap import Drain, Tier
-
-from .both_clients import Blocking
 
 SECRET = b"a value that nobody on the way may read"
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PROGRAM = """
 import copy, copyreg, http.cookiejar, json, signal, subprocess, sys, threading, typing
 from concurrent.futures import ThreadPoolExecutor

@@ -1,0 +1,1 @@
+"""Exporting results to archives, and importing them."""

@@ -1,0 +1,1 @@
+"""Real nodes that start, stop, join and fail."""

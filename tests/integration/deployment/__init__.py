@@ -1,0 +1,1 @@
+"""The files for Compose, systemd and Kubernetes."""

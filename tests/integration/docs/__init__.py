@@ -1,0 +1,1 @@
+"""What the pages, help texts, docstrings and error messages say is true."""

@@ -1,0 +1,1 @@
+"""How large values travel between clients and real nodes."""

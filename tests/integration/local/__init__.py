@@ -1,0 +1,1 @@
+"""The local cache, which needs no node."""

@@ -1,0 +1,1 @@
+"""The benchmarks, and the limits on what a request may cost."""

@@ -1,0 +1,1 @@
+"""Credentials, rights, and what others can see."""

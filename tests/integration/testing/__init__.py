@@ -1,0 +1,1 @@
+"""The fixtures that users get for their own tests."""
