@@ -81,6 +81,11 @@ def blocks_of(page: Path) -> list[Block]:
     return blocks
 
 
+def section_of(page: Path, heading: str) -> str:
+    """Return the text below a second-level heading, with its subsections."""
+    return page.read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+
+
 def left_to(test: str) -> list[str]:
     """Return the code of the blocks whose comment names this test, ordered by page and line."""
     blocks = (block for page in WITH_EXAMPLES for block in blocks_of(page))
@@ -97,7 +102,11 @@ def asserting(code: str) -> str:
     return code.replace("timeout=0.5", f"timeout={WAIT_TIMEOUT_S}")
 
 
-def python_of(page: Path) -> str:
-    """Join a page's Python blocks, hidden ones too, into a program that asserts their results."""
-    blocks = [block for block in blocks_of(page) if block.language == "python"]
-    return asserting("\n".join(block.code for block in blocks))
+def python_of(page: Path, heading: str | None = None) -> str:
+    """Join the Python blocks of a page or a section, hidden ones too, into a program.
+
+    The program asserts the results that the page states.
+    """
+    text = page.read_text() if heading is None else section_of(page, heading)
+    blocks = (found for found in _BLOCK.finditer(text) if found["language"] in ("python", None))
+    return asserting("\n".join(block["code"] for block in blocks))
