@@ -47,7 +47,7 @@ from tests.simulation.worlds.plan import (
     voters_plan,
 )
 from tests.simulation.worlds.seeds import run_seeds, seed_parser
-from tests.simulation.worlds.world import World
+from tests.simulation.worlds.world import ClusterWorld
 from tiercluster.cluster.protocol.messages import Kind as RequestKind
 
 Kind = Callable[[Plan], Plan]
@@ -114,8 +114,8 @@ def _as_it_is(plan: Plan) -> Plan:
     return usual_plan(plan.seed)
 
 
-def _world(seed: int, trace: bool, kind: Kind) -> World:
-    return World(seed, trace, kind(plan_of(seed)))
+def _world(seed: int, trace: bool, kind: Kind) -> ClusterWorld:
+    return ClusterWorld(seed, trace, kind(plan_of(seed)))
 
 
 def _run_one(seed: int, trace: bool, kind: Kind) -> int:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.simulation.worlds.lost_domain import lose_domain
 from tests.simulation.worlds.plan import domains_plan, plan_of
-from tests.simulation.worlds.world import World, small_ring
+from tests.simulation.worlds.world import ClusterWorld, small_ring
 
 SHARDS = int(os.environ.get("TIERCLUSTER_SHARDS", "4"))
 EVEN = "123" * SHARDS
@@ -33,7 +33,7 @@ def test_a_lost_host_is_voted_out_in_a_few_maps_and_its_keys_are_served_in_time(
         rough_s=0.5,
         loses_domain=False,
     )
-    world = World(seed, plan=plan)
+    world = ClusterWorld(seed, plan=plan)
     world.run()
     with small_ring(seed):
         seconds, maps = lose_domain(world)

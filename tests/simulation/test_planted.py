@@ -13,7 +13,7 @@ import pytest
 
 from tests.simulation.planted.bugs import BUGS, found_in
 from tests.simulation.planted.planting_table import invariant_cell
-from tests.simulation.worlds.world import World
+from tests.simulation.worlds.world import ClusterWorld
 
 HERE = Path(__file__).parent
 DOCS = HERE.parents[1] / "docs" / "internals/simulation.md"
@@ -40,7 +40,7 @@ def seed_that_finds(name: str) -> int:
 def test_a_planted_bug_is_found_in_a_world_that_passes_without_it(name: str) -> None:
     """Otherwise that world has found a real bug."""
     seed = seed_that_finds(name)
-    World(seed, plan=BUGS[name].plan(seed)).run()
+    ClusterWorld(seed, plan=BUGS[name].plan(seed)).run()
 
 
 def invariants() -> set[str]:

@@ -18,7 +18,7 @@ import pytest
 
 from tests.harness.seeds import seeds
 from tests.simulation.worlds.plan import ORDEALS, crashes_plan, plan_of
-from tests.simulation.worlds.world import World
+from tests.simulation.worlds.world import ClusterWorld
 
 from .run import KINDS
 
@@ -45,7 +45,7 @@ class History(NamedTuple):
 
 @cache
 def run(seed: int) -> History:
-    world = World(seed)
+    world = ClusterWorld(seed)
     try:
         world.run()
     except Exception as found:
@@ -65,7 +65,7 @@ def test_simultaneous_calls_do_not_inherit_from_each_other() -> None:
 
 def run_kind(kind: str, seed: int) -> None:
     try:
-        World(seed, plan=KINDS[kind][0](plan_of(seed))).run()
+        ClusterWorld(seed, plan=KINDS[kind][0](plan_of(seed))).run()
     except Exception as found:
         again = f"python -m tests.simulation.run {seed} --{kind} --trace"
         raise AssertionError(f"seed {seed}: {found}\n{again}") from found
@@ -105,7 +105,8 @@ def test_a_full_world_that_once_failed_passes(seed: int) -> None:
 def digest(seed: int, hash_seed: str) -> int:
     """The digest of its history, computed in a separate process."""
     code = (
-        f"from tests.simulation.worlds.world import World; w = World({seed}); w.run(); "
+        "from tests.simulation.worlds.world import ClusterWorld; "
+        f"w = ClusterWorld({seed}); w.run(); "
         "print(w.loop.trace.digest)"
     )
     ran = subprocess.run(
@@ -133,4 +134,4 @@ def test_worlds_judge_many_calls_and_differ_from_each_other() -> None:
 
 @pytest.mark.slow
 def test_an_idle_disk_gets_its_copies_back_once_its_file_system_has_room() -> None:
-    World(222, plan=replace(crashes_plan(plan_of(222)), crashes=("full_disk",))).run()
+    ClusterWorld(222, plan=replace(crashes_plan(plan_of(222)), crashes=("full_disk",))).run()

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.simulation.worlds.plan import plan_of
-from tests.simulation.worlds.world import World
+from tests.simulation.worlds.world import ClusterWorld
 from tiercluster.node.store.changes import Batch
 from tiercluster.node.store.entries.tiering import Tiering
 
@@ -21,7 +21,7 @@ SEED = 2  # a world of three nodes
 
 def audited(seed: int) -> tuple[int, int]:
     """The copies audited, and those found stale, in a world in which nothing fails."""
-    world = World(seed, plan=replace(plan_of(seed), nodes=3, fault_every_s=1e6, rough_s=8.0))
+    world = ClusterWorld(seed, plan=replace(plan_of(seed), nodes=3, fault_every_s=1e6, rough_s=8.0))
     world.run()
     auditors: list[Any] = [node.core.engine.auditor for node in world.nodes if node.core]
     return sum(a.checked for a in auditors), sum(a.stale for a in auditors)

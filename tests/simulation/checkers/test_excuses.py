@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.simulation.worlds.plan import plan_of
-from tests.simulation.worlds.world import World, small_ring
+from tests.simulation.worlds.world import ClusterWorld, small_ring
 from tiercluster.tiermap import Member, NodeState
 
 from . import internals
@@ -20,7 +20,7 @@ class Story:
     def __init__(self, places: tuple[str, ...]) -> None:
         plan = replace(plan_of(0), nodes=3, replicas=2, stop_grace_s=8.0)
         plan = replace(plan, is_roomy=False, late=0, clients=0, places=places)
-        self.world = world = World(0, plan=plan)
+        self.world = world = ClusterWorld(0, plan=plan)
         world.consensus.snapshots = 0.0  # a skipped map would be a fault that no story tells
         self.n1, self.n2, self.n3 = world.nodes
         self.excuses = world.checkers.excuses

@@ -16,7 +16,7 @@ from tests.simulation.checkers.copies import OLDER
 from tests.simulation.checkers.invariants import NO_LEASE
 from tests.simulation.checkers.misses import COMPLETE, LOST
 from tests.simulation.checkers.promises import Violation
-from tests.simulation.worlds.world import World
+from tests.simulation.worlds.world import ClusterWorld
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.cluster.session import session
 from tiercluster.node.common.blocks import record_of
@@ -334,7 +334,7 @@ def found_in(name: str, seed: int) -> str:
     """Return the invariant that a world with this bug breaks; empty if none."""
     with planted(name):
         try:
-            World(seed, plan=BUGS[name].plan(seed)).run()
+            ClusterWorld(seed, plan=BUGS[name].plan(seed)).run()
         except Violation as violation:
             return violation.invariant
         except Exception:  # noqa: BLE001 - a core that raises has been found out, too

@@ -45,7 +45,7 @@ class SimWire:
     """One member's connection to the simulated network."""
 
     name: str
-    world: World
+    world: RaftWorld
     deliver: Callable[[str, bytes], None] = lambda sender, data: None
     denied: int = 0
 
@@ -112,7 +112,7 @@ class Weather:
 
 
 @dataclass(slots=True)
-class World:
+class RaftWorld:
     """Raft members on a simulated network, with faults chosen by a seed."""
 
     seed: int

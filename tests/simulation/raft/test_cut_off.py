@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from .raft_world import World
+from .raft_world import RaftWorld
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    world = World(0, tmp_path, monkeypatch)
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RaftWorld]:
+    world = RaftWorld(0, tmp_path, monkeypatch)
     _run(world, 3)
     yield world
     world.close()
 
 
-def _run(world: World, seconds: float) -> None:
+def _run(world: RaftWorld, seconds: float) -> None:
     end = world.clock.now + seconds
     while world.clock.now < end:
         for sender, receiver in permutations(world.names, 2):
@@ -29,18 +29,18 @@ def _run(world: World, seconds: float) -> None:
         world.clock.now += 0.1
 
 
-def _leader(world: World) -> str:
+def _leader(world: RaftWorld) -> str:
     (leader,) = (name for name, member in world.members.items() if member.consensus.is_leader)
     return leader
 
 
-def _cut_off_the_leader(world: World) -> str:
+def _cut_off_the_leader(world: RaftWorld) -> str:
     leader = _leader(world)
     world.cut.update(frozenset((leader, other)) for other in world.names)
     return leader
 
 
-def test_h14_a_leader_that_is_cut_off_steps_down_within_a_second(world: World) -> None:
+def test_h14_a_leader_that_is_cut_off_steps_down_within_a_second(world: RaftWorld) -> None:
     consensus = world.members[_cut_off_the_leader(world)].consensus
     _run(world, 1)
 
@@ -48,7 +48,7 @@ def test_h14_a_leader_that_is_cut_off_steps_down_within_a_second(world: World) -
     assert not consensus.has_quorum(world.clock.now)
 
 
-def test_h16_the_node_is_told_of_a_state_that_came_as_a_snapshot(world: World) -> None:
+def test_h16_the_node_is_told_of_a_state_that_came_as_a_snapshot(world: RaftWorld) -> None:
     absent = _cut_off_the_leader(world)
     _run(world, 3)
     for command in "xyz":

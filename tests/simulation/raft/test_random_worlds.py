@@ -12,7 +12,7 @@ import pytest
 from tests.harness.seeds import seeds
 from tiercluster.tiermap.raft.driver import RaftDriver
 
-from .raft_world import Weather, World
+from .raft_world import RaftWorld, Weather
 
 WEATHERS = {
     "power cuts and compaction": Weather(blackout=0.02),
@@ -23,10 +23,10 @@ WEATHERS = {
 FIVE = ("a", "b", "c", "d", "e")
 
 
-def live_through(seed: int, path: Path, patch: pytest.MonkeyPatch, steps: int) -> World:
+def live_through(seed: int, path: Path, patch: pytest.MonkeyPatch, steps: int) -> RaftWorld:
     kind = list(WEATHERS)[seed % len(WEATHERS)]
     names = FIVE if seed % 5 == 4 else FIVE[:3]
-    world = World(seed, path, patch, names, WEATHERS[kind])
+    world = RaftWorld(seed, path, patch, names, WEATHERS[kind])
     world.live(steps)
     return world
 

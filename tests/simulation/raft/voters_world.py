@@ -18,7 +18,7 @@ from tiercluster.tiermap.raft.data_directory import read_marker
 from tiercluster.tiermap.raft.settings import RaftSettings
 
 from .raft_directed import Commands
-from .raft_world import World
+from .raft_world import RaftWorld
 
 ADDRESS = "127.0.0.1:1"
 Peers = tuple[tuple[str, str], ...]
@@ -69,7 +69,7 @@ def application_of(voters: tuple[str, ...]) -> Application[State]:
 
 
 @dataclass(slots=True)
-class VotersWorld(World):
+class VotersWorld(RaftWorld):
     """A Raft world whose voters change, starting with those in ``first``."""
 
     first: tuple[str, ...] = ("a", "b", "c")
@@ -80,7 +80,7 @@ class VotersWorld(World):
 
     def __post_init__(self) -> None:
         self.application = application_of(self.first)
-        World.__post_init__(self)
+        RaftWorld.__post_init__(self)
 
     # --- nodes ------------------------------------------------------------------------------------
 
@@ -139,7 +139,7 @@ class VotersWorld(World):
 
     def crash(self, name: str) -> None:
         del self.processes[name], self.known[name]
-        World.crash(self, name)
+        RaftWorld.crash(self, name)
 
     # --- random events ----------------------------------------------------------------------------
 
@@ -169,7 +169,7 @@ class VotersWorld(World):
         return commands
 
     def _nemesis(self) -> None:
-        World._nemesis(self)
+        RaftWorld._nemesis(self)
         if self.rng.random() < 0.02 and self.members:
             self._propose_voters()
 
@@ -181,7 +181,7 @@ class VotersWorld(World):
             self.propose(self.rng.choice(list(self.members)), change)
 
     def step(self, diligence: float) -> None:
-        World.step(self, diligence)
+        RaftWorld.step(self, diligence)
         for name in list(self.processes):
             self._learn(name)
             state = self.known[name]

@@ -15,7 +15,7 @@ from tests.simulation.models.client_model import SimClient
 from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.scripts import Scripts, Traced
 from tests.simulation.worlds.plan import CHANNELS, crashes_plan, plan_of
-from tests.simulation.worlds.world import World, small_ring
+from tests.simulation.worlds.world import ClusterWorld, small_ring
 from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.errors import TierclusterError
@@ -33,7 +33,7 @@ START_WAIT_S = 10.0
 OUTAGE_S = 1.0  # for which a backfill waits for a tier
 
 
-class Cluster(World):
+class Cluster(ClusterWorld):
     """A calm world in which only the test makes calls. ``values``: what each key must have."""
 
     def __init__(

@@ -17,7 +17,7 @@ from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
 from tests.simulation.worlds.plan import Plan, large_plan, plan_of
 from tests.simulation.worlds.workload import Operators
-from tests.simulation.worlds.world import World, small_ring
+from tests.simulation.worlds.world import ClusterWorld, small_ring
 from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.node.monitoring.health.findings import awaited
@@ -59,7 +59,7 @@ def calm_plan(nodes: int, late: int, replicas: int) -> Plan:
 class Cluster:
     """A simulated cluster in which the disk of node ``n2`` dies."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         self.world = world
         self.loop = world.loop
         self.n1, self.n2 = world.nodes[:2]
@@ -159,7 +159,7 @@ class Cluster:
 
 @contextmanager
 def cluster_of(nodes: int, late: int = 0, replicas: int = 2) -> Iterator[Cluster]:
-    world = World(0, plan=calm_plan(nodes, late, replicas))
+    world = ClusterWorld(0, plan=calm_plan(nodes, late, replicas))
     with small_ring(0), world._caps():
         world.consensus.losses = 0.0
         world.consensus.start()

@@ -14,7 +14,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.unit.node.fake_replica import OTHER
-from tests.unit.node.shard_world import World, key
+from tests.unit.node.shard_world import ShardUnderTest, key
 from tiercluster.cluster.protocol.messages import (
     UNSTORED,
     DeletePrefix,
@@ -44,8 +44,8 @@ ROWS: dict[str, tuple[Tier, ...]] = {
 # --- the key in its tier, the tier in its state ---------------------------------------------------
 
 
-def world_with_key_in(tier: Tier, is_alone: bool = False) -> World:
-    world = World(is_alone=is_alone)
+def world_with_key_in(tier: Tier, is_alone: bool = False) -> ShardUnderTest:
+    world = ShardUnderTest(is_alone=is_alone)
     above = TIERS[: TIERS.index(tier)]
     for other in above:
         world.fail(other)
@@ -56,7 +56,7 @@ def world_with_key_in(tier: Tier, is_alone: bool = False) -> World:
     return world
 
 
-def bring_into(world: World, tiers: tuple[Tier, ...], state: str) -> None:
+def bring_into(world: ShardUnderTest, tiers: tuple[Tier, ...], state: str) -> None:
     if state in ("READ-ONLY", "EMERGENCY"):
         world.set_tier(Tier.COLD, node=OTHER, health=Health.DOWN)
     if state == "READ-ONLY":
@@ -80,7 +80,7 @@ def bring_into(world: World, tiers: tuple[Tier, ...], state: str) -> None:
             world.set_tier(tier, admin=AdminState.OUT)
 
 
-def becomes_read_only(world: World) -> None:
+def becomes_read_only(world: ShardUnderTest) -> None:
     """By a write."""
     world.cold.failing = FailureKind.READ_ONLY
     world.shard.cold_queue.write(((1_000_000, b"v"),), 0, lambda answer, now: None, world.now)
@@ -89,7 +89,7 @@ def becomes_read_only(world: World) -> None:
     assert world.shard.stats(world.now).tiers[TIERS.index(Tier.COLD)].note == "read-only"
 
 
-def comes_back(world: World, tiers: tuple[Tier, ...], state: str) -> None:
+def comes_back(world: ShardUnderTest, tiers: tuple[Tier, ...], state: str) -> None:
     """Bring the tier back with its data where that is allowed; a restored tier never keeps it."""
     world.cold.failing = None
     for tier in tiers:
@@ -104,29 +104,29 @@ def comes_back(world: World, tiers: tuple[Tier, ...], state: str) -> None:
 # --- the verbs ------------------------------------------------------------------------------------
 
 
-def at(world: World, word: str) -> str:
+def at(world: ShardUnderTest, word: str) -> str:
     """The word and where the key is, if it can be read."""
     versions = world.ask(Peek((key("k"),))).versions
     return f"{word}@{world.place('k')}" if versions[0] else word
 
 
-def get(world: World, tier: Tier) -> str:
+def get(world: ShardUnderTest, tier: Tier) -> str:
     value = world.get("k")
     return "miss" if value is None else at(world, value.decode())
 
 
-def set_(world: World, tier: Tier) -> str:
+def set_(world: ShardUnderTest, tier: Tier) -> str:
     return at(world, "stored" if world.store("k", b"6") else "not-stored")
 
 
-def set_below(world: World, tier: Tier) -> str:
+def set_below(world: ShardUnderTest, tier: Tier) -> str:
     """A SET while the tiers above are DOWN."""
     for above in TIERS[: TIERS.index(tier)]:
         world.fail(above)
     return set_(world, tier)
 
 
-def add(world: World, tier: Tier) -> str:
+def add(world: ShardUnderTest, tier: Tier) -> str:
     return at(world, said_of(world.store("k", b"6", Mode.ADD)))
 
 
@@ -137,38 +137,38 @@ def said_of(version: int) -> str:
     return "stored" if version else "refused"
 
 
-def replace(world: World, tier: Tier) -> str:
+def replace(world: ShardUnderTest, tier: Tier) -> str:
     return at(world, said_of(world.store("k", b"6", Mode.REPLACE)))
 
 
-def cas(world: World, tier: Tier) -> str:
+def cas(world: ShardUnderTest, tier: Tier) -> str:
     version = world.ask(Peek((key("k"),))).versions[0] or VERSION
     assert not world.store("k", b"7", Mode.CAS, version=version + 1)
     return at(world, said_of(world.store("k", b"6", Mode.CAS, version=version)))
 
 
-def delete(world: World, tier: Tier) -> str:
+def delete(world: ShardUnderTest, tier: Tier) -> str:
     return at(world, "deleted" if world.delete("k") else "absent")
 
 
-def incr(world: World, tier: Tier) -> str:
+def incr(world: ShardUnderTest, tier: Tier) -> str:
     counter = world.incr("k")
     return at(world, str(counter.value) if counter.found else "absent")
 
 
-def touch(world: World, tier: Tier) -> str:
+def touch(world: ShardUnderTest, tier: Tier) -> str:
     return at(world, "touched" if world.ask(Touch((key("k"),), 60.0)).found[0] else "absent")
 
 
-def peek(world: World, tier: Tier) -> str:
+def peek(world: ShardUnderTest, tier: Tier) -> str:
     return at(world, "seen" if world.ask(Peek((key("k"),))).versions[0] else "absent")
 
 
-def scan(world: World, tier: Tier) -> str:
+def scan(world: ShardUnderTest, tier: Tier) -> str:
     return at(world, "listed" if key("k") in pages(world) else "unlisted")
 
 
-def pages(world: World) -> list[bytes]:
+def pages(world: ShardUnderTest) -> list[bytes]:
     keys: list[bytes] = []
     cursor = 0
     while cursor >= 0:
@@ -178,7 +178,7 @@ def pages(world: World) -> list[bytes]:
     return keys
 
 
-def clear(world: World, tier: Tier) -> str:
+def clear(world: ShardUnderTest, tier: Tier) -> str:
     cursor = count = 0
     while cursor >= 0:
         counted = world.ask(DeletePrefix(b"\0", cursor))
@@ -187,7 +187,7 @@ def clear(world: World, tier: Tier) -> str:
     return at(world, f"cleared-{count}")
 
 
-def promote(world: World, tier: Tier) -> str:
+def promote(world: ShardUnderTest, tier: Tier) -> str:
     """Three reads in a row."""
     values = [world.get("k") for _ in range(3)]
     return "miss" if values[-1] is None else at(world, values[-1].decode())
@@ -199,7 +199,7 @@ def _demotes_all_in_one_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tiering, "MAX_DEMOTED", 10_000)
 
 
-def demote(world: World, tier: Tier) -> str:
+def demote(world: ShardUnderTest, tier: Tier) -> str:
     """More new values than the tier and those above it hold."""
     noise = random.Random(1)
     for number in range({Tier.HOT: 40, Tier.WARM: 75, Tier.COLD: 260}[tier]):
@@ -208,13 +208,13 @@ def demote(world: World, tier: Tier) -> str:
     return get(world, tier)
 
 
-def hand_off(world: World, tier: Tier) -> str:
+def hand_off(world: ShardUnderTest, tier: Tier) -> str:
     """Time for a drain to end."""
     world.tick(0.1, 50)
     return get(world, tier)
 
 
-VERBS: dict[str, Callable[[World, Tier], str]] = {
+VERBS: dict[str, Callable[[ShardUnderTest, Tier], str]] = {
     "get": get,
     "set": set_,
     "set-below": set_below,
@@ -235,7 +235,7 @@ VERBS: dict[str, Callable[[World, Tier], str]] = {
 NEWEST = {"stored": b"6", "6": b"6", "not-stored": b"6"}
 
 
-def outcome(verb: str, row: str, column: str, is_alone: bool = False) -> tuple[World, str]:
+def outcome(verb: str, row: str, column: str, is_alone: bool = False) -> tuple[ShardUnderTest, str]:
     tiers = ROWS[row]
     world = world_with_key_in(tiers[0], is_alone)
     bring_into(world, tiers, column)

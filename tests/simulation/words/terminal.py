@@ -19,7 +19,7 @@ from click.testing import CliRunner
 
 from tests.simulation.checkers.invariants import Call
 from tests.simulation.models.client_model import SimClient
-from tests.simulation.worlds.world import World
+from tests.simulation.worlds.world import ClusterWorld
 from tiercluster.cli import connections
 from tiercluster.cli.admin import proposals
 from tiercluster.cli.invocation import Invocation
@@ -58,7 +58,7 @@ class Terminal:
             seen so far.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         self._world = world
         self._loop = world.loop
         self._ids = count(1)

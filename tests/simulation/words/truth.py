@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tests.simulation.models.node_model import SimNode
-from tests.simulation.worlds.world import World
+from tests.simulation.worlds.world import ClusterWorld
 from tiercluster.tiermap import TIERS, AdminState, Health, Member, NodeState, Tier, TierMap
 
 Untrue = Iterator[str]
@@ -20,7 +20,7 @@ HEARD_S = 0.5  # beyond the consensus's own timeout, until every node has said t
 class Truth:
     """Lists the ways in which the world contradicts a command's claim of success."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         self._world = world
         self._consensus = world.consensus
         self._nodes = {node.name: node for node in world.nodes}

@@ -18,7 +18,7 @@ from tests.simulation.models.node_model import SimNode
 from tests.simulation.worlds.partitions import around
 from tests.simulation.worlds.plan import SMALL_TIER_BYTES, Plan, plan_of
 from tests.simulation.worlds.workload import Operators, Workload
-from tests.simulation.worlds.world import World, small_ring
+from tests.simulation.worlds.world import ClusterWorld, small_ring
 from tiercluster.cli.exit_codes import Code
 from tiercluster.errors import TierclusterError
 from tiercluster.node.monitoring.health.findings import findings
@@ -152,7 +152,7 @@ def words_plan(seed: int, scene: Scene) -> Plan:
     )
 
 
-class WordsWorld(World):
+class WordsWorld(ClusterWorld):
     """A world that plays one `Scene`, and collects its commands' exit codes in ``codes``."""
 
     def __init__(self, seed: int, keeps_trace: bool = False) -> None:

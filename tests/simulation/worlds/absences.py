@@ -15,14 +15,14 @@ from .partitions import around
 from .workload import Operators
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 WAYS = ("crash", "crash", "pause", "pause", "cut off", "stop")
 STOCK_S = 1.5  # until the users have stored their first values
 BACK_S = 3 * DURABLE_S  # until the checker demands what a disk has brought back
 
 
-def take_away(world: World, node: SimNode, way: str) -> None:
+def take_away(world: ClusterWorld, node: SimNode, way: str) -> None:
     """Begin a node's absence, in one of WAYS."""
     if way != "cut off":
         getattr(node, way)()
@@ -32,7 +32,7 @@ def take_away(world: World, node: SimNode, way: str) -> None:
         world.network.cut(*path)
 
 
-def bring_back(world: World, node: SimNode) -> None:
+def bring_back(world: ClusterWorld, node: SimNode) -> None:
     """End a node's absence, however it began."""
     world.loop.note(node.name, "is brought back")
     for path in around(node, world.nodes):
@@ -45,7 +45,7 @@ def bring_back(world: World, node: SimNode) -> None:
 class Absences(Crashes):
     """Stages the plan's ``absence``, and what happens ``meanwhile``."""
 
-    def __init__(self, world: World, operators: Operators) -> None:
+    def __init__(self, world: ClusterWorld, operators: Operators) -> None:
         self._world = world
         super().__init__(world, operators)
 

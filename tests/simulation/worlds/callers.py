@@ -45,7 +45,7 @@ from tiercluster.values.keys import Space
 from tiercluster.values.serialization import PERSISTENT
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 STALE = "stale read"
 SIZES = (400, 4500, 20)  # of the results, by argument; the last is new in the outage
@@ -132,7 +132,7 @@ class Callers:
         may_change: Whether some of the calls overwrite or invalidate results.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         self._loop = world.loop
         self._plan = world.plan
         self._client = world.clients[0]

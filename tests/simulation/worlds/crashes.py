@@ -22,7 +22,7 @@ from .plan import NAMESPACES
 from .workload import Operators, batch_of
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 SPARED = "a node that crashed alone keeps its data"
 REPORTED = "a lost ledger is reported"
@@ -37,7 +37,7 @@ AGAIN = 0.25  # of the starts are ended by another crash
 class Crashes:
     """Stages the plan's ``crashes``, each of which names what happens just before it."""
 
-    def __init__(self, world: World, operators: Operators) -> None:
+    def __init__(self, world: ClusterWorld, operators: Operators) -> None:
         self._loop = world.loop
         self._plan = world.plan
         self._operators = operators

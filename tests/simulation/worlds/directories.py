@@ -29,7 +29,7 @@ from tiercluster.tiermap import NO_STATE, MapState
 from .workload import Operators
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 ONE_CLUSTER = "one cluster at an address"
 REJOINS = "a member starts from its directory"
@@ -56,7 +56,9 @@ class Copy:
 class Stray(SimNode):
     """A process that runs a log of its own: an empty one, or the beginning of the cluster's."""
 
-    def __init__(self, world: World, member: SimNode, start: Start, log: list[MapState]) -> None:
+    def __init__(
+        self, world: ClusterWorld, member: SimNode, start: Start, log: list[MapState]
+    ) -> None:
         consensus = Consensus(world.loop, world.network, lambda command, state: None)
         consensus.states = list(log)
         consensus.log = [Mock()] * (len(log) - 1)
@@ -91,7 +93,7 @@ class _Unchecked:
     A stray's answers are outside the promise; `Directories` judges whether it may answer at all.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         self._checkers = world.checkers
         self.excuses = self.copies = self
 
@@ -105,7 +107,7 @@ class _Unchecked:
 class Directories:
     """Strikes until `finish`."""
 
-    def __init__(self, world: World, operators: Operators) -> None:
+    def __init__(self, world: ClusterWorld, operators: Operators) -> None:
         assert isinstance(world.consensus, ConsensusOfGroups)
         self._world = world
         self._loop = world.loop

@@ -24,7 +24,7 @@ from .plan import IDLE_PROBE_S
 from .workload import Operators, Workload
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 OUT = "a failed tier is out"
 BACK = "a healed tier is back"
@@ -67,7 +67,7 @@ class _Sickness:
 class IdleCluster:
     """`run` raises Violation, or returns when every tier is in service again."""
 
-    def __init__(self, world: World, operators: Operators) -> None:
+    def __init__(self, world: ClusterWorld, operators: Operators) -> None:
         self._world = world
         self._loop = world.loop
         self._operators = operators

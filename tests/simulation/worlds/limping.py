@@ -22,7 +22,7 @@ from tiercluster.node.store.slow_disk import MIN_SLOW_PERIOD_S
 from tiercluster.tiermap import Tier, TierRecord, TierRef
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 AVOIDED = "a limping disk is avoided"
 STAYS_OUT = "a limping disk stays out"
@@ -53,7 +53,7 @@ TOLERATED_SPEED = 0.1
 class LimpingDisks:
     """`run` raises Violation, or returns when no disk limps any more."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         self._world = world
         self._loop = world.loop
         self._random = Random(f"limping disks {world.plan.seed}")

@@ -12,7 +12,7 @@ from tests.simulation.models.consensus_model import ETCD
 from tiercluster.node.peers.membership.serving_lease import LeaseState
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 OUTLIVED = "a lost domain is outlived"
 SERVED_S = 1.5  # times the timeout multiplier
@@ -21,7 +21,7 @@ RESTED_S = 4.0  # since the last join, after which no grantor doubts a member
 LOOK_S = 0.05
 
 
-def lose_domain(world: World) -> tuple[float, int]:
+def lose_domain(world: ClusterWorld) -> tuple[float, int]:
     """Fail the victims' domain, and return the seconds and the maps that recovery took."""
     loop = world.loop
     consensus = world.consensus
@@ -47,7 +47,7 @@ def lose_domain(world: World) -> tuple[float, int]:
     return loop.now - began, consensus.state.map.version - version
 
 
-def _strike(world: World, others: list[str]) -> None:
+def _strike(world: ClusterWorld, others: list[str]) -> None:
     how = world.loop.random.choice(("killed", "frozen", "cut off"))
     world.loop.note("-", f"{world.plan.victims} are {how}")
     for node in world.nodes:

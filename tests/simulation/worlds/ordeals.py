@@ -20,7 +20,7 @@ from .precious import PreciousUsers
 from .workload import Operators
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 GOES_ON = "work goes on in a full cluster"
 MINUTE_S = 2.5  # in place of the minute within which the copies of a dead disk are replaced
@@ -34,7 +34,7 @@ Ordeal = Iterator[None]  # yields once, when it has struck, and then puts things
 class Ordeals:
     """Puts a full cluster through the faults and planned work that its plan lists."""
 
-    def __init__(self, world: World, operators: Operators, users: PreciousUsers) -> None:
+    def __init__(self, world: ClusterWorld, operators: Operators, users: PreciousUsers) -> None:
         self._loop = world.loop
         self._plan = world.plan
         self._nodes = world.nodes

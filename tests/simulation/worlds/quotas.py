@@ -18,7 +18,7 @@ from tiercluster.values.keys import namespace_of
 from .workload import Operators
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 WITHIN = "a namespace stays within its quota"
 LIMITS = (0, 1000, 8000, 20_000, 60_000)
@@ -30,7 +30,7 @@ TRIMMED_S = 8.0
 class Quotas:
     """Changes the quotas of the plan's limited namespaces at random, and checks their usage."""
 
-    def __init__(self, world: World, operators: Operators) -> None:
+    def __init__(self, world: ClusterWorld, operators: Operators) -> None:
         self._world = world
         self._operators = operators
         self._names = world.plan.limited

@@ -28,7 +28,7 @@ from . import workload
 from .plan import Plan, roomy_plan, rough_plan
 from .seeds import run_seeds, seed_parser
 from .workload import Operators, Workload
-from .world import World, small_ring
+from .world import ClusterWorld, small_ring
 
 TIMEOUT_S = 1.0  # the client's default
 STEP_S = 20.0  # for one machine to go, or to be back
@@ -55,7 +55,7 @@ def rolling_plan(seed: int) -> Plan:
     )
 
 
-class RollingWorld(World):
+class RollingWorld(ClusterWorld):
     """`run` raises AssertionError for a call that noticed. ``longest_s``: of all calls."""
 
     def __init__(self, seed: int, keeps_trace: bool = False) -> None:

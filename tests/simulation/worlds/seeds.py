@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import TypeVar
 
-from .world import World
+from .world import ClusterWorld
 
-W = TypeVar("W", bound=World)
+W = TypeVar("W", bound=ClusterWorld)
 
 
 def seed_parser(description: str | None) -> argparse.ArgumentParser:

@@ -30,7 +30,7 @@ from tiercluster.values.keys import Space
 from .callers import Callers
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 UNCHANGED = "recomputing is not changing"
 IN_SERVICE = "a disk in service keeps its ledger"
@@ -53,7 +53,7 @@ FAULTS = (
 class SingleServer:
     """Takes the steps of the plan's ``outage``, while cached functions are called."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         self._world = world
         self._loop = world.loop
         self._plan = world.plan

@@ -12,14 +12,14 @@ from tiercluster.node.control.loop import STALLED_S
 from tiercluster.tiermap import Barrier, encode_command, outcome_of
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 BYPASSED = "a stalled log is bypassed"
 BYPASS_S = STALLED_S + 2.5  # with an election, and a few proposals that are lost or late
 AGAIN_S = 0.25
 
 
-def stall_the_leader(world: World) -> None:
+def stall_the_leader(world: ClusterWorld) -> None:
     """Check that a leader whose log hangs soon gets a command committed, and keeps serving."""
     consensus = world.consensus
     assert isinstance(consensus, ConsensusWithStalls)

@@ -19,7 +19,7 @@ from tiercluster.tiermap import ChangeVoters, Command, Drain, RecoverVoters, Tie
 from .partitions import around
 
 if TYPE_CHECKING:
-    from .world import World
+    from .world import ClusterWorld
 
 CAN_VOTE = "new voters can vote"
 DECIDED_S = 2.5  # for a few decisions in a row, some of them lost or late
@@ -29,7 +29,7 @@ BACK_S = 20.0  # until nodes that were away are fully synced again
 class Trials:
     """A method for each of `plan.TRIALS`, and `missed_change` for a planted bug."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         assert isinstance(world.consensus, ConsensusOfGroups)
         self._world = world
         self._loop = world.loop

@@ -119,7 +119,7 @@ def _forget_rings() -> None:
             computed.cache_clear()
 
 
-class World:
+class ClusterWorld:
     """``run`` raises Violation, or returns when all is well."""
 
     def __init__(self, seed: int, keeps_trace: bool = False, plan: Plan | None = None) -> None:

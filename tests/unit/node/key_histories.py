@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine
 from tiercluster.cluster.protocol.messages import Fields, Result, Status, Stored
 from tiercluster.node.settings import MiB
 
-from .shard_world import World
+from .shard_world import ShardUnderTest
 from .shard_world import settings as node_settings
 
 KEYS = 40
@@ -36,7 +36,7 @@ class KeyHistories(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.world = World(node_settings(hot=MiB, warm=MiB, cold=2 * MiB), self.IS_ALONE)
+        self.world = ShardUnderTest(node_settings(hot=MiB, warm=MiB, cold=2 * MiB), self.IS_ALONE)
         self.world.hold_cold = self.world.hold_peers = True
         self.history: dict[int, list[Was]] = {name: [Was(None)] for name in range(KEYS)}
         self.reads: dict[int, list[tuple[int, int, float]]] = {}  # rid: (name, from, asked at)

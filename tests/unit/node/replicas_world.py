@@ -42,7 +42,7 @@ def key_of(owner: str, copy: str, number: int = 0) -> bytes:
     return [k for k in names if TABLE[slot_of(k)] == (owner, copy)][number]
 
 
-class World(CoreWorld):
+class ShardWithReplicas(CoreWorld):
     """n1 of three. Its messages to peers are in ``sent``."""
 
     def __init__(self, tier_map: TierMap = ALL) -> None:
@@ -145,7 +145,12 @@ def status(answer: Callable[[], Reply | None]) -> Status | None:
 
 
 def replicated(
-    world: World, name: bytes, value: bytes, names: bytes, seq: int = 1, position: int = 0
+    world: ShardWithReplicas,
+    name: bytes,
+    value: bytes,
+    names: bytes,
+    seq: int = 1,
+    position: int = 0,
 ) -> None:
     message = Replicate(
         "n3",
@@ -175,7 +180,7 @@ def named(rid: int, counts: bool = False) -> bytes:
     return CLIENT + number.to_bytes(8, "big") + (5000).to_bytes(4, "big")
 
 
-def taken_over(world: World) -> None:
+def taken_over(world: ShardWithReplicas) -> None:
     """n3 dies. n1 had all its entries."""
     world.core.engine.replica_state.note_backfilled("n3", tuple(range(SLOTS)))
     world.use(map_of(2, N1, N2, down(N3, 2)))
@@ -189,7 +194,7 @@ EARLIER = map_of(1, N1, BACKFILLING, N3)  # n1 owns what is n2's
 LATER = map_of(2, N1, N2, N3)
 
 
-def run_until_stable(world: World) -> None:
+def run_until_stable(world: ShardWithReplicas) -> None:
     for _ in range(6):
         world.now += 0.15
         world.granted()

@@ -118,7 +118,7 @@ def drain(shard: ShardEngine, now: float) -> list[Effect | InnerEffect]:
     return effects
 
 
-class World:
+class ShardUnderTest:
     """`run` carries out effects until there are none; with ``hold_cold`` or ``hold_peers`` they
     wait in `cold_waiting` and `peers_waiting` to be released one by one. ``is_alone``: no other
     node has replicas."""
@@ -337,9 +337,11 @@ class World:
         return [r for r in self.reports if isinstance(r, kind)]
 
 
-def only(*usable: Tier, config: NodeSettings | None = None, is_alone: bool = True) -> World:
+def only(
+    *usable: Tier, config: NodeSettings | None = None, is_alone: bool = True
+) -> ShardUnderTest:
     """A world in which all tiers but these are DOWN, and nobody has replicas."""
-    world = World(config, is_alone)
+    world = ShardUnderTest(config, is_alone)
     for tier in TIERS:
         if tier not in usable:
             world.fail(tier)
@@ -354,21 +356,21 @@ def noise(number: int, size: int = 30_000) -> bytes:
     return b"%d:" % number + NOISE[number % 1000 : number % 1000 + size]
 
 
-def fill(world: World, count: int) -> None:
+def fill(world: ShardUnderTest, count: int) -> None:
     """Keys 0 to count - 1, each with its noise."""
     for number in range(count):
         world.store(number, noise(number))
 
 
-def inject(world: World, tier: Tier, kind: str = "eio", rate: float = 1.0) -> None:
+def inject(world: ShardUnderTest, tier: Tier, kind: str = "eio", rate: float = 1.0) -> None:
     world.ask(Fault(str(tier), kind, 0.0, rate))
 
 
-def alone() -> World:
-    return World(is_alone=True)
+def alone() -> ShardUnderTest:
+    return ShardUnderTest(is_alone=True)
 
 
-def counter(world: World, name: str) -> int:
+def counter(world: ShardUnderTest, name: str) -> int:
     return dict(world.shard.counters())[name]
 
 

@@ -65,7 +65,7 @@ class SickDisk:
         return real(*args)
 
 
-class World:
+class StoreAndModel:
     """A store and its expected contents."""
 
     def __init__(self, seed: int, directory: Path, patch: pytest.MonkeyPatch) -> None:
@@ -149,7 +149,7 @@ class World:
 def test_a_store_returns_no_wrong_block_whenever_it_crashes(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = World(seed, tmp_path / "cold", monkeypatch)
+    world = StoreAndModel(seed, tmp_path / "cold", monkeypatch)
     for _ in range(200):
         world.step()
     world.store.release()

@@ -17,7 +17,7 @@ Pair = tuple[bytes, bytes]
 WAIT_TIMEOUT_S = 120.0
 
 
-class World:
+class DialerAndServer:
     """A CURVE server (without ZAP, so it accepts every key) and a dialer to it."""
 
     def __init__(self) -> None:
@@ -56,13 +56,13 @@ class World:
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    world = World()
+def world() -> Iterator[DialerAndServer]:
+    world = DialerAndServer()
     yield world
     world.context.destroy(0)
 
 
-def test_the_dialer_finds_the_key_that_the_peer_presents(world: World) -> None:
+def test_the_dialer_finds_the_key_that_the_peer_presents(world: DialerAndServer) -> None:
     (first, _), (second, _) = world.shown
     dialer = world.dialer(second, first)
     assert world.arrives(dialer, b"by the second of its keys")
@@ -70,7 +70,7 @@ def test_the_dialer_finds_the_key_that_the_peer_presents(world: World) -> None:
     assert not world.open
 
 
-def test_the_dialer_reconnects_when_the_peer_presents_its_next_key(world: World) -> None:
+def test_the_dialer_reconnects_when_the_peer_presents_its_next_key(world: DialerAndServer) -> None:
     (first, _), (second, secret) = world.shown
     dialer = world.dialer(first, second)
     assert world.arrives(dialer, b"one")
@@ -78,7 +78,7 @@ def test_the_dialer_reconnects_when_the_peer_presents_its_next_key(world: World)
     assert world.arrives(dialer, b"two")
 
 
-def test_a_connection_is_closed_only_once_its_successor_works(world: World) -> None:
+def test_a_connection_is_closed_only_once_its_successor_works(world: DialerAndServer) -> None:
     (first, _), (second, _) = world.shown
     dialer = world.dialer(first)
     assert world.arrives(dialer, b"one")
@@ -87,7 +87,9 @@ def test_a_connection_is_closed_only_once_its_successor_works(world: World) -> N
         assert world.arrives(dialer, b"still")
 
 
-def test_a_connection_is_closed_at_once_when_the_key_of_its_peer_is_revoked(world: World) -> None:
+def test_a_connection_is_closed_at_once_when_the_key_of_its_peer_is_revoked(
+    world: DialerAndServer,
+) -> None:
     (first, _), (second, _) = world.shown
     dialer = world.dialer(first)
     assert world.arrives(dialer, b"one")
@@ -96,7 +98,7 @@ def test_a_connection_is_closed_at_once_when_the_key_of_its_peer_is_revoked(worl
     assert len(world.open) == 1
 
 
-def test_after_a_renewal_the_new_key_is_the_one_that_is_seen(world: World) -> None:
+def test_after_a_renewal_the_new_key_is_the_one_that_is_seen(world: DialerAndServer) -> None:
     (first, _), _ = world.shown
     dialer = world.dialer(first)
     assert world.arrives(dialer, b"one")
@@ -111,7 +113,7 @@ def test_after_a_renewal_the_new_key_is_the_one_that_is_seen(world: World) -> No
 
 
 def test_the_dialer_follows_a_name_to_its_new_address(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: DialerAndServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The connection to the old place is lost; nothing answers there any more."""
     leads_to = ["127.0.0.1:1"]

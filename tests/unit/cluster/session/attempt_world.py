@@ -28,7 +28,7 @@ def map_of(*down: str, version: int = 10, incarnation: str = "a") -> TierMap:
     return TierMap("c", version, version, members, f"d{version}")
 
 
-class World:
+class AttemptUnderTest:
     """Carries out an attempt's requests without sockets."""
 
     def __init__(self, attempt: Attempt, tier_map: TierMap) -> None:
@@ -60,8 +60,8 @@ class World:
         self.attempt.note_reply(subcall, reply, self.now)
 
 
-def world_of(operation: Any, deadline: float = 1.0) -> World:
-    return World(Attempt(operation, 0.0, deadline, lambda: 1.0), map_of())
+def world_of(operation: Any, deadline: float = 1.0) -> AttemptUnderTest:
+    return AttemptUnderTest(Attempt(operation, 0.0, deadline, lambda: 1.0), map_of())
 
 
 def incr() -> IncrOp:
@@ -72,6 +72,6 @@ def owner_of(key: bytes, *down: str) -> str:
     return Router(map_of(*down)).owner_of(key) or ""
 
 
-def assert_unknown(world: World) -> None:
+def assert_unknown(world: AttemptUnderTest) -> None:
     assert isinstance(world.attempt.error, DeadlineExceeded)
     assert "not known" in str(world.attempt.error)

@@ -22,7 +22,7 @@ from tiercluster.cluster.session.operations import DeletePrefixOp
 from tiercluster.operations.operations import DeleteOp, GetOp, OnceStoreOp, StoreOp
 from tiercluster.tiermap import NodeState, TierMap
 
-from .attempt_world import KEYS, World, assert_unknown, incr, map_of, owner_of
+from .attempt_world import KEYS, AttemptUnderTest, assert_unknown, incr, map_of, owner_of
 
 KEY = KEYS[0]
 
@@ -36,16 +36,16 @@ def store(mode: Mode = Mode.SET, count: int = 1) -> StoreOp:
     return kind(mode, KEYS[:count], [b"v"] * count, bytes(count), None)
 
 
-def world_of(operation: Any, deadline: float = 60.0) -> World:
-    return World(Attempt(operation, 0.0, deadline, lambda: 1.0), copied())
+def world_of(operation: Any, deadline: float = 60.0) -> AttemptUnderTest:
+    return AttemptUnderTest(Attempt(operation, 0.0, deadline, lambda: 1.0), copied())
 
 
-def asked(world: World, now: float | None = None) -> Subcall:
+def asked(world: AttemptUnderTest, now: float | None = None) -> Subcall:
     ((_, _, _, subcall),) = world.step(now)
     return subcall
 
 
-def go_down(world: World, *nodes: str, version: int = 11) -> None:
+def go_down(world: AttemptUnderTest, *nodes: str, version: int = 11) -> None:
     world.router = Router(copied(*nodes, version=version))
 
 
@@ -64,7 +64,7 @@ def test_the_request_to_the_next_owner_names_the_prior_one() -> None:
 
 
 def test_without_replicas_an_incr_names_its_prior_as_its_key_may_have_been_moving() -> None:
-    world = World(Attempt(incr(), 0.0, 60.0, lambda: 1.0), map_of())
+    world = AttemptUnderTest(Attempt(incr(), 0.0, 60.0, lambda: 1.0), map_of())
     rid = asked(world).rid
     world.router = Router(map_of(owner_of(KEY), version=11))
     assert asked(world, 0.5).prior == rid

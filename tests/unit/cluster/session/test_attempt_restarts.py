@@ -12,7 +12,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.operations.operations import DeleteOp, GetOp, StoreOp
 from tiercluster.tiermap import TIERS, TierMap, TierRecord
 
-from .attempt_world import KEYS, World, assert_unknown, incr, map_of, owner_of, world_of
+from .attempt_world import KEYS, AttemptUnderTest, assert_unknown, incr, map_of, owner_of, world_of
 
 
 def test_a_node_that_is_down_in_the_map_is_replaced_by_a_new_request_elsewhere() -> None:
@@ -77,7 +77,7 @@ def test_a_restart_is_noticed_though_the_new_process_refused_the_retry_first() -
     assert_unknown(world)
 
 
-def refused_after_a_repeat(by_another_connection: bool) -> World:
+def refused_after_a_repeat(by_another_connection: bool) -> AttemptUnderTest:
     world = world_of(incr())
     world.router = Router(replace(map_of(), replicas=2))
     world.attempt.operation.router = world.router

@@ -61,7 +61,7 @@ def ok(request: Request) -> Reply:
     return Reply(request.kind, request.rid, 5, 0, Status.OK, said, body)
 
 
-class World:
+class SessionUnderTest:
     def __init__(self) -> None:
         self.log: list[str] = []
         self.router = Router(map_of())
@@ -103,7 +103,7 @@ def get_all() -> GetOp:
 
 @pytest.mark.parametrize("keys", [KEYS, KEYS[:1]], ids=["many", "one"])
 def test_a_request_names_its_member_and_is_repeated_if_another_refuses(keys: list[bytes]) -> None:
-    world, operation = World(), GetOp(keys)
+    world, operation = SessionUnderTest(), GetOp(keys)
 
     def refuse(request: Request) -> list[list[bytes]]:
         reply = Reply(request.kind, request.rid, 5, 0, Status.MISDIRECTED, Refusal("not here"))
@@ -121,7 +121,7 @@ def test_a_request_names_its_member_and_is_repeated_if_another_refuses(keys: lis
 
 
 def test_all_owners_are_asked_before_an_answer_is_awaited() -> None:
-    world, operation = World(), get_all()
+    world, operation = SessionUnderTest(), get_all()
     assert world.fast(operation) is None
     assert sorted(world.log[:3]) == ["ask n1", "ask n2", "ask n3"]
     assert sorted(world.log[3:]) == ["hear n1", "hear n2", "hear n3"]
@@ -134,7 +134,7 @@ def test_all_owners_are_asked_before_an_answer_is_awaited() -> None:
 
 
 def test_keys_of_one_owner_are_one_message() -> None:
-    world = World()
+    world = SessionUnderTest()
     mine = [key for key in KEYS if world.router.owner_of(key) == "n2"]
     operation = StoreOp(Mode.SET, mine, [b"v"] * len(mine), b"\1" * len(mine), None)
     assert world.fast(operation) is None
@@ -144,7 +144,7 @@ def test_keys_of_one_owner_are_one_message() -> None:
 
 @pytest.mark.parametrize("node", NODES)
 def test_an_answer_that_does_not_come_at_once_is_waited_for(node: str) -> None:
-    world, operation = World(), get_all()
+    world, operation = SessionUnderTest(), get_all()
     link = world.links[node]
     link.answers = lambda request: []
     attempt = world.fast(operation)
@@ -157,7 +157,7 @@ def test_an_answer_that_does_not_come_at_once_is_waited_for(node: str) -> None:
 
 
 def test_time_that_the_path_took_is_part_of_the_call() -> None:
-    world = World()
+    world = SessionUnderTest()
     world.links["n1"].takes = False
     attempt = world.session.try_fast_path(get_all(), 10.01, 11.01, lambda: 10.91)
     assert attempt is not None
@@ -167,7 +167,7 @@ def test_time_that_the_path_took_is_part_of_the_call() -> None:
 
 @pytest.mark.parametrize("node", NODES)
 def test_a_refusal_is_planned_again_and_the_other_parts_are_kept(node: str) -> None:
-    world, operation = World(), get_all()
+    world, operation = SessionUnderTest(), get_all()
     link = world.links[node]
 
     def refuse_once(request: Request) -> list[list[bytes]]:
@@ -185,7 +185,7 @@ def test_a_refusal_is_planned_again_and_the_other_parts_are_kept(node: str) -> N
 
 
 def test_a_late_answer_to_an_earlier_call_is_passed_over() -> None:
-    world, operation = World(), get_all()
+    world, operation = SessionUnderTest(), get_all()
     stray = Request(Kind.GET, 10_000, 5, 0, b"12345678", False, Get((b"\0other",)))
     world.links["n1"].arrive(encode_reply(ok(stray)))
     attempt = world.fast(operation)
@@ -196,7 +196,7 @@ def test_a_late_answer_to_an_earlier_call_is_passed_over() -> None:
 
 @pytest.mark.parametrize("node", NODES)
 def test_a_connection_that_accepts_no_message_is_tried_again(node: str) -> None:
-    world, operation = World(), get_all()
+    world, operation = SessionUnderTest(), get_all()
     world.links[node].takes = False
     attempt = world.fast(operation)
     assert not attempt.is_done
@@ -207,7 +207,7 @@ def test_a_connection_that_accepts_no_message_is_tried_again(node: str) -> None:
 
 
 def test_the_fast_path_is_left_if_an_owner_is_not_connected() -> None:
-    world = World()
+    world = SessionUnderTest()
     world.links["n3"].offset_ms = None
     world.links["n3"].is_ready = False
     attempt = world.fast(get_all())
@@ -216,7 +216,7 @@ def test_the_fast_path_is_left_if_an_owner_is_not_connected() -> None:
 
 
 def test_keys_that_a_node_left_out_are_requested_again() -> None:
-    world, operation = World(), get_all()
+    world, operation = SessionUnderTest(), get_all()
     link = world.links["n2"]
 
     def leave_out(request: Request) -> list[list[bytes]]:
@@ -235,7 +235,7 @@ def test_keys_that_a_node_left_out_are_requested_again() -> None:
 
 
 def test_a_reply_that_does_not_fit_its_request_is_a_protocol_error() -> None:
-    world = World()
+    world = SessionUnderTest()
     short = Values((1,), b"\1")
     world.links["n1"].answers = lambda r: [
         encode_reply(Reply(r.kind, r.rid, 5, 0, Status.OK, short, b"x"))
@@ -250,7 +250,7 @@ def stored(request: Request) -> list[list[bytes]]:
 
 
 def test_an_answer_of_another_kind_is_a_protocol_error_on_any_path() -> None:
-    world = World()
+    world = SessionUnderTest()
     link = world.links["n2"]
     link.answers = stored
     attempt = world.fast(get_all())
@@ -266,7 +266,7 @@ def test_an_answer_of_another_kind_is_a_protocol_error_on_any_path() -> None:
 
 
 def test_an_undecodable_reply_fails_the_call_but_not_the_session() -> None:
-    world = World()
+    world = SessionUnderTest()
     world.links["n2"].answers = lambda request: [[b"junk", b""]]
     attempt = world.fast(get_all())
     assert isinstance(attempt.error, ProtocolError)
@@ -280,15 +280,15 @@ def test_an_undecodable_reply_fails_the_call_but_not_the_session() -> None:
 
 def test_without_time_to_wait_for_each_owner_the_path_is_not_tried() -> None:
     """Each of three answers may be waited for 5 ms; a call of 20 ms could end too late."""
-    world = World()
+    world = SessionUnderTest()
     attempt = world.session.try_fast_path(get_all(), 10.01, 10.03, lambda: 10.01)
     assert attempt is not None
     world.session.end(attempt)
-    assert World().session.try_fast_path(get_all(), 10.01, 10.05, lambda: 10.01) is None
+    assert SessionUnderTest().session.try_fast_path(get_all(), 10.01, 10.05, lambda: 10.01) is None
 
 
 def test_a_request_on_a_broken_direct_connection_is_resent_with_its_id() -> None:
-    world = World()
+    world = SessionUnderTest()
     link = world.links["n1"]
     link.answers = lambda request: [] if not request.retry else answer(request)
     key = next(key for key in KEYS if world.router.owner_of(key) == "n1")

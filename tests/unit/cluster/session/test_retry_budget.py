@@ -19,7 +19,7 @@ from tiercluster.cluster.session.attempt import (
 from tiercluster.errors import Unavailable
 from tiercluster.operations.operations import GetOp
 
-from .attempt_world import KEYS, World, incr, map_of
+from .attempt_world import KEYS, AttemptUnderTest, incr, map_of
 
 
 @pytest.mark.slow
@@ -70,9 +70,9 @@ def empty() -> RetryBudget:
     return retries
 
 
-def world_of(operation: GetOp, retries: RetryBudget, deadline: float = 1.0) -> World:
+def world_of(operation: GetOp, retries: RetryBudget, deadline: float = 1.0) -> AttemptUnderTest:
     attempt = Attempt(operation, 0.0, deadline, lambda: 1.0, None, retries)
-    return World(attempt, map_of())
+    return AttemptUnderTest(attempt, map_of())
 
 
 def test_without_budget_a_call_that_was_shed_fails_at_once_and_says_why() -> None:

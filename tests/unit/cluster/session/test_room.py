@@ -5,12 +5,12 @@ from __future__ import annotations
 from tiercluster.cluster.protocol.messages import Refusal, Status
 from tiercluster.cluster.session.attempt import MAX_SHED, Sent, Subcall
 
-from .attempt_world import KEYS, World, incr, owner_of, world_of
+from .attempt_world import KEYS, AttemptUnderTest, incr, owner_of, world_of
 
 OWNER = owner_of(KEYS[0])
 
 
-def ask_for_room(world: World, answer: Status) -> Subcall:
+def ask_for_room(world: AttemptUnderTest, answer: Status) -> Subcall:
     world.now += 0.25
     world.last_rid += 1
     (subcall,) = world.attempt.step(world.now, world.router, world.epochs.get)

@@ -37,7 +37,7 @@ MAP = TierMap("c", 5, 5, (Member("n1", "a:1", incarnation="x#1"),), replicas=2)
 LARGE = bytes(2**20)
 
 
-class World:
+class SessionOnSlowLink:
     def __init__(self, slack_s: float = 0.0, router: Router | None = None) -> None:
         self.now = 100.0
         self.link = FakeConnection("n1", "a:1")
@@ -79,7 +79,7 @@ def remembered_until(request: Request) -> int:
 
 
 def test_a_read_whose_answer_is_arriving_neither_ends_nor_is_repeated() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     read = world.begin(GetOp((b"\0k",)))
     world.passes(30.0, is_moving=True)
     world.passes(0.8)
@@ -90,7 +90,7 @@ def test_a_read_whose_answer_is_arriving_neither_ends_nor_is_repeated() -> None:
 
 
 def test_a_far_member_gets_its_slack() -> None:
-    world = World(slack_s=2.0)
+    world = SessionOnSlowLink(slack_s=2.0)
     call = world.begin(GetOp((b"\0k",)))
     world.passes(1.2)
     assert not call.is_done
@@ -99,13 +99,13 @@ def test_a_far_member_gets_its_slack() -> None:
 
 
 def test_a_small_write_on_a_lan_asks_for_nothing_special() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     world.begin(store(b"small"))
     assert (world.asked[0].slow, world.asked[0].deadline_ms) == (None, 101_000)
 
 
 def test_a_late_body_is_named_and_not_sent_again() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     write = world.begin(store())
     world.passes(5.0, is_moving=True)
     world.answer(Status.DEADLINE)
@@ -118,7 +118,7 @@ def test_a_late_body_is_named_and_not_sent_again() -> None:
 
 
 def test_a_node_with_little_memory_gets_a_large_body_only_once_it_has_reserved_room() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     world.link.limit_writes(len(LARGE) - 1)
     write = world.begin(store())
     world.answer(Status.PROCEED)
@@ -131,7 +131,7 @@ def test_a_node_with_little_memory_gets_a_large_body_only_once_it_has_reserved_r
 
 
 def test_a_body_that_is_never_kept_is_sent_only_a_few_times() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     write = world.begin(store())
     for _ in range(20):
         world.passes(2.0, is_moving=True)
@@ -142,7 +142,7 @@ def test_a_body_that_is_never_kept_is_sent_only_a_few_times() -> None:
 
 
 def test_no_retry_of_a_write_that_may_be_applied_outlasts_the_memory_of_it() -> None:
-    world = World(slack_s=0.5)
+    world = SessionOnSlowLink(slack_s=0.5)
     write = world.begin(store(b"small"))
     world.passes(3.0, is_moving=True)
     world.link.epoch += 1
@@ -160,7 +160,7 @@ def test_no_retry_of_a_write_that_may_be_applied_outlasts_the_memory_of_it() -> 
 
 
 def test_small_writes_to_a_far_member_wait_in_the_client_while_earlier_ones_are_answered() -> None:
-    world = World(slack_s=0.2)
+    world = SessionOnSlowLink(slack_s=0.2)
     writes = [world.begin(store(bytes(2**15))) for _ in range(20)]
     assert len(world.asked) == 4
     world.begin(store(b"tiny"))
@@ -181,7 +181,7 @@ def test_quick_answers_widen_the_window_up_to_its_limit() -> None:
 
 
 def test_a_small_write_that_is_always_late_is_given_up() -> None:
-    world = World(slack_s=0.2)
+    world = SessionOnSlowLink(slack_s=0.2)
     write = world.begin(store(bytes(2**15)))
     for _ in range(MAX_SLOW_TRIES + 2):
         world.passes(2.0, is_moving=True)
@@ -190,7 +190,7 @@ def test_a_small_write_that_is_always_late_is_given_up() -> None:
 
 
 def test_large_writes_wait_for_room_in_the_window_and_small_ones_do_not() -> None:
-    world, count = World(), WINDOW_BYTES // len(LARGE)
+    world, count = SessionOnSlowLink(), WINDOW_BYTES // len(LARGE)
     writes = [world.begin(store()) for _ in range(count + 2)]
     world.begin(store(b"small"))
     world.passes(3.0, is_moving=True)
@@ -201,7 +201,7 @@ def test_large_writes_wait_for_room_in_the_window_and_small_ones_do_not() -> Non
 
 
 def test_a_call_waits_while_its_node_says_so_and_then_for_one_timeout() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     attempt = world.begin(GetOp((b"\0k",)))
     for _ in range(round(2 * MAX_REFUSED_S)):
         world.passes(0.7)
@@ -215,7 +215,7 @@ def test_a_call_waits_while_its_node_says_so_and_then_for_one_timeout() -> None:
 def test_a_hurried_call_ends_with_its_timeout_although_its_node_says_to_wait(
     is_write: bool,
 ) -> None:
-    world = World()
+    world = SessionOnSlowLink()
     operation = store(b"small") if is_write else GetOp((b"\0k",))
     operation.patience = Patience.HURRIED
     attempt = world.begin(operation)
@@ -232,7 +232,7 @@ def test_an_owner_that_was_slow_with_a_large_value_is_asked_only_for_manifests(
 ) -> None:
     members = (*MAP.members, Member("n2", "a:2"), Member("n3", "a:3"))
     router = Router(replace(MAP, members=members, replicas=copies))
-    world = World(router=router)
+    world = SessionOnSlowLink(router=router)
     for member in members[1:]:
         link = FakeConnection(member.id, member.address)
         world.session.members.links[member.address] = cast(Any, link)
@@ -252,7 +252,7 @@ def test_an_owner_that_was_slow_with_a_large_value_is_asked_only_for_manifests(
 
 
 def test_a_call_that_a_busy_node_keeps_refusing_ends_at_a_limit() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     write = world.begin(store(b"small"))
     while not write.is_done and world.now < write.began + 2 * MAX_REFUSED_S:
         world.answer(Status.WAITING)
@@ -261,7 +261,7 @@ def test_a_call_that_a_busy_node_keeps_refusing_ends_at_a_limit() -> None:
     assert world.now - write.began == pytest.approx(MAX_REFUSED_S + 1, abs=0.5)
 
 
-def starve(world: World, seconds: float) -> None:
+def starve(world: SessionOnSlowLink, seconds: float) -> None:
     """Let time pass, in which only the node's heartbeats arrive."""
     for _ in range(round(seconds * 10)):
         world.link.pulse.heard_at = world.now
@@ -270,7 +270,7 @@ def starve(world: World, seconds: float) -> None:
 
 @pytest.mark.parametrize("is_write", [False, True])
 def test_a_costly_call_reaches_a_node_that_reads_each_request_late(is_write: bool) -> None:
-    world = World()
+    world = SessionOnSlowLink()
     operation = store(b"small") if is_write else GetOp((b"\0k",))
     operation.patience = Patience.COSTLY
     call = world.begin(operation)
@@ -286,7 +286,7 @@ def test_a_costly_call_reaches_a_node_that_reads_each_request_late(is_write: boo
 
 
 def test_a_costly_call_waits_for_a_node_that_is_late_with_its_greeting() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     world.link.is_ready = False
     read = GetOp((b"\0k",))
     read.patience = Patience.COSTLY
@@ -299,7 +299,7 @@ def test_a_costly_call_waits_for_a_node_that_is_late_with_its_greeting() -> None
 
 
 def test_a_prompt_refusal_as_late_does_not_lengthen_the_timeout() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     read = GetOp((b"\0k",))
     read.patience = Patience.COSTLY
     call = world.begin(read)
@@ -309,7 +309,7 @@ def test_a_prompt_refusal_as_late_does_not_lengthen_the_timeout() -> None:
 
 
 def test_heartbeats_count_again_after_each_sign_of_life() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     read = GetOp((b"\0k",))
     read.patience = Patience.COSTLY
     call = world.begin(read)
@@ -320,7 +320,7 @@ def test_heartbeats_count_again_after_each_sign_of_life() -> None:
 
 
 def test_a_costly_write_is_repeated_only_on_a_new_connection() -> None:
-    world = World()
+    world = SessionOnSlowLink()
     write = store(b"small")
     write.patience = Patience.COSTLY
     world.begin(write)
@@ -335,7 +335,7 @@ def test_a_costly_write_is_repeated_only_on_a_new_connection() -> None:
     ("patience", "waited_s"), [(Patience.ALWAYS, 1.0), (Patience.COSTLY, MAX_STARVED_S + 1.0)]
 )
 def test_heartbeats_keep_only_a_costly_call_waiting(patience: Patience, waited_s: float) -> None:
-    world = World()
+    world = SessionOnSlowLink()
     read = GetOp((b"\0k",))
     read.patience = patience
     call = world.begin(read)

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 from xxhash import xxh3_64_intdigest
 
-from tests.unit.node.shard_world import World, key, only
+from tests.unit.node.shard_world import ShardUnderTest, key, only
 from tiercluster.cli.run.keygen import keygen
 from tiercluster.cluster.protocol.messages import (
     DeletePrefix,
@@ -94,7 +94,7 @@ def test_a_clear_spares_a_namespace_with_the_same_hash_unless_hashes_are_trusted
 
 
 def test_the_cursor_of_a_prefix_delete_counts_only_for_its_prefix() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.store("k", b"v")
     cursor = world.ask(DeletePrefix(key(""), 0)).cursor
     world.tick(times=10)

@@ -14,7 +14,7 @@ import pytest
 from tests.harness.memory_parts import PIECE
 from tests.harness.small_parts import small_parts
 from tests.unit.node.core_world import ALONE, CoreWorld
-from tests.unit.node.shard_world import World, key, settings
+from tests.unit.node.shard_world import ShardUnderTest, key, settings
 from tiercluster.cluster.large.tickets import read_ticket
 from tiercluster.cluster.protocol.messages import (
     KINDS,
@@ -87,7 +87,7 @@ def test_without_credentials_the_whole_limit_can_be_used() -> None:
 # --- transfers and reserved room ------------------------------------------------------------------
 
 
-class Disk(World):
+class Disk(ShardUnderTest):
     def __init__(self) -> None:
         super().__init__(settings(cold=MiB), is_alone=True)
         self.hold_peers, self.table = True, self.shard.store.parts

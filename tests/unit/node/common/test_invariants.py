@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.peers.replication.sender_world import ALL, DONE, World
+from tests.unit.node.peers.replication.sender_world import ALL, DONE, SenderUnderTest
 from tests.unit.node.shard_world import settings
 from tiercluster.cluster.protocol.messages import Confirmed, Kind
 from tiercluster.node.common.effects import Origin, Outbox
@@ -47,7 +47,7 @@ def test_a_lease_that_nobody_has_clamped_is_not_taken() -> None:
 
 @pytest.mark.parametrize("applied", [-1, 0, 2, 2**62])
 def test_no_confirmation_of_a_peer_breaks_an_invariant(applied: int) -> None:
-    world = World()
+    world = SenderUnderTest()
     key = world.key_to("n2")
     for version in (2, 3):
         world.put(key)

@@ -66,7 +66,7 @@ def join(node: str, number: int = 1, expected: str = "") -> NodeJoined:
     )
 
 
-class World:
+class CoordinatorUnderTest:
     """One node n1, a consensus that commits at once unless ``commits`` is False, and other members
     that are heard unless they are silent."""
 
@@ -195,7 +195,7 @@ class World:
         return [dict(log.facts) for log in self.logs if log.event == event]
 
 
-def vote_out(world: World, incarnation: str) -> None:
+def vote_out(world: CoordinatorUnderTest, incarnation: str) -> None:
     for node in world.others:
         command = ReportUnreachable(
             id=f"r-{node}-{incarnation}", by=node, node="n1", incarnation=incarnation
@@ -203,6 +203,6 @@ def vote_out(world: World, incarnation: str) -> None:
         world.commit(command)
 
 
-def ask(world: World, command: Command, request_id: int = 1) -> None:
+def ask(world: CoordinatorUnderTest, command: Command, request_id: int = 1) -> None:
     fields = Propose(encode_command(command))
     world.tell(AdminRequested(request_id, Request(Kind.PROPOSE, 1, 0, 0, b"c" * 8, False, fields)))

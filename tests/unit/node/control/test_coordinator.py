@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.control.coordinator_world import SETTINGS, World, join, vote_out
+from tests.unit.node.control.coordinator_world import SETTINGS, CoordinatorUnderTest, join, vote_out
 from tiercluster.node.common.messages import (
     ColdReady,
     ConsensusReport,
@@ -32,7 +32,7 @@ from tiercluster.tiermap.raft import BarrierDone, RaftCounters
 
 
 def test_a_node_joins_after_catching_up_and_is_ready_when_its_shard_serves() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     assert [c.incarnation for c in world.of(NodeJoined)] == ["t#1"]
     assert world.of(Withhold)[-1] == Withhold(frozenset(), ready=True)
     assert not world.of(BecomeReady)
@@ -85,14 +85,14 @@ def test_a_node_waits_a_limited_time_for_its_cold_store_before_it_joins(
 def test_cold_data_is_kept_only_of_the_last_incarnation_and_generation(
     cold: ColdReady, keeps: bool
 ) -> None:
-    world = World(state=apply(MapState(), join("n1")), cold=cold)
+    world = CoordinatorUnderTest(state=apply(MapState(), join("n1")), cold=cold)
     (joined,) = world.of(NodeJoined)
     assert joined.expected == "n1-t#1"
     assert world.tier().generation == (1 if keeps else 2)
 
 
 def test_a_node_that_is_voted_out_rejoins_as_a_new_empty_incarnation() -> None:
-    world = World("n2", "n3", cold=ColdReady(True, "s#1", 1, None))
+    world = CoordinatorUnderTest("n2", "n3", cold=ColdReady(True, "s#1", 1, None))
     world.run(2)
     vote_out(world, "t#1")
     world.run(0.1)
@@ -104,7 +104,7 @@ def test_a_node_that_is_voted_out_rejoins_as_a_new_empty_incarnation() -> None:
 
 
 def test_a_node_rejoins_at_most_once_a_second() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     for number in range(1, 4):
         vote_out(world, f"t#{number}")
         world.run(0.6)
@@ -114,7 +114,7 @@ def test_a_node_rejoins_at_most_once_a_second() -> None:
 
 
 def test_a_removed_node_stays_out_until_it_is_restarted() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.commit(RemoveNode(id="x", by="op", node="n1", force=True))
     world.run(5)
     assert len(world.of(NodeJoined)) == 1
@@ -122,7 +122,7 @@ def test_a_removed_node_stays_out_until_it_is_restarted() -> None:
 
 
 def test_a_proposal_that_is_lost_is_made_again_under_its_id() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.commits = False
     world.trip()
     world.run(1)
@@ -137,7 +137,7 @@ def test_a_proposal_that_is_lost_is_made_again_under_its_id() -> None:
 
 def test_h15_a_proposal_that_is_applied_late_and_twice_counts_once() -> None:
     """Only applied state counts, not the consensus's reports about a proposal."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commits = False
     world.trip()
     world.run(1)
@@ -153,7 +153,7 @@ def test_h15_a_proposal_that_is_applied_late_and_twice_counts_once() -> None:
 
 
 def test_a_silent_member_is_reported_after_its_grants_were_stopped() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.silent = {"n2"}
     world.orders.clear()
     world.commits = False
@@ -163,7 +163,7 @@ def test_a_silent_member_is_reported_after_its_grants_were_stopped() -> None:
 
 
 def test_grants_resume_only_when_the_outcome_of_a_report_is_known() -> None:
-    world = World("n2", "n3", "n4")
+    world = CoordinatorUnderTest("n2", "n3", "n4")
     world.silent, world.commits = {"n2"}, False
     world.run(0.7)
     (report, *_) = world.of(ReportUnreachable)
@@ -183,7 +183,7 @@ def test_grants_resume_only_when_the_outcome_of_a_report_is_known() -> None:
 
 
 def test_different_maps_of_one_version_are_logged_as_critical_and_counted() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     version = world.state.map.version
     for _ in range(5):
         world.tell(PingReceived("n2", "n2-t#1", world.now, version, "other", False))
@@ -196,14 +196,14 @@ def test_different_maps_of_one_version_are_logged_as_critical_and_counted() -> N
 
 
 def test_a_node_rejoins_when_another_process_takes_its_id() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.commit(replace(join("n1", 7, expected="t#1"), id="intruder"))
     world.run(2)
     assert [j.incarnation for j in world.of(NodeJoined)] == ["t#1", "t#2"]
 
 
 def test_an_idle_coordinator_sleeps_until_the_next_possible_silence() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.run(5.0)
     assert world.node.pause_s(world.now) == IDLE_TICK_S
     world.silent = {"n2", "n3"}
@@ -218,7 +218,7 @@ def test_an_idle_coordinator_sleeps_until_the_next_possible_silence() -> None:
 
 
 def test_the_coordinator_ticks_often_while_a_proposal_is_in_flight() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.run(5.0)
     world.commits = False
     world.trip()

@@ -8,7 +8,14 @@ from unittest.mock import ANY
 import pytest
 
 from tests.harness.voters import with_voters_ready
-from tests.unit.node.control.coordinator_world import LEADS, LOST, SETTINGS, World, join, vote_out
+from tests.unit.node.control.coordinator_world import (
+    LEADS,
+    LOST,
+    SETTINGS,
+    CoordinatorUnderTest,
+    join,
+    vote_out,
+)
 from tiercluster.node.common.messages import (
     ConsensusReport,
     HandOver,
@@ -50,7 +57,7 @@ from tiercluster.tiermap.raft import Applied, Healed, LeaderStatus, Sick, Stalle
 
 
 def test_the_shard_gets_every_map_and_the_state_of_the_consensus() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     assert world.of(UseMap)[-1].state == world.state
     world.tell(Sick("the disk of DATA/raft is full"))
     known = world.of(ConsensusReport)[-1]
@@ -60,7 +67,7 @@ def test_the_shard_gets_every_map_and_the_state_of_the_consensus() -> None:
 
 
 def test_while_its_raft_worker_is_out_a_node_follows_the_others() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.other_actions.clear()
     world.tell(Sick("the disk of DATA/raft is full"))
     assert world.other_actions == [SubscribeToFeed(world.state)]
@@ -76,7 +83,7 @@ def test_while_its_raft_worker_is_out_a_node_follows_the_others() -> None:
 
 def test_the_quorum_of_the_feed_is_ignored_once_the_raft_worker_is_back() -> None:
     """The Raft worker reports only changes, and the feed's last report may be late."""
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.tell(Sick("the disk of DATA/raft is full"))
     world.tell(LeaderStatus("n2", False, True, 5))
     world.tell(LeaderStatus(None, False, False, 0))  # the feed has lost its member
@@ -88,7 +95,7 @@ def test_the_quorum_of_the_feed_is_ignored_once_the_raft_worker_is_back() -> Non
 
 
 def test_a_quorum_is_first_hand_only_if_the_node_s_own_raft_worker_reports_it() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     assert world.of(ConsensusReport)[-1].is_first_hand
     world.tell(Sick("etcd cannot be used"))
     world.tell(LeaderStatus("etcd", False, True, 0))  # from the feed
@@ -98,18 +105,18 @@ def test_a_quorum_is_first_hand_only_if_the_node_s_own_raft_worker_reports_it() 
     assert world.of(ConsensusReport)[-1].is_first_hand
 
 
-def hear_of_newer(world: World) -> None:
+def hear_of_newer(world: CoordinatorUnderTest) -> None:
     version = world.state.map.version + 1
     world.tell(PingReceived("n2", "n2-t#1", world.now, version, "", False))
 
 
-def followed(world: World) -> list[Action]:
+def followed(world: CoordinatorUnderTest) -> list[Action]:
     return [a for a in world.other_actions if isinstance(a, SubscribeToFeed | LeaveFeed)]
 
 
 def test_a_voter_cut_off_from_the_leader_follows_a_member_with_a_newer_map() -> None:
     """n1 and n3 do not reach each other, and n3 leads: n2 reports maps that n1 never gets."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.tell(LOST)
     hear_of_newer(world)
     world.run(0.4)
@@ -126,11 +133,11 @@ def test_a_voter_cut_off_from_the_leader_follows_a_member_with_a_newer_map() -> 
 
 
 def test_a_node_that_has_a_quorum_or_hears_of_nothing_newer_follows_nobody() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     hear_of_newer(world)  # on its way to us, too
     world.run(3)
     assert followed(world) == []
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.tell(LOST)  # we are in a minority, and so is the member that we hear
     world.run(3)
     assert followed(world) == []
@@ -138,7 +145,7 @@ def test_a_node_that_has_a_quorum_or_hears_of_nothing_newer_follows_nobody() -> 
 
 def test_a_node_long_without_a_quorum_asks_known_members_for_a_newer_map() -> None:
     """The others now vote without it. They came back under new names, so it hears none of them."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.silent = {"n2", "n3"}
     world.tell(LOST)
     world.run(4)
@@ -153,7 +160,7 @@ def test_a_node_long_without_a_quorum_asks_known_members_for_a_newer_map() -> No
 
 def test_a_voter_whose_raft_worker_hangs_follows_another_member_at_once() -> None:
     """It was the leader, so nobody has a newer map until its own proposals get out."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.tell(Stalled(True))
     assert not world.of(ConsensusReport)[-1].quorum
     assert [type(action) for action in followed(world)] == [SubscribeToFeed]
@@ -167,7 +174,7 @@ def test_a_voter_whose_raft_worker_hangs_follows_another_member_at_once() -> Non
 
 def test_a_raft_worker_that_resumes_gets_the_proposals_even_before_it_has_a_quorum() -> None:
     """The member that this node follows may be stalled too, and follow this node in turn."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.tell(LOST)
     world.tell(Stalled(True))
     world.run(2)
@@ -176,7 +183,7 @@ def test_a_raft_worker_that_resumes_gets_the_proposals_even_before_it_has_a_quor
 
 
 def test_a_raft_worker_that_resumes_but_is_cut_off_stays_with_the_other_member() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.tell(LOST)
     world.tell(Stalled(True))
     hear_of_newer(world)
@@ -186,7 +193,7 @@ def test_a_raft_worker_that_resumes_but_is_cut_off_stays_with_the_other_member()
 
 
 def test_a_raft_worker_that_goes_out_while_it_is_left_behind_is_waited_for() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.tell(LOST)
     hear_of_newer(world)
     world.run(1)
@@ -211,7 +218,7 @@ def test_a_voter_that_never_had_a_map_asks_the_member_that_it_was_given() -> Non
     ] * 4
 
 
-def take_vote_of_n3(world: World) -> None:
+def take_vote_of_n3(world: CoordinatorUnderTest) -> None:
     asked = apply(world.state, ChangeVoters(id="c", by="operator", node="n3"))
     world.state = with_voters_ready(asked)
     world.tell(Applied(world.state))
@@ -219,7 +226,7 @@ def take_vote_of_n3(world: World) -> None:
 
 def test_a_node_can_follow_a_member_again_after_the_voters_changed() -> None:
     """It stops following to take part with the next voters, and does not hear their leader."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.tell(LOST)
     hear_of_newer(world)
     world.run(1)
@@ -231,7 +238,7 @@ def test_a_node_can_follow_a_member_again_after_the_voters_changed() -> None:
 
 
 def test_a_sick_raft_worker_is_forgotten_when_the_voters_change() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.tell(Sick("the voters have changed; this node votes once it has caught up"))
     take_vote_of_n3(world)
     assert world.of(ConsensusReport)[-1].voting
@@ -242,7 +249,7 @@ def test_a_sick_raft_worker_is_forgotten_when_the_voters_change() -> None:
 
 
 def test_lost_orders_are_sent_to_the_shard_again() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.orders.clear()
     world.node.resend_essential_orders()
     world.run(0.05)
@@ -250,7 +257,7 @@ def test_lost_orders_are_sent_to_the_shard_again() -> None:
 
 
 def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.fully_synced = {"n2"}
     world.tell(StopRequested())
     world.run(SETTINGS.stop_together_s + 0.1)
@@ -265,7 +272,7 @@ def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:
 
 
 def test_a_stopping_node_reports_nobody_and_does_not_rejoin() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.run(2)
     world.tell(StopRequested())
     world.silent = {"n2"}
@@ -277,7 +284,7 @@ def test_a_stopping_node_reports_nobody_and_does_not_rejoin() -> None:
 
 
 def test_a_stop_finishes_without_a_quorum() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.tell(LOST)
     world.commits = False
     world.tell(StopRequested())
@@ -290,7 +297,7 @@ def test_a_stop_finishes_without_a_quorum() -> None:
 
 
 def test_a_shard_that_hangs_while_stopping_makes_the_stop_unclean() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     world.tell(StopRequested())
     world.run(SILENT_SHARD_S + 1.0)
     world.is_shard_silent = True
@@ -302,7 +309,7 @@ def test_a_shard_that_hangs_while_stopping_makes_the_stop_unclean() -> None:
 
 
 def test_an_order_to_stop_that_was_lost_is_sent_again() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     world.tell(StopRequested())
     world.orders.clear()
     world.node.resend_essential_orders()
@@ -314,7 +321,7 @@ def test_an_order_to_stop_that_was_lost_is_sent_again() -> None:
 def test_a_node_that_leaves_its_cluster_with_last_copies_logs_it(
     others: tuple[str, ...], logged: list[int]
 ) -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     for node in others:
         world.commit(join(node))
     tiers = (TierStats(0, 0, 0, 0, 0),) * 3
@@ -323,9 +330,9 @@ def test_a_node_that_leaves_its_cluster_with_last_copies_logs_it(
     assert [facts["values"] for facts in world.logged("stops_with_last_copies")] == logged
 
 
-def stopping_while_n2_lacks(*counts: int) -> World:
+def stopping_while_n2_lacks(*counts: int) -> CoordinatorUnderTest:
     """n2 reports each of these numbers of slots for two fifths of HAND_OVER_S."""
-    world = World()
+    world = CoordinatorUnderTest()
     for node in ("n2", "n3"):
         world.commit(join(node))
         world.others.append(node)
@@ -370,7 +377,7 @@ def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:
 
 
 def test_a_node_that_has_just_joined_hands_over_before_it_is_told_of_the_quorum() -> None:
-    world = World(leads=LOST, cold=None)
+    world = CoordinatorUnderTest(leads=LOST, cold=None)
     world.commits = False
     world.run(2 * MAX_ELECTION_S)
     world.commits = True
@@ -386,7 +393,7 @@ def test_a_node_that_has_just_joined_hands_over_before_it_is_told_of_the_quorum(
 
 
 def test_an_abandoned_voter_yields_to_its_successor_however_it_learns_of_the_recovery() -> None:
-    world = World("n2", cold=None)
+    world = CoordinatorUnderTest("n2", cold=None)
     successor = apply(world.state, replace(join("n1"), address="elsewhere:7701"))
     recovered = replace(successor.map, version=10_005, recovered_in=10_001)
     world.tell(Applied(replace(successor, map=recovered)))
@@ -398,7 +405,7 @@ def test_slots_gained_and_lost_again_do_not_prolong_a_hand_over() -> None:
     assert stopping_while_n2_lacks(5, 6, 5).logged("others_lack_copies")
 
 
-def drain_disk(world: World, node: str) -> None:
+def drain_disk(world: CoordinatorUnderTest, node: str) -> None:
     member, cold = world.state.map.member(node), (Tier.COLD,)
     assert member is not None
     world.commit(Drain(id=f"drain {node}", by="op", node=node, tiers=cold, force=True))
@@ -428,7 +435,7 @@ def test_a_hand_over_does_not_wait_for_a_drained_disk_if_this_node_has_none() ->
 
 
 def test_a_shard_that_ends_by_itself_ends_the_node_with_an_error() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.tell(ShardStopped("ZeroDivisionError: division by zero"))
     world.run(0.1)
     assert world.of(NodeStopped)
@@ -436,7 +443,7 @@ def test_a_shard_that_ends_by_itself_ends_the_node_with_an_error() -> None:
 
 
 def test_the_shard_is_told_of_a_stop_once_and_before_it_stops_serving() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.fully_synced = {"n2"}
     for _ in range(2):
         world.tell(StopRequested())
@@ -449,7 +456,7 @@ NIGHT_S = 8 * 3600.0
 
 
 def test_a_sleep_while_the_shard_saves_does_not_make_the_shard_hung() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     world.tell(StopRequested())
     world.run(1.0)
     assert world.of(StopServing)
@@ -469,7 +476,7 @@ def test_a_sleep_does_not_end_a_hand_over(has_quorum: bool) -> None:
 
 
 def test_a_sleep_does_not_end_the_wait_for_the_disk_before_a_join() -> None:
-    world = World(cold=None)
+    world = CoordinatorUnderTest(cold=None)
     world.now += NIGHT_S
     world.run(1.0)
     assert not world.of(NodeJoined)

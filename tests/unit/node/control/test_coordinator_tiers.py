@@ -5,7 +5,7 @@ from __future__ import annotations
 import cbor2
 import pytest
 
-from tests.unit.node.control.coordinator_world import LOST, World, ask, vote_out
+from tests.unit.node.control.coordinator_world import LOST, CoordinatorUnderTest, ask, vote_out
 from tiercluster.cluster.protocol.messages import (
     Decided,
     Kind,
@@ -42,7 +42,7 @@ from tiercluster.tiermap import (
 
 
 def test_a_tier_that_was_out_while_others_owned_its_keys_keeps_nothing() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.run(2)
     world.trip()
     world.run(0.1)
@@ -53,7 +53,7 @@ def test_a_tier_that_was_out_while_others_owned_its_keys_keeps_nothing() -> None
 
 
 def test_a_failover_succeeds_only_when_the_map_shows_the_tier_down() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commits = False
     world.trip()
     world.run(0.5)
@@ -69,7 +69,7 @@ def test_a_failover_succeeds_only_when_the_map_shows_the_tier_down() -> None:
 
 
 def test_a_failover_without_a_quorum_fails_in_time_and_is_committed_later() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commits = False
     world.trip()
     world.run(2.2)
@@ -81,7 +81,7 @@ def test_a_failover_without_a_quorum_fails_in_time_and_is_committed_later() -> N
 
 
 def test_a_refused_failover_counts_as_failed_and_probes_bring_the_tier_back() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.commit(
         TierFailed(id="first", by="n2", ref=TierRef("n2", Tier.COLD), generation=1, reason="x")
     )
@@ -96,7 +96,7 @@ def test_a_refused_failover_counts_as_failed_and_probes_bring_the_tier_back() ->
 
 
 def test_a_healed_tier_comes_back_with_its_data_if_this_incarnation_saw_it_all() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.trip()
     world.answer_probes(5)
     assert (world.tier().health, world.tier().generation) == (Health.UP, 1)
@@ -105,14 +105,14 @@ def test_a_healed_tier_comes_back_with_its_data_if_this_incarnation_saw_it_all()
 
 @pytest.mark.parametrize("kind", [FailureKind.CORRUPT])
 def test_a_damaged_tier_comes_back_empty(kind: FailureKind) -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.trip(kind=kind)
     world.answer_probes(5)
     assert (world.tier().health, world.tier().generation) == (Health.UP, 2)
 
 
 def test_a_disk_that_came_back_empty_is_not_recovered_with_its_data() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.trip()
     world.tell(Probed(Tier.COLD, None, 0.001, is_emptied=True))
     world.answer_probes(5)
@@ -120,14 +120,14 @@ def test_a_disk_that_came_back_empty_is_not_recovered_with_its_data() -> None:
 
 
 def test_a_sick_tier_stays_down() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.trip()
     world.answer_probes(20, Failure(FailureKind.IO_ERROR, "still"))
     assert world.tier().health is Health.DOWN
 
 
 def test_a_drain_and_a_probe_do_not_undo_each_other() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commit(Drain(id="d", by="op", node="n1", tiers=(Tier.COLD,)))
     world.tell(DrainDone((Tier.COLD,), 3, 1))
     world.run(0.5)
@@ -143,7 +143,7 @@ def test_a_drain_and_a_probe_do_not_undo_each_other() -> None:
 
 def test_the_end_of_an_earlier_drain_does_not_end_the_next_one() -> None:
     """The second drain has moved nothing yet, and has not waited for other copies."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commit(Drain(id="first", by="op", node="n1", tiers=(Tier.COLD,)))
     world.tell(DrainDone((Tier.COLD,), 3, 1))
     world.run(0.5)
@@ -159,7 +159,7 @@ def stats(*breakers: str) -> ShardStats:
 
 
 def test_an_open_breaker_whose_report_was_lost_is_found_by_its_statistics() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     for _ in range(2):
         world.tell(stats("closed", "closed", "open"))
     assert world.tier().health is Health.UP
@@ -168,14 +168,14 @@ def test_an_open_breaker_whose_report_was_lost_is_found_by_its_statistics() -> N
     assert world.tier().health is Health.DOWN
 
 
-def answers(world: World) -> dict[int, AdminAnswer]:
+def answers(world: CoordinatorUnderTest) -> dict[int, AdminAnswer]:
     found = world.of(AdminAnswer)
     assert len({a.request_id for a in found}) == len(found), "answered twice"
     return {a.request_id: a for a in found}
 
 
 def test_an_operators_command_is_answered_with_its_outcome() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     ask(world, Drain(id="a", by="op", node="n1", tiers=(Tier.COLD,)), 1)
     ask(world, Drain(id="b", by="op", node="n2", tiers=(Tier.COLD,)), 2)
     ask(world, Drain(id="c", by="op", node="n9", tiers=(Tier.COLD,)), 3)
@@ -189,14 +189,14 @@ def test_an_operators_command_is_answered_with_its_outcome() -> None:
 
 
 def test_an_undecodable_command_is_a_bad_request() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     request = Request(Kind.PROPOSE, 1, 0, 0, b"c" * 8, False, Propose(b"\xff\x00"))
     world.tell(AdminRequested(1, request))
     assert answers(world)[1].status is Status.BAD_REQUEST
 
 
 def test_a_missing_quorum_is_reported_soon_and_at_once_if_long_known() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commits = False
     ask(world, Drain(id="a", by="op", node="n1", tiers=(Tier.HOT,)), 1)
     world.run(DECISION_TIMEOUT_S - 0.1)
@@ -213,7 +213,7 @@ def test_a_missing_quorum_is_reported_soon_and_at_once_if_long_known() -> None:
 
 
 def test_a_probe_that_was_asked_for_is_answered_by_its_result() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     for request_id, tier in ((1, "cold"), (2, "tepid")):
         request = Request(Kind.PROBE, 1, 0, 0, b"c" * 8, False, Probe(tier))
         world.tell(AdminRequested(request_id, request))
@@ -226,18 +226,18 @@ def test_a_probe_that_was_asked_for_is_answered_by_its_result() -> None:
     assert (report["ok"], report["failure"], report["took_ms"]) == (False, "gone", 4.0)
 
 
-def ask_probe(world: World, request_id: int, tier: str = "cold") -> None:
+def ask_probe(world: CoordinatorUnderTest, request_id: int, tier: str = "cold") -> None:
     request = Request(Kind.PROBE, 1, 0, 0, b"c" * 8, False, Probe(tier))
     world.tell(AdminRequested(request_id, request))
 
 
-def reports(world: World) -> dict[int, dict[str, object]]:
+def reports(world: CoordinatorUnderTest) -> dict[int, dict[str, object]]:
     found = {request_id: answer.fields for request_id, answer in answers(world).items()}
     return {t: cbor2.loads(f.data) for t, f in found.items() if isinstance(f, Report)}
 
 
 def test_a_denied_probe_is_ordered_again_for_a_waiting_operator() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     ask_probe(world, 1)
     world.tell(ProbeDenied(Tier.COLD, 0.8))
     ask_probe(world, 2)
@@ -258,7 +258,7 @@ def test_a_denied_probe_is_ordered_again_for_a_waiting_operator() -> None:
 
 
 def test_a_probe_request_that_cannot_wait_for_the_breaker_is_answered_at_once() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     ask_probe(world, 1)
     world.tell(ProbeDenied(Tier.COLD, 8.0))
     (said,) = reports(world).values()
@@ -270,7 +270,7 @@ def test_a_probe_request_that_cannot_wait_for_the_breaker_is_answered_at_once() 
 
 
 def test_the_prober_asks_again_when_the_breaker_lets_a_probe_through() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.trip()
     world.run(1.1)
     assert len(world.of(RunProbe)) == 1
@@ -284,7 +284,7 @@ def test_the_prober_asks_again_when_the_breaker_lets_a_probe_through() -> None:
 
 
 def test_each_operator_whose_probe_is_never_answered_gets_a_timeout() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     for request_id in (1, 2):
         ask_probe(world, request_id)
     world.run(PROBE_RESULT_TIMEOUT_S + 0.1)
@@ -296,7 +296,7 @@ def test_each_operator_whose_probe_is_never_answered_gets_a_timeout() -> None:
 
 @pytest.mark.parametrize("name", ["dropped_too_large", "rows_damaged", "parts_lost"])
 def test_dropped_entries_are_logged_whenever_their_number_has_doubled(name: str) -> None:
-    world, tiers = World(), (TierStats(0, 0, 1, 0, 0, ""),) * 3
+    world, tiers = CoordinatorUnderTest(), (TierStats(0, 0, 1, 0, 0, ""),) * 3
     for count in (0, 1, 1, 2, 3, 9):
         world.tell(ShardStats(tiers, ((name, count),), ("closed",) * 3))
     assert [line["entries"] for line in world.logged(name)] == [1, 2, 9]

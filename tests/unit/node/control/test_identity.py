@@ -27,7 +27,7 @@ from tiercluster.tiermap import (
 from tiercluster.tiermap.raft import Applied
 from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP
 
-from .coordinator_world import SETTINGS, World, join
+from .coordinator_world import SETTINGS, CoordinatorUnderTest, join
 from .map_states import ALONE, PEERS, THREE, cluster_of
 
 # --- the start ------------------------------------------------------------------------------------
@@ -119,7 +119,7 @@ OTHER = ClusterInfo("x:1", "z#1", 0, "", 9, 0, True, True, cluster="default", ex
 WAITS = replace(SETTINGS, discovery_wait_s=1.0)
 
 
-def refusal_of(world: World) -> str:
+def refusal_of(world: CoordinatorUnderTest) -> str:
     """Empty if the node runs on."""
     if not world.node.is_stopping:
         return ""
@@ -132,7 +132,7 @@ def refusal_of(world: World) -> str:
 
 
 def test_the_only_voter_waits_to_be_found_before_it_founds_a_cluster() -> None:
-    world = World(settings=WAITS)
+    world = CoordinatorUnderTest(settings=WAITS)
     world.run(0.8)
     assert not world.of(NodeJoined)
     world.run(0.2)
@@ -140,26 +140,26 @@ def test_the_only_voter_waits_to_be_found_before_it_founds_a_cluster() -> None:
 
 
 def test_a_node_founds_no_cluster_at_the_address_of_a_member() -> None:
-    world = World(settings=WAITS)
+    world = CoordinatorUnderTest(settings=WAITS)
     world.tell(ClusterHeard(replace(OTHER, is_member=False, has_quorum=False)))
     assert "To rejoin, start it with --join x:1" in refusal_of(world)
     assert not world.of(NodeJoined)
 
 
 def test_a_node_that_only_remembers_a_cluster_of_another_name_stops_no_founder() -> None:
-    world = World(settings=WAITS)
+    world = CoordinatorUnderTest(settings=WAITS)
     world.tell(ClusterHeard(replace(OTHER, is_member=False, cluster="another name")))
     assert not refusal_of(world)
 
 
 def test_a_founder_may_hear_of_its_own_cluster_before_it_has_applied_its_join() -> None:
-    world = World(settings=WAITS)
+    world = CoordinatorUnderTest(settings=WAITS)
     world.tell(ClusterHeard(replace(OTHER, founded="t#1")))
     assert not refusal_of(world)
 
 
 def test_a_non_voter_founds_no_cluster_and_may_lag_behind_its_own_join() -> None:
-    world = World(settings=replace(SETTINGS, join="seed:1"))
+    world = CoordinatorUnderTest(settings=replace(SETTINGS, join="seed:1"))
     world.tell(ClusterHeard(replace(OTHER, founded=THREE.map.founded)))
     assert not world.of(NodeJoined)
     world.state = cluster_of("n1", "n2")
@@ -185,7 +185,7 @@ def test_a_non_voter_founds_no_cluster_and_may_lag_behind_its_own_join() -> None
 def test_a_stranger_exits_if_the_cluster_that_expects_a_member_outranks_its_own(
     others: tuple[str, ...], sender: dict[str, Any], exits: bool
 ) -> None:
-    world = World(*others)
+    world = CoordinatorUnderTest(*others)
     world.tell(ClusterHeard(replace(OTHER, **sender)))
     assert (
         "empty tiercluster-data and start this node with --join x:1" in refusal_of(world)
@@ -194,7 +194,7 @@ def test_a_stranger_exits_if_the_cluster_that_expects_a_member_outranks_its_own(
 
 @pytest.mark.parametrize("end", ["joins", "is removed"])
 def test_a_stranger_is_reported_until_its_member_is_back_or_removed(end: str) -> None:
-    world = World("n2", "n3", "n4")
+    world = CoordinatorUnderTest("n2", "n3", "n4")
     world.commit(NodeStopped(id="s", by="n4", node="n4", incarnation="n4-t#1"))
     for _ in range(3):
         world.tell(ClusterHeard(replace(OTHER, expects=""), "n4"))
@@ -211,7 +211,7 @@ def test_a_stranger_is_reported_until_its_member_is_back_or_removed(end: str) ->
 # --- older copies ---------------------------------------------------------------------------------
 
 
-def ahead_of(world: World, versions: int, voters_since: int = 0) -> ClusterHeard:
+def ahead_of(world: CoordinatorUnderTest, versions: int, voters_since: int = 0) -> ClusterHeard:
     ours = world.state.map
     return ClusterHeard(
         ClusterInfo("n2:1", ours.founded, 0, "", ours.version + versions, voters_since)
@@ -219,7 +219,7 @@ def ahead_of(world: World, versions: int, voters_since: int = 0) -> ClusterHeard
 
 
 def test_a_log_that_lacks_what_a_member_has_seen_skips_past_it() -> None:
-    world = World(state=ALONE)
+    world = CoordinatorUnderTest(state=ALONE)
     seen = world.state.map.version + 5
     world.tell(ahead_of(world, 5))
     assert [command.known for command in world.of(ResolveSplitBrain)] == [seen]
@@ -228,13 +228,13 @@ def test_a_log_that_lacks_what_a_member_has_seen_skips_past_it() -> None:
 
 def test_a_log_that_lacks_what_this_node_has_saved_skips_past_it_before_the_node_joins() -> None:
     later = committed(ALONE, NodeStopped(id="s", by="n1", node="n1", incarnation="n1-t#1"))
-    world = World(state=ALONE, saved=later)
+    world = CoordinatorUnderTest(state=ALONE, saved=later)
     assert [type(command) for command in world.proposed] == [ResolveSplitBrain, NodeJoined]
     assert world.logged("rollback_found")
 
 
 def test_a_log_that_only_lags_is_left_alone() -> None:
-    world = World("n2", "n3", state=THREE, saved=THREE)
+    world = CoordinatorUnderTest("n2", "n3", state=THREE, saved=THREE)
     heard = ahead_of(world, 1)
     world.state = committed(world.state, join("n4"))
     world.tell(heard)
@@ -244,20 +244,20 @@ def test_a_log_that_only_lags_is_left_alone() -> None:
 
 @pytest.mark.parametrize("versions", [5, -1])
 def test_a_log_whose_voters_have_changed_since_is_given_up(versions: int) -> None:
-    world = World(state=ALONE)
+    world = CoordinatorUnderTest(state=ALONE)
     world.tell(ahead_of(world, versions, voters_since=1))
     assert "is an older copy" in refusal_of(world)
     assert not world.of(ResolveSplitBrain)
 
 
 def test_a_copy_that_is_started_beside_the_live_voter_exits() -> None:
-    world = World(state=ALONE)
+    world = CoordinatorUnderTest(state=ALONE)
     world.tell(ClusterHeard(replace(ahead_of(world, 5).info, has_quorum=True), "n2"))
     assert "is an older copy" in refusal_of(world)
     assert not world.of(ResolveSplitBrain)
 
 
 def test_an_older_copy_that_has_run_on_does_not_empty_the_cluster() -> None:
-    world = World(state=replace(THREE, map=replace(THREE.map, voters_since=3)))
+    world = CoordinatorUnderTest(state=replace(THREE, map=replace(THREE.map, voters_since=3)))
     world.tell(ahead_of(world, 50, voters_since=0))
     assert not world.of(ResolveSplitBrain)

@@ -49,7 +49,7 @@ class NoVote:
     def use_keys(self, keys: object) -> None: ...
 
 
-class World:
+class MapSourceUnderTest:
     def __init__(self, votes: bool = True) -> None:
         self.log: list[str] = []
         self.states: list[MapState] = []
@@ -63,7 +63,7 @@ class World:
 
 
 def test_a_voter_proposes_through_its_raft_worker() -> None:
-    world = World()
+    world = MapSourceUnderTest()
     assert world.consensus.propose(b"x")
     world.consensus.barrier("t")
     world.consensus.stop()
@@ -76,7 +76,7 @@ def test_a_voter_proposes_through_its_raft_worker() -> None:
 
 
 def test_while_its_raft_worker_is_out_a_voter_follows_from_the_state_it_has() -> None:
-    world = World()
+    world = MapSourceUnderTest()
     world.consensus.subscribe_to_feed(STATE)
     world.consensus.subscribe_to_feed(STATE)  # told twice
     assert world.consensus.propose(b"x")
@@ -94,20 +94,20 @@ def test_while_its_raft_worker_is_out_a_voter_follows_from_the_state_it_has() ->
 
 
 def test_before_a_map_names_others_there_is_nobody_to_follow() -> None:
-    world = World()
+    world = MapSourceUnderTest()
     for state in (MapState(), ALONE):
         world.consensus.subscribe_to_feed(state)
     assert world.log == ["worker starts"]
 
 
 def test_one_other_member_in_the_map_is_enough_to_follow() -> None:
-    world = World()
+    world = MapSourceUnderTest()
     world.consensus.subscribe_to_feed(MapState(TierMap(members=STATE.map.members[1:2])))
     assert world.log == ["worker starts", "feed starts"]
 
 
 def test_a_non_voter_has_no_raft_worker_to_return_to() -> None:
-    world = World(votes=False)
+    world = MapSourceUnderTest(votes=False)
     world.consensus.leave_feed()
     world.consensus.subscribe_to_feed(STATE)
     assert world.consensus.propose(b"x")
@@ -116,12 +116,12 @@ def test_a_non_voter_has_no_raft_worker_to_return_to() -> None:
 
 
 def test_only_a_voter_has_a_raft_worker_that_can_hang() -> None:
-    assert World().consensus.stalled_s == 3.0
-    assert World(votes=False).consensus.stalled_s == 0.0
+    assert MapSourceUnderTest().consensus.stalled_s == 3.0
+    assert MapSourceUnderTest(votes=False).consensus.stalled_s == 0.0
 
 
 def test_without_a_map_a_voter_follows_only_a_given_address() -> None:
-    world = World()
+    world = MapSourceUnderTest()
     world.consensus.subscribe_to_feed(MapState())
     assert world.states == []
     world.consensus.subscribe_to_feed(MapState(), "cluster:7701")

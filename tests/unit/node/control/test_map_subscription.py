@@ -49,7 +49,7 @@ NEWER = replace(OURS, version=51)
 FOREIGN = replace(OURS, version=80, founded="z#1")
 
 
-class World:
+class SubscriptionUnderTest:
     """n1, whose Raft worker is out, and its `MemberLink`."""
 
     def __init__(self, tier_map: TierMap = OURS, seed: str = "") -> None:
@@ -108,11 +108,11 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> SubscriptionUnderTest:
+    return SubscriptionUnderTest()
 
 
-def test_a_subscriber_stays_with_a_voter_that_has_a_quorum(world: World) -> None:
+def test_a_subscriber_stays_with_a_voter_that_has_a_quorum(world: SubscriptionUnderTest) -> None:
     world.receive_map(NEWER)
     assert world.delivered == [Applied(MapState(NEWER))]
     world.receive_status(quorum=True, voting=True)
@@ -123,7 +123,7 @@ def test_a_subscriber_stays_with_a_voter_that_has_a_quorum(world: World) -> None
 
 @pytest.mark.parametrize("hears_quorum", [False, True])
 def test_a_subscriber_leaves_a_member_without_a_first_hand_quorum(
-    world: World, hears_quorum: bool
+    world: SubscriptionUnderTest, hears_quorum: bool
 ) -> None:
     """One in a minority keeps its old map, and two that do not vote may follow each other."""
     world.receive_map(OURS)
@@ -133,7 +133,7 @@ def test_a_subscriber_leaves_a_member_without_a_first_hand_quorum(
 
 
 def test_a_subscriber_leaves_a_member_of_another_cluster_and_believes_nothing_of_it(
-    world: World,
+    world: SubscriptionUnderTest,
 ) -> None:
     world.receive_map(FOREIGN)
     world.receive_status(quorum=True, voting=True)
@@ -142,7 +142,7 @@ def test_a_subscriber_leaves_a_member_of_another_cluster_and_believes_nothing_of
     assert not world.stays()
 
 
-def test_a_subscriber_leaves_a_member_that_has_no_map(world: World) -> None:
+def test_a_subscriber_leaves_a_member_that_has_no_map(world: SubscriptionUnderTest) -> None:
     world.receive_map(TierMap())
     world.receive_status(quorum=True, voting=True)
     assert not world.stays()
@@ -150,21 +150,21 @@ def test_a_subscriber_leaves_a_member_that_has_no_map(world: World) -> None:
 
 def test_a_subscriber_tries_every_address_of_its_seed() -> None:
     """The first of them may be this node itself, which has no map yet."""
-    world = World(TierMap(), "cluster:7701")
+    world = SubscriptionUnderTest(TierMap(), "cluster:7701")
     for _ in range(2):
         world.pass_by(UPSTREAM_TIMEOUT_S + 0.1)
     assert world.addresses == [member.address for member in MEMBERS]
 
 
 @pytest.mark.parametrize("data", [b"", b"\x82\x01", cbor2.dumps([1]), cbor2.dumps(7)])
-def test_an_invalid_status_is_ignored(world: World, data: bytes) -> None:
+def test_an_invalid_status_is_ignored(world: SubscriptionUnderTest, data: bytes) -> None:
     world.receive_map(OURS)
     world.receive(Kind.STATUS, Report(data))
     assert world.delivered == []
     assert not world.stays()
 
 
-def test_the_outcome_of_a_report_is_delivered_after_its_map(world: World) -> None:
+def test_the_outcome_of_a_report_is_delivered_after_its_map(world: SubscriptionUnderTest) -> None:
     """A node that knew its report was decided but still saw the member UP would grant again."""
     out = replace(NEWER, members=(*MEMBERS[:2], replace(MEMBERS[2], state=NodeState.DOWN)))
     world.receive_map(OURS)
@@ -179,7 +179,9 @@ def test_the_outcome_of_a_report_is_delivered_after_its_map(world: World) -> Non
     assert [[o.command_id for o in t.state.outcomes] for t in world.delivered] == [[], ["r1"]]
 
 
-def test_an_operators_barrier_has_an_outcome_and_its_own_is_done(world: World) -> None:
+def test_an_operators_barrier_has_an_outcome_and_its_own_is_done(
+    world: SubscriptionUnderTest,
+) -> None:
     """`tiercluster voter` waits by one for the new voters, through whichever member it reaches."""
     world.receive_map(OURS)
     world.delivered.clear()
@@ -193,7 +195,7 @@ def test_an_operators_barrier_has_an_outcome_and_its_own_is_done(world: World) -
 
 
 def test_when_the_member_that_it_follows_is_silent_its_proposals_go_to_the_next(
-    world: World,
+    world: SubscriptionUnderTest,
 ) -> None:
     world.receive_map(OURS)
     world.receive_status(id="n2", quorum=True, voting=True)
@@ -210,7 +212,7 @@ def test_when_the_member_that_it_follows_is_silent_its_proposals_go_to_the_next(
 
 @pytest.mark.parametrize(("base", "asks_again"), [(49, False), (50, False), (51, True)])
 def test_only_a_gap_in_the_versions_renews_the_subscription_at_once(
-    world: World, base: int, asks_again: bool
+    world: SubscriptionUnderTest, base: int, asks_again: bool
 ) -> None:
     world.receive_map(OURS)
     world.subscriber.renew_if_due(True, True, world.now)
@@ -220,7 +222,7 @@ def test_only_a_gap_in_the_versions_renews_the_subscription_at_once(
     assert sum(isinstance(fields, Subscribe) for _, fields in world.sent) == 1 + asks_again
 
 
-def test_a_proposal_is_not_repeated_while_the_member_has_it(world: World) -> None:
+def test_a_proposal_is_not_repeated_while_the_member_has_it(world: SubscriptionUnderTest) -> None:
     world.receive_map(OURS)
     assert world.proposes()
     assert not world.proposes()
@@ -232,7 +234,7 @@ def test_a_proposal_is_not_repeated_while_the_member_has_it(world: World) -> Non
 @pytest.mark.parametrize("base", [0, OURS.version], ids=["map", "change"])
 def test_a_subscriber_is_superseded_when_most_voters_are_of_another_cluster(base: int) -> None:
     voters = tuple(replace(member, raft="r:1") for member in MEMBERS)
-    world = World(replace(OURS, members=voters))
+    world = SubscriptionUnderTest(replace(OURS, members=voters))
     change = encode_delta(diff(replace(FOREIGN, version=base), FOREIGN))
     update = MapUpdate(base, change if base else encode_map(FOREIGN))
     for delivered in ([], [Superseded(("n2", "n3"))]):
@@ -245,7 +247,9 @@ def test_a_subscriber_is_superseded_when_most_voters_are_of_another_cluster(base
 
 
 def test_a_cluster_with_another_name_supersedes_nobody() -> None:
-    world = World(replace(OURS, members=tuple(replace(one, raft="r:1") for one in MEMBERS)))
+    world = SubscriptionUnderTest(
+        replace(OURS, members=tuple(replace(one, raft="r:1") for one in MEMBERS))
+    )
     for _ in range(2):
         world.receive_map(replace(FOREIGN, cluster="another"))
         world.pass_by(UPSTREAM_TIMEOUT_S + 0.1)
@@ -253,7 +257,7 @@ def test_a_cluster_with_another_name_supersedes_nobody() -> None:
     assert not any(isinstance(event, Superseded) for event in world.delivered)
 
 
-def test_a_map_is_never_delivered_without_its_events(world: World) -> None:
+def test_a_map_is_never_delivered_without_its_events(world: SubscriptionUnderTest) -> None:
     """A new voter begins its log with the first state that names it."""
     known, new = (
         Event(version, 0.0, "n1", "subscriber", "voter", "", "op") for version in (50, 51)

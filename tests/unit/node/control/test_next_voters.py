@@ -10,10 +10,10 @@ from tiercluster.node.common.messages import ConsensusReport
 from tiercluster.tiermap import ChangeVoters, MapState, VoterReady, apply
 from tiercluster.tiermap.raft import ConsensusEvent, Healed, LearnerStatus, Sick, Stalled
 
-from .coordinator_world import LEADS, LOST, World, join
+from .coordinator_world import LEADS, LOST, CoordinatorUnderTest, join
 
 
-def said(world: World) -> list[bool]:
+def said(world: CoordinatorUnderTest) -> list[bool]:
     return [command.is_ready for command in world.of(VoterReady)]
 
 
@@ -23,7 +23,7 @@ def said(world: World) -> list[bool]:
 def test_a_voter_is_ready_while_its_raft_worker_works(
     out: ConsensusEvent[MapState], back: ConsensusEvent[MapState]
 ) -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.tell(out)
     world.commit(ChangeVoters(id="c", by="operator", node="n3"))
     assert said(world) == []
@@ -33,7 +33,7 @@ def test_a_voter_is_ready_while_its_raft_worker_works(
 
 
 def test_a_voter_says_that_it_is_ready_only_after_the_learner() -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     world.commit(join("n2"))
     world.commit(ChangeVoters(id="c", by="operator", node="n2", raft="n2:2"))
     assert said(world) == []
@@ -44,7 +44,9 @@ def test_a_voter_says_that_it_is_ready_only_after_the_learner() -> None:
 
 def test_a_learner_is_ready_once_its_links_would_give_it_a_majority() -> None:
     voters = tuple((node, f"{node}:2") for node in ("n2", "n3", "n4"))
-    world = World("n3", "n4", state=apply(MapState(), replace(join("n2"), voters=voters)))
+    world = CoordinatorUnderTest(
+        "n3", "n4", state=apply(MapState(), replace(join("n2"), voters=voters))
+    )
     world.commit(ChangeVoters(id="c", by="operator", node="n1", raft="n1:2"))
     since = world.state.map.version
     for reached, note in (

@@ -11,7 +11,7 @@ from tiercluster.node.control.actions import Finish
 from tiercluster.tiermap import MapState, TierMap
 from tiercluster.tiermap.raft import Applied, ConsensusEvent, Superseded
 
-from .coordinator_world import World
+from .coordinator_world import CoordinatorUnderTest
 
 OTHER = TierMap("default", 1, founded="z#1")
 
@@ -22,7 +22,7 @@ OTHER = TierMap("default", 1, founded="z#1")
     ids=["lower version", "higher version", "the voters are gone"],
 )
 def test_a_node_whose_cluster_was_superseded_ends(event: ConsensusEvent[MapState]) -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.tell(event)
     assert world.node.state is world.state
     world.tell(ShardStopped(""))

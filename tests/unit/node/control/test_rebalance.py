@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.control.coordinator_world import World
+from tests.unit.node.control.coordinator_world import CoordinatorUnderTest
 from tiercluster.node.common.messages import PingReceived
 from tiercluster.node.control.actions import StopRequested
 from tiercluster.node.control.lifecycle import MAX_ELECTION_S
@@ -38,7 +38,7 @@ def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], mov
 def test_a_stopping_node_hands_over_once_all_others_are_fully_synced(
     fully_synced: bool, leaving: bool, out_of_sync: tuple[str, ...], hands_over: bool
 ) -> None:
-    world = World()
+    world = CoordinatorUnderTest()
     n2, n3 = (
         Member("n2", "b:1", incarnation="i"),
         Member("n3", "c:1", incarnation="i", out_of_sync=out_of_sync),

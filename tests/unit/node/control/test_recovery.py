@@ -20,10 +20,10 @@ from tiercluster.node.control.quorum import LONG_QUORUM_LOSS_S, VOTER_MISMATCH_G
 from tiercluster.tiermap import RecoverVoters, ResolveSplitBrain, apply
 from tiercluster.tiermap.raft import Applied, RaftCounters
 
-from .coordinator_world import LOST, World, ask
+from .coordinator_world import LOST, CoordinatorUnderTest, ask
 
 
-def recovery(world: World, node: str) -> RecoverVoters:
+def recovery(world: CoordinatorUnderTest, node: str) -> RecoverVoters:
     command = RecoverVoters(id="r", by="op", node=node, raft="r:1", known=world.state.map.version)
     return replace(command, survivors=("n1", "n2"))
 
@@ -39,7 +39,7 @@ def recovery(world: World, node: str) -> RecoverVoters:
 def test_a_node_makes_itself_the_only_voter_once_its_quorum_is_long_gone(
     node: str, lost_s: float, status: Status
 ) -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commits = False
     world.tell(LOST)
     world.run(lost_s)
@@ -54,7 +54,7 @@ def test_a_node_makes_itself_the_only_voter_once_its_quorum_is_long_gone(
 
 def test_a_node_that_hears_of_a_recovery_serves_nothing_until_it_has_that_map() -> None:
     """Even though its Raft worker has a quorum: the lost voters have come back."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.other_actions.clear()
     after = apply(world.state, recovery(world, "n2"))
     for _ in range(2):
@@ -68,7 +68,7 @@ def test_a_node_that_hears_of_a_recovery_serves_nothing_until_it_has_that_map() 
 
 
 def test_a_node_that_detects_a_split_brain_resolves_it_once_and_joins_again() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commit(recovery(world, "n1"))
     before = world.state.map
     for _ in range(2):
@@ -83,7 +83,7 @@ def test_a_node_that_detects_a_split_brain_resolves_it_once_and_joins_again() ->
 def test_a_raft_worker_that_goes_on_counting_other_voters_than_the_map_is_reported(
     behind: int, voters: tuple[str, ...]
 ) -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commit(recovery(world, "n1"))
     group = world.state.map.voters_since
     world.tell(RaftCounters(group=group - behind, voters=voters))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.voters import with_voters_ready
-from tests.unit.node.control.coordinator_world import WALL, World, vote_out
+from tests.unit.node.control.coordinator_world import WALL, CoordinatorUnderTest, vote_out
 from tiercluster.node.common.messages import ShardStopped
 from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
 from tiercluster.node.control.lifecycle import (
@@ -71,7 +71,7 @@ def test_old_losses_do_not_count_as_recent_when_the_clock_is_behind() -> None:
 def test_a_node_joins_after_its_wait_even_if_its_losses_are_dated_in_its_future(
     ahead_s: float,
 ) -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     for number in range(1, 4):
         world.run(1.2)
         for peer in world.others:
@@ -85,7 +85,7 @@ def test_a_node_joins_after_its_wait_even_if_its_losses_are_dated_in_its_future(
 
 
 def test_a_node_that_is_voted_out_before_it_serves_does_not_call_itself_ready() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commits = False
     vote_out(world, "t#1")
     world.run(READY_TIMEOUT_S + 1)
@@ -94,7 +94,7 @@ def test_a_node_that_is_voted_out_before_it_serves_does_not_call_itself_ready() 
 
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_a_non_voter_ends_with_an_error_only_if_it_was_removed(is_removed: bool) -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.commit(ChangeVoters(id="no vote", by="op", node="n1"))
     world.state = with_voters_ready(world.state)
     world.tell(Applied(world.state))

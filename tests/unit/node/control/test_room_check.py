@@ -12,12 +12,14 @@ from tiercluster.node.control.room_check import MAX_SAMPLED_MACHINES, RoomCheck,
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import MIN_WEIGHT, MapState, Member, NodeJoined, TierMap
 
-from .coordinator_world import SETTINGS, World, committed, join
+from .coordinator_world import SETTINGS, CoordinatorUnderTest, committed, join
 
 
-def joining(weight: float, costly_mib: int) -> World:
+def joining(weight: float, costly_mib: int) -> CoordinatorUnderTest:
     """A node of 256 MiB joins one of 1,024 MiB, which has the weight 1."""
-    world = World("n2", settings=replace(SETTINGS, weight=weight), room=RoomStage.DUE)
+    world = CoordinatorUnderTest(
+        "n2", settings=replace(SETTINGS, weight=weight), room=RoomStage.DUE
+    )
     assert (len(world.of(AskStatuses)), world.of(NodeJoined)) == (1, [])
     tiers = (TierReport("cold", capacity_bytes=1024 * MiB),)
     status = NodeStatus(tiers=tiers, counters={"valuable_bytes": costly_mib * MiB})
@@ -26,7 +28,7 @@ def joining(weight: float, costly_mib: int) -> World:
     return world
 
 
-def remedies(world: World, event: str) -> str:
+def remedies(world: CoordinatorUnderTest, event: str) -> str:
     return " ".join(str(dict(line.facts)["remedy"]) for line in world.logs if line.event == event)
 
 
@@ -50,7 +52,7 @@ def test_an_odd_weight_that_loses_nothing_gets_only_a_warning(weight: float) -> 
 
 
 def test_silent_members_refuse_nobody() -> None:
-    world = World("n2", room=RoomStage.DUE)
+    world = CoordinatorUnderTest("n2", room=RoomStage.DUE)
     world.tell(StatusesHeard({}))
     assert world.of(NodeJoined)
 
@@ -71,7 +73,9 @@ def test_only_the_heaviest_members_are_asked() -> None:
     assert asked == [AskStatuses(members[:0:-1])]
 
 
-def returning(weight: float, size_mib: int, costly_mib: int, shares: int = 1) -> World:
+def returning(
+    weight: float, size_mib: int, costly_mib: int, shares: int = 1
+) -> CoordinatorUnderTest:
     """One of three members of 256 MiB and the weight 1 returns with this weight and size."""
     cold = replace(SETTINGS.cold, capacity_bytes=size_mib * MiB // shares)
     settings = replace(SETTINGS, weight=weight / shares, cold=cold, shares=shares)
@@ -80,7 +84,7 @@ def returning(weight: float, size_mib: int, costly_mib: int, shares: int = 1) ->
         state = committed(state, join(node))
     members = tuple(replace(member, backfilling=False) for member in state.map.members)
     state = replace(state, map=replace(state.map, members=members, old_ring=(), replicas=2))
-    world = World(state=state, settings=settings, room=RoomStage.DUE)
+    world = CoordinatorUnderTest(state=state, settings=settings, room=RoomStage.DUE)
     tiers = (TierReport("cold", capacity_bytes=256 * MiB),)
     status = NodeStatus(tiers=tiers, counters={"valuable_bytes": costly_mib * MiB})
     if world.of(AskStatuses):

@@ -51,7 +51,7 @@ from tiercluster.tiermap import (
 )
 
 from . import coordinator_world
-from .coordinator_world import LEADS, LOST, SETTINGS, World, join
+from .coordinator_world import LEADS, LOST, SETTINGS, CoordinatorUnderTest, join
 
 NODES = ("n1", "n2", "n3")
 DISK = ColdReady(True, "n1-t#1", 1, None)
@@ -180,9 +180,9 @@ def test_no_key_moves_while_the_cluster_is_stopped() -> None:
 # --- stopping -----------------------------------------------------------------------------------
 
 
-def saving() -> World:
+def saving() -> CoordinatorUnderTest:
     """n1 has closed its disk, and the others have not."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commit(command(StopCluster))
     assert world.of(StopServing)
     world.tell(StoreClosed(7, 1))
@@ -206,7 +206,7 @@ def test_a_node_that_would_be_restarted_stays_until_its_signal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(coordinator_world, "SETTINGS", replace(SETTINGS, stay_after_stop=True))
-    world = World()
+    world = CoordinatorUnderTest()
     world.commit(command(StopCluster))
     world.tell(StoreClosed(7, 0))
     world.run(2 * MAX_ELECTION_S)
@@ -223,7 +223,7 @@ def test_a_node_does_not_wait_for_ever_for_members_that_died_in_the_stop() -> No
 
 
 def test_a_node_whose_keys_have_no_replicas_waits_for_the_signals_of_the_others() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.tell(StopRequested())
     world.run(SETTINGS.stop_together_s - 0.2)
     assert not world.of(StopServing)
@@ -237,7 +237,7 @@ def test_a_member_waits_until_another_of_its_machine_could_repeat_a_lost_announc
     host: str, waits: bool
 ) -> None:
     state = after(MapState(), replace(join("n2"), host=host, replicas=2), join("n3"))
-    world = World(state=state, settings=replace(SETTINGS, host="h1", replicas=2))
+    world = CoordinatorUnderTest(state=state, settings=replace(SETTINGS, host="h1", replicas=2))
     world.others = ["n2", "n3"]
     world.fully_synced = {"n2", "n3"}
     for node in NODES:
@@ -251,7 +251,7 @@ def test_a_member_waits_until_another_of_its_machine_could_repeat_a_lost_announc
 
 
 def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over() -> None:
-    world = World("n2")
+    world = CoordinatorUnderTest("n2")
     world.tell(StopRequested())
     world.run(SETTINGS.stop_together_s + 0.1)
     world.tell(StoreClosed(7, 1))
@@ -263,7 +263,7 @@ def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over
 
 @pytest.mark.slow
 def test_a_start_waits_for_a_late_member_and_then_goes_on_without_it() -> None:
-    world = World(state=after(stopped(running()), back("n2")), cold=DISK)
+    world = CoordinatorUnderTest(state=after(stopped(running()), back("n2")), cold=DISK)
     world.others = ["n2"]
     world.run(SETTINGS.start_wait_s - 1.0)
     assert world.state.map.why_stopped == "the cluster is starting, waiting for n3"
@@ -275,7 +275,7 @@ def test_a_start_waits_for_a_late_member_and_then_goes_on_without_it() -> None:
 @pytest.mark.slow
 def test_the_wait_for_late_members_begins_only_when_they_have_stopped() -> None:
     state = after(running(), command(StopCluster), command(NodeStopped, "n2"), back("n2"))
-    world = World(state=state)
+    world = CoordinatorUnderTest(state=state)
     world.others = ["n2", "n3"]
     world.run(SETTINGS.start_wait_s + 1.0)
     world.commit(command(NodeSaved, "n3", entries=5, lost=0))
@@ -287,7 +287,7 @@ def test_the_wait_for_late_members_begins_only_when_they_have_stopped() -> None:
 def test_a_start_waits_for_a_member_that_was_back_and_left_without_a_quorum(
     says_goodbye: bool,
 ) -> None:
-    world = World(state=after(stopped(running()), back("n2")), cold=DISK)
+    world = CoordinatorUnderTest(state=after(stopped(running()), back("n2")), cold=DISK)
     world.others = ["n2", "n3"]
     world.run(1.0)
     world.silent, world.commits, now = {"n2"}, False, world.state.map
@@ -302,14 +302,16 @@ def test_a_start_waits_for_a_member_that_was_back_and_left_without_a_quorum(
 
 
 def test_one_node_that_was_started_by_mistake_does_not_end_the_stop() -> None:
-    world = World(state=stopped(running()), cold=DISK)
+    world = CoordinatorUnderTest(state=stopped(running()), cold=DISK)
     world.run(SETTINGS.start_wait_s + 1.0)
     assert world.state.map.awaited == ("n2", "n3")
 
 
 @pytest.mark.parametrize("is_running", [True, False])
 def test_the_last_member_is_awaited_if_it_stopped_without_a_quorum(is_running: bool) -> None:
-    world = World(state=after(running(), command(NodeStopped, "n1"), command(NodeStopped, "n2")))
+    world = CoordinatorUnderTest(
+        state=after(running(), command(NodeStopped, "n1"), command(NodeStopped, "n2"))
+    )
     world.others = ["n3"] * is_running
     world.run(3.0)
     assert bool(world.of(AwaitDisks)) is not is_running
@@ -319,7 +321,7 @@ def test_the_last_member_is_awaited_if_it_stopped_without_a_quorum(is_running: b
 
 def test_the_last_member_keeps_its_keys_if_it_has_the_map_before_its_disk_is_open() -> None:
     state = after(running(), command(NodeStopped, "n2"), command(NodeStopped, "n3"))
-    world = World(state=after(state, back("n2", has_disk=False)), cold=None)
+    world = CoordinatorUnderTest(state=after(state, back("n2", has_disk=False)), cold=None)
     world.others = ["n2"]
     world.tell(DISK)
     world.run(3.0)
@@ -329,14 +331,14 @@ def test_the_last_member_keeps_its_keys_if_it_has_the_map_before_its_disk_is_ope
 
 @pytest.mark.slow
 def test_new_members_do_not_make_the_few_many() -> None:
-    world = World(state=after(stopped(running()), join("n4")), cold=DISK)
+    world = CoordinatorUnderTest(state=after(stopped(running()), join("n4")), cold=DISK)
     world.others = ["n4"]
     world.run(SETTINGS.start_wait_s + 1.0)
     assert world.state.map.awaited == ("n2", "n3")
 
 
 def test_the_last_member_is_awaited_if_a_stop_and_a_crash_took_its_quorum() -> None:
-    world = World(state=after(running(), command(NodeStopped, "n1")))
+    world = CoordinatorUnderTest(state=after(running(), command(NodeStopped, "n1")))
     world.commit(back("n2", has_disk=False))
     world.others = ["n2"]
     world.run(3.0)
@@ -350,7 +352,7 @@ def test_the_last_member_is_awaited_if_a_stop_and_a_crash_took_its_quorum() -> N
 def test_the_few_that_run_on_await_a_member_that_stopped_without_a_quorum(
     stopped_before: bool, has_quorum: bool, is_awaited: bool
 ) -> None:
-    world = World("n2", "n3", "n4")
+    world = CoordinatorUnderTest("n2", "n3", "n4")
     world.commit(command(Rebalanced, known=world.state.map.version))
     assert len(world.state.map.serving) == 4
     for node in ("n3", "n4") * stopped_before:
@@ -370,7 +372,7 @@ def test_the_few_that_run_on_await_a_member_that_stopped_without_a_quorum(
 
 def test_a_member_that_stopped_without_a_quorum_keeps_its_disk_although_a_few_ran_on() -> None:
     state = after(running(), command(NodeStopped, "n2"))
-    world = World(state=state, cold=DISK, leads=LOST)
+    world = CoordinatorUnderTest(state=state, cold=DISK, leads=LOST)
     world.others = ["n3"]
     world.run(0.5)
     world.tell(LEADS)
@@ -380,7 +382,7 @@ def test_a_member_that_stopped_without_a_quorum_keeps_its_disk_although_a_few_ra
 
 
 def test_a_sleep_does_not_end_the_wait_for_a_late_member() -> None:
-    world = World(state=after(stopped(running()), back("n2")), cold=DISK)
+    world = CoordinatorUnderTest(state=after(stopped(running()), back("n2")), cold=DISK)
     world.others = ["n2"]
     world.run(1.0)
     world.now += 8 * 3600.0
@@ -391,10 +393,10 @@ def test_a_sleep_does_not_end_the_wait_for_a_late_member() -> None:
 # --- after a crash --------------------------------------------------------------------------------
 
 
-def restarted_with_ledger() -> World:
+def restarted_with_ledger() -> CoordinatorUnderTest:
     state = after(running(), command(UseLedgers))
     cold = ColdReady(False, "", 0, None, state.map, ("n1-t",))
-    return World(state=state, cold=cold)
+    return CoordinatorUnderTest(state=state, cold=cold)
 
 
 @pytest.mark.parametrize("others", [[], ["n2"], ["n2", "n3"]], ids=["all", "two of three", "one"])
@@ -413,7 +415,7 @@ def test_a_grantor_that_returns_awaits_a_silent_member_only_for_its_last_copies(
     has_copies: bool,
 ) -> None:
     reports = [command(ReportUnreachable, "n1", by=by) for by in NODES[1:]]
-    world = World(state=after(running(), command(UseLedgers), *reports))
+    world = CoordinatorUnderTest(state=after(running(), command(UseLedgers), *reports))
     world.others = ["n3"]
     world.fully_synced = {"n3"} if has_copies else set()
     world.run(3.0)
@@ -424,7 +426,7 @@ def test_a_grantor_that_returns_awaits_a_silent_member_only_for_its_last_copies(
 def test_half_of_the_grantors_do_not_void_the_ledgers_of_the_others(
     silent: set[str], is_reported: bool
 ) -> None:
-    world = World("n2", "n3", "n4")
+    world = CoordinatorUnderTest("n2", "n3", "n4")
     world.commit(command(UseLedgers))
     world.silent = silent
     world.run(3.0)
@@ -432,7 +434,7 @@ def test_half_of_the_grantors_do_not_void_the_ledgers_of_the_others(
 
 
 def test_a_member_that_ran_on_is_the_better_copy_of_what_it_replicates() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commit(command(Rebalanced, known=world.state.map.version))
     world.commit(command(UseLedgers))
     world.commit(command(AwaitDisks, known=world.state.map.version))
@@ -455,7 +457,7 @@ def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_crash() -> None:
 def test_grantors_that_did_not_serve_at_a_crash_await_the_ledgers(others: list[str]) -> None:
     state = after(running(), command(UseLedgers))
     members = tuple(replace(m, backfilling=m.id != "n3") for m in state.map.members)
-    world = World(state=replace(state, map=replace(state.map, members=members)))
+    world = CoordinatorUnderTest(state=replace(state, map=replace(state.map, members=members)))
     world.others = others
     world.run(3.0)
     assert world.state.map.is_stopped == (not others)

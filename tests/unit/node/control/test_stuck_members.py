@@ -6,11 +6,11 @@ from tiercluster.node.common.messages import PingReceived
 from tiercluster.node.control.failure_detector import MAX_MAP_LAG_S
 from tiercluster.tiermap import Drain, ReportReachable, ReportUnreachable, Tier
 
-from .coordinator_world import LOST, World
+from .coordinator_world import LOST, CoordinatorUnderTest
 
 
-def with_n2_stuck() -> World:
-    world = World("n2", "n3")
+def with_n2_stuck() -> CoordinatorUnderTest:
+    world = CoordinatorUnderTest("n2", "n3")
     world.stuck["n2"] = world.state.map
     world.commit(Drain(id="d", by="operator", node="n3", tiers=(Tier.WARM,)))
     return world

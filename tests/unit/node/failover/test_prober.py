@@ -25,7 +25,7 @@ RULES = RecoverySettings(jitter=0.0)
 TICK = 0.05
 
 
-class World:
+class ProberUnderTest:
     """A cold tier, its disk, and a map that grants every step at once."""
 
     def __init__(self, rules: RecoverySettings = RULES) -> None:
@@ -80,7 +80,7 @@ class World:
 
 
 def test_a_healed_tier_comes_back_after_hold_down_successes_and_stable_time() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.fail()
     world.run(0.95)
     assert not world.probes
@@ -92,7 +92,7 @@ def test_a_healed_tier_comes_back_after_hold_down_successes_and_stable_time() ->
 
 
 def test_a_sick_tier_is_probed_at_the_pace_of_the_hold_down_and_stays_out() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.disk_works = False
     world.fail()
     world.run(30)
@@ -102,7 +102,7 @@ def test_a_sick_tier_is_probed_at_the_pace_of_the_hold_down_and_stays_out() -> N
 
 
 def test_a_failed_request_during_the_probes_makes_the_tier_start_over() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.fail()
     while world.phase is not Phase.PROBING:
         world.run(TICK)
@@ -115,7 +115,7 @@ def test_a_failed_request_during_the_probes_makes_the_tier_start_over() -> None:
 
 
 def test_a_tier_that_only_this_node_avoids_is_probed_too() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.is_tripped = True
     world.change(suspect=True)
     world.run(5)
@@ -124,7 +124,7 @@ def test_a_tier_that_only_this_node_avoids_is_probed_too() -> None:
 
 
 def test_each_relapse_doubles_the_hold_down() -> None:
-    world = World()
+    world = ProberUnderTest()
     waits = []
     for _ in range(4):
         world.fail()
@@ -135,7 +135,7 @@ def test_each_relapse_doubles_the_hold_down() -> None:
 
 
 def test_time_alone_does_not_shrink_the_hold_down_but_successful_reads_do() -> None:
-    world = World()
+    world = ProberUnderTest()
     for _ in range(3):
         world.fail()
         world.run(30)
@@ -152,7 +152,7 @@ def test_time_alone_does_not_shrink_the_hold_down_but_successful_reads_do() -> N
 
 
 def test_a_probe_that_fails_after_a_success_takes_the_tier_down_again() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.fail()
     world.run(1.2)
     assert world.record.health is Health.RECOVERING
@@ -163,7 +163,7 @@ def test_a_probe_that_fails_after_a_success_takes_the_tier_down_again() -> None:
 
 
 def test_too_many_relapses_latch_until_an_operator_restores() -> None:
-    world = World(replace(RULES, latch_relapses=3))
+    world = ProberUnderTest(replace(RULES, latch_relapses=3))
     for _ in range(5):
         world.fail()
         world.run(60)
@@ -180,7 +180,7 @@ def test_too_many_relapses_latch_until_an_operator_restores() -> None:
 
 
 def test_relapses_outside_the_window_do_not_latch() -> None:
-    world = World(replace(RULES, latch_relapses=2, latch_window_s=100.0))
+    world = ProberUnderTest(replace(RULES, latch_relapses=2, latch_window_s=100.0))
     for _ in range(6):
         world.fail()
         world.run(120)
@@ -188,7 +188,7 @@ def test_relapses_outside_the_window_do_not_latch() -> None:
 
 
 def test_a_suspect_tier_is_never_latched() -> None:
-    world = World(replace(RULES, latch_relapses=1))
+    world = ProberUnderTest(replace(RULES, latch_relapses=1))
     for _ in range(4):
         world.is_tripped = True
         world.change(suspect=True, health=Health.UP)
@@ -199,7 +199,7 @@ def test_a_suspect_tier_is_never_latched() -> None:
 @pytest.mark.slow
 @given(st.floats(TICK, RULES.hold_down_s + RULES.stable_s - TICK))
 def test_a_suspect_tier_that_trips_is_held_down_from_then_on(suspect_s: float) -> None:
-    world = World()
+    world = ProberUnderTest()
     world.change(suspect=True)
     world.run(suspect_s)
     world.is_tripped, tripped_at = True, world.now
@@ -209,7 +209,7 @@ def test_a_suspect_tier_that_trips_is_held_down_from_then_on(suspect_s: float) -
 
 
 def test_a_restore_is_answered_by_a_probe_at_once_even_in_the_hold_down() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.disk_works = False
     for _ in range(2):
         world.fail()
@@ -221,7 +221,7 @@ def test_a_restore_is_answered_by_a_probe_at_once_even_in_the_hold_down() -> Non
 
 
 def test_a_late_recovering_command_of_our_own_is_not_taken_for_a_restore() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.disk_works = False
     world.fail()
     world.run(2.5)
@@ -233,7 +233,7 @@ def test_a_late_recovering_command_of_our_own_is_not_taken_for_a_restore() -> No
 
 
 def test_a_drained_tier_is_not_probed() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.fail()
     world.change(admin=AdminState.OUT)
     world.run(60)
@@ -244,7 +244,7 @@ def test_a_drained_tier_is_not_probed() -> None:
 
 
 def test_a_tier_that_fails_during_its_drain_comes_back() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.change(admin=AdminState.DRAINING)
     world.fail()
     world.run(5)
@@ -252,7 +252,7 @@ def test_a_tier_that_fails_during_its_drain_comes_back() -> None:
 
 
 def test_an_unanswered_probe_counts_as_failed_and_is_repeated() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.answers = False
     world.fail()
     world.run(1 + PROBE_TIMEOUT_S + 3)
@@ -263,7 +263,7 @@ def test_an_unanswered_probe_counts_as_failed_and_is_repeated() -> None:
 
 
 def test_an_unexpected_probe_result_is_ignored() -> None:
-    world = World(replace(RULES, successes=6, stable_s=0.1))
+    world = ProberUnderTest(replace(RULES, successes=6, stable_s=0.1))
     world.fail()
     world.run(1.1)
     assert world.phase is Phase.PROBING
@@ -274,7 +274,7 @@ def test_an_unexpected_probe_result_is_ignored() -> None:
 
 
 def test_a_denied_probe_is_repeated_when_the_breaker_is_half_open_and_is_no_relapse() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.answers = False
     world.fail()
     world.run(1.05)
@@ -291,7 +291,7 @@ def test_a_denied_probe_is_repeated_when_the_breaker_is_half_open_and_is_no_rela
 
 
 def test_successes_before_a_denied_probe_do_not_count() -> None:
-    world = World()
+    world = ProberUnderTest()
     world.fail()
     world.run(1.6)
     assert len(world.probes) == 2
@@ -305,7 +305,7 @@ def test_successes_before_a_denied_probe_do_not_count() -> None:
 
 
 def test_successes_count_only_over_the_stable_time() -> None:
-    world = World(replace(RULES, stable_s=20.0))
+    world = ProberUnderTest(replace(RULES, stable_s=20.0))
     world.fail()
     world.run(19)
     assert len(world.probes) > RULES.successes
@@ -324,7 +324,7 @@ def test_successes_count_only_over_the_stable_time() -> None:
     )
 )
 def test_a_tier_never_returns_before_its_hold_down(steps: list[tuple[str, float]]) -> None:
-    world = World()
+    world = ProberUnderTest()
     restored_at = [-100.0]
     out_at: list[float] = []
     began_at: list[float] = []  # of each recovery: when the tier had gone out
@@ -354,7 +354,7 @@ def test_a_tier_never_returns_before_its_hold_down(steps: list[tuple[str, float]
 
 def test_an_outage_that_began_between_two_maps_is_held_down_like_any_other() -> None:
     """The map brought it back and failed it again before this node looked."""
-    world = World()
+    world = ProberUnderTest()
     world.fail()
     while not world.recovered:
         world.run(TICK)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.fake_replica import OTHER
-from tests.unit.node.shard_world import NOISE, World, counter, inject, key, only, put
+from tests.unit.node.shard_world import NOISE, ShardUnderTest, counter, inject, key, only, put
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.protocol.messages import Get, Incr, Status
 from tiercluster.node.common.cold_messages import ColdProbe, ColdWrite
@@ -20,25 +20,25 @@ from tiercluster.tiermap import TIERS, Health, Tier
 K = FailureKind
 
 
-def told(world: World) -> list[tuple[str, bool]]:
+def told(world: ShardUnderTest) -> list[tuple[str, bool]]:
     reports = world.reported(RecoveryAttempted)
     return [(r.strategy, r.ok) for r in reports if isinstance(r, RecoveryAttempted)]
 
 
-def trips(world: World) -> list[FailureKind]:
+def trips(world: ShardUnderTest) -> list[FailureKind]:
     return [r.kind for r in world.reported(TierTripped) if isinstance(r, TierTripped)]
 
 
-def set_(world: World, name: str | int, value: bytes = b"v") -> int:
+def set_(world: ShardUnderTest, name: str | int, value: bytes = b"v") -> int:
     """The request's id: the answer may come later."""
     return world.send(put(key(name), value), value)
 
 
-def is_stored(world: World, rid: int) -> bool:
+def is_stored(world: ShardUnderTest, rid: int) -> bool:
     return bool(world.answers[rid][1].versions[0])  # type: ignore[union-attr]
 
 
-def written(world: World) -> int:
+def written(world: ShardUnderTest) -> int:
     """Messages that asked the disk to write something."""
     return sum(isinstance(command, ColdWrite) for command in world.cold.log)
 
@@ -46,14 +46,14 @@ def written(world: World) -> int:
 # --- REALLOCATE ---------------------------------------------------------------------------------
 
 
-def cold_with(count: int) -> World:
+def cold_with(count: int) -> ShardUnderTest:
     world = only(Tier.COLD, config=node_settings(cold=2 * MiB))
     for number in range(count):
         world.store(number, NOISE[number : number + 10_000])
     return world
 
 
-def cold_stats(world: World) -> tuple[int, int, str]:
+def cold_stats(world: ShardUnderTest) -> tuple[int, int, str]:
     stats = world.shard.stats(world.now).tiers[COLD]
     return stats.bytes, stats.capacity_bytes, stats.note
 
@@ -159,8 +159,8 @@ def test_a_memory_tier_without_space_evicts_and_stores_within_one_request(
 # --- DEGRADE ------------------------------------------------------------------------------------
 
 
-def read_only() -> World:
-    world = World(is_alone=True)
+def read_only() -> ShardUnderTest:
+    world = ShardUnderTest(is_alone=True)
     for above in (Tier.HOT, Tier.WARM):
         world.fail(above)
     world.store("k", b"v")
@@ -276,8 +276,8 @@ def test_a_failure_of_a_tier_that_is_out_already_is_not_reported() -> None:
 # --- EMERGENCY ----------------------------------------------------------------------------------
 
 
-def without_any_tier() -> World:
-    world = World(is_alone=True)
+def without_any_tier() -> ShardUnderTest:
+    world = ShardUnderTest(is_alone=True)
     world.store("k", b"5")
     world.set_tier(Tier.COLD, node=OTHER, health=Health.DOWN)
     for tier in TIERS:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.control.coordinator_world import World, join
+from tests.unit.node.control.coordinator_world import CoordinatorUnderTest, join
 from tiercluster.cluster.protocol.messages import Slowness
 from tiercluster.node.common.messages import ShardStats, SlowDiskReport, TierStats
 from tiercluster.tiermap import (
@@ -110,7 +110,7 @@ def test_a_slow_tier_stays_where_fewer_than_two_would_be_left() -> None:
 # --- in the coordinator -------------------------------------------------------------------------
 
 
-def report_for(world: World, report: SlowDiskReport, seconds: int) -> None:
+def report_for(world: CoordinatorUnderTest, report: SlowDiskReport, seconds: int) -> None:
     """Have the shard repeat its report once a second."""
     tiers = (TierStats(0, 0, 1, 0, 0),) * 3
     for _ in range(seconds):
@@ -118,13 +118,13 @@ def report_for(world: World, report: SlowDiskReport, seconds: int) -> None:
         world.run(1.0)
 
 
-def report_recovery(world: World) -> None:
+def report_recovery(world: CoordinatorUnderTest) -> None:
     world.tell(ShardStats((TierStats(0, 0, 1, 0, 0),) * 3, (), ("closed",) * 3))
     world.answer_probes(8)
 
 
 def test_a_slow_disk_is_taken_out_with_the_figures_and_keeps_its_data() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     report_for(world, FAR_SLOWER, seconds=2)
     assert world.tier().is_slow
     assert dict(world.tier().evidence) == {
@@ -144,7 +144,7 @@ def test_a_slow_disk_is_taken_out_with_the_figures_and_keeps_its_data() -> None:
 
 def test_a_slow_disk_keeps_its_data_although_its_node_never_saw_the_outcome() -> None:
     """If the Raft log is on the slow disk too, the map comes from a peer, without outcomes."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commit(slow_command(world.state, "n1"))
     world.run(1.0)
     assert world.tier().is_slow
@@ -154,7 +154,7 @@ def test_a_slow_disk_keeps_its_data_although_its_node_never_saw_the_outcome() ->
 
 
 def test_a_slow_disk_that_must_stay_is_logged_once_for_each_reason_and_not_proposed() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     report_for(world, SlowDiskReport("n3/cold is already out"), seconds=3)
     report_for(world, SlowDiskReport("slowness.eject is off"), seconds=3)
     assert not world.of(TierFailed)
@@ -163,7 +163,7 @@ def test_a_slow_disk_that_must_stay_is_logged_once_for_each_reason_and_not_propo
 
 
 def test_a_tripped_tier_is_not_also_proposed_as_slow() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.commits = False
     world.trip()
     report_for(world, FAR_SLOWER, seconds=3)

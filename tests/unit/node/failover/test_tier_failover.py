@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.control.coordinator_world import SETTINGS, World
+from tests.unit.node.control.coordinator_world import SETTINGS, CoordinatorUnderTest
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import DrainDone, Probed, RunProbe, TierTripped
 from tiercluster.node.failover.tier_failover import TierFailover
@@ -65,7 +65,7 @@ def test_two_tiers_that_trip_together_are_both_proposed_with_their_evidence() ->
 
 
 def test_a_tier_that_works_again_is_recovering_before_it_is_up() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.trip()
     world.answer_probes(5)
     assert [type(one) for one in world.proposed[1:]] == [TierFailed, TierRecovering, TierRecovered]
@@ -73,7 +73,7 @@ def test_a_tier_that_works_again_is_recovering_before_it_is_up() -> None:
 
 def test_a_restored_tier_that_fails_its_probe_is_down_with_the_cause() -> None:
     """`doctor` takes its advice from this evidence."""
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.trip()
     world.commit(Restore(id="r", by="op", node="n1", tiers=(Tier.COLD,)))
     world.answer_probes(2, Failure(FailureKind.GONE, "unmounted"))
@@ -82,15 +82,15 @@ def test_a_restored_tier_that_fails_its_probe_is_down_with_the_cause() -> None:
 
 
 def test_all_tiers_that_are_out_are_probed() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     for tier in (Tier.WARM, Tier.COLD):
         world.trip(tier)
     world.run(1.5)
     assert {probe.tier for probe in world.of(RunProbe)} == {Tier.WARM, Tier.COLD}
 
 
-def restored() -> World:
-    world = World("n2", "n3")
+def restored() -> CoordinatorUnderTest:
+    world = CoordinatorUnderTest("n2", "n3")
     world.commit(Drain(id="d", by="op", node="n1", tiers=TIERS))
     world.tell(DrainDone(TIERS, 0, 0))
     world.run(0.5)
@@ -98,7 +98,7 @@ def restored() -> World:
     return world
 
 
-def answer_memory_probes(world: World, seconds: float) -> None:
+def answer_memory_probes(world: CoordinatorUnderTest, seconds: float) -> None:
     """Leave the disk's probes unanswered meanwhile."""
     of_disk = [RunProbe(Tier.COLD)] if RunProbe(Tier.COLD) in world.orders else []
     for _ in range(round(seconds / 0.05)):
@@ -131,7 +131,7 @@ def test_a_disk_that_fails_or_hangs_does_not_keep_restored_memory_out(
 
 
 def test_tiers_that_return_together_keep_their_entries_separately() -> None:
-    world = World("n2", "n3")
+    world = CoordinatorUnderTest("n2", "n3")
     world.trip(Tier.WARM, FailureKind.CORRUPT)
     world.trip(Tier.COLD)
     world.commit(Restore(id="r", by="op", node="n1", tiers=TIERS))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.shard_world import World, alone, inject, only
+from tests.unit.node.shard_world import ShardUnderTest, alone, inject, only
 from tiercluster.node.common.cold_messages import UNASKED, ColdDone, ColdFailed, ColdProbe
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import DrainDone, Probed, ProbeDenied, TierTripped
@@ -14,7 +14,7 @@ from tiercluster.node.store.probes import SYNC_ALLOWANCE_S
 from tiercluster.tiermap import TIERS, AdminState, Tier
 
 
-def trip_hot(world: World) -> None:
+def trip_hot(world: ShardUnderTest) -> None:
     world.store("k", b"v")
     inject(world, Tier.HOT)
     for _ in range(6):
@@ -89,7 +89,7 @@ def test_a_damaged_block_in_warm_is_a_miss() -> None:
 def test_a_probe_of_a_memory_tier_goes_through_its_faults(
     tier: Tier, kind: str, failure: FailureKind
 ) -> None:
-    world = World()
+    world = ShardUnderTest()
     inject(world, tier, kind)
     world.shard.probes.probe(tier, world.now)
     inject(world, tier, "")
@@ -104,7 +104,7 @@ def test_a_probe_of_a_memory_tier_goes_through_its_faults(
 
 
 def test_a_probe_of_cold_ends_also_when_nobody_answers() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.shard.probes.probe(Tier.COLD, world.now)
     world.run()
     world.cold.silent = True
@@ -120,7 +120,7 @@ def test_a_probe_of_cold_ends_also_when_nobody_answers() -> None:
 def test_a_probe_may_wait_for_its_sync_but_writes_and_reads_within_their_deadline(
     took_s: float, failure: FailureKind | None
 ) -> None:
-    world = World()
+    world = ShardUnderTest()
     world.hold_cold = True
     probe(world)
     world.tick(SYNC_ALLOWANCE_S)
@@ -147,30 +147,30 @@ def test_a_disk_that_corrupts_reads_trips_although_it_takes_all_writes() -> None
 # --- half-open ----------------------------------------------------------------------------------
 
 
-def trip_cold(world: World) -> None:
+def trip_cold(world: ShardUnderTest) -> None:
     gone = ColdFailed(UNASKED, Failure(FailureKind.GONE, "unmounted"), 0.0)
     world.shard.cold_answer(gone, world.now)
     world.run()
     assert [r.tier for r in world.reported(TierTripped)] == [Tier.COLD]
 
 
-def probe(world: World, tier: Tier = Tier.COLD) -> None:
+def probe(world: ShardUnderTest, tier: Tier = Tier.COLD) -> None:
     world.shard.probes.probe(tier, world.now)
     world.run()
 
 
-def breaker(world: World, tier: Tier = Tier.COLD) -> str:
+def breaker(world: ShardUnderTest, tier: Tier = Tier.COLD) -> str:
     return world.shard.stats(world.now).breakers[TIERS.index(tier)]
 
 
-def sent(world: World) -> int:
+def sent(world: ShardUnderTest) -> int:
     """Probes that reached the cold worker or wait for it."""
     everything = [*world.cold.log, *world.cold_waiting]
     return sum(isinstance(command, ColdProbe) for command in everything)
 
 
 def test_an_open_breaker_lets_no_probe_through_and_says_for_how_long() -> None:
-    world = World()
+    world = ShardUnderTest()
     trip_cold(world)
     world.tick(0.4)
     probe(world)
@@ -182,7 +182,7 @@ def test_an_open_breaker_lets_no_probe_through_and_says_for_how_long() -> None:
 
 
 def test_a_half_open_breaker_lets_one_probe_through_for_all_requests() -> None:
-    world = World()
+    world = ShardUnderTest()
     trip_cold(world)
     world.hold_cold = True
     world.tick(1.0)
@@ -198,7 +198,7 @@ def test_a_half_open_breaker_lets_one_probe_through_for_all_requests() -> None:
 
 
 def test_a_breaker_stays_half_open_through_all_probes_until_the_map_closes_it() -> None:
-    world = World()
+    world = ShardUnderTest()
     trip_cold(world)
     world.fail(Tier.COLD)
     world.tick(1.0)
@@ -237,7 +237,7 @@ def test_a_failed_probe_opens_the_breaker_for_another_cooldown(tier: Tier) -> No
 
 
 def test_an_unanswered_probe_does_not_block_the_next() -> None:
-    world = World()
+    world = ShardUnderTest()
     trip_cold(world)
     world.cold.silent = True
     world.tick(1.0)
@@ -259,7 +259,7 @@ def test_a_tier_that_is_down_in_the_map_and_not_tripped_here_is_probed_at_once()
     assert world.shard.stats(world.now).breakers == ("closed",) * 3
 
 
-def errors(world: World, place: int) -> int:
+def errors(world: ShardUnderTest, place: int) -> int:
     return world.shard.stats(world.now).tiers[place].errors
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.shard_world import World, fill, only
+from tests.unit.node.shard_world import ShardUnderTest, fill, only
 from tiercluster.node.common.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.common.messages import DrainDone, Probed, ProbeDenied
 from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S
@@ -49,7 +49,7 @@ def test_a_store_that_failed_or_was_drained_while_its_node_was_down_is_closed(
 
 
 def test_a_process_that_does_not_close_its_store_is_killed_before_the_drain_ends() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.hold_cold = True
     world.set_tier(Tier.COLD, admin=AdminState.DRAINING)
     world.tick()
@@ -63,7 +63,7 @@ def test_a_process_that_does_not_close_its_store_is_killed_before_the_drain_ends
 
 @pytest.mark.parametrize("admin", [AdminState.DRAINING, AdminState.OUT])
 def test_a_drain_from_before_a_restart_does_not_empty_the_store(admin: AdminState) -> None:
-    world = World()
+    world = ShardUnderTest()
     me, other = world.map.members
     world.map = replace(world.map, members=(replace(me, incarnation="boot-0#1"), other))
     world.set_tier(Tier.COLD, admin=admin)
@@ -72,7 +72,7 @@ def test_a_drain_from_before_a_restart_does_not_empty_the_store(admin: AdminStat
 
 
 def test_a_probe_of_a_drained_cold_tier_leaves_its_store_closed() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.set_tier(Tier.COLD, admin=AdminState.DRAINING)
     world.tick(0.1, 3)
     world.set_tier(Tier.COLD, admin=AdminState.OUT)
@@ -88,7 +88,7 @@ def test_a_probe_of_a_drained_cold_tier_leaves_its_store_closed() -> None:
 
 
 def test_a_tier_is_not_probed_while_its_drain_closes_it() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.hold_cold = True
     world.set_tier(Tier.COLD, admin=AdminState.DRAINING)
     world.tick()
@@ -99,7 +99,7 @@ def test_a_tier_is_not_probed_while_its_drain_closes_it() -> None:
 
 
 def test_a_node_that_starts_while_its_cold_tier_is_drained_closes_the_store() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.set_tier(Tier.COLD, admin=AdminState.OUT)
     world.shard.startup.wipe(world.now)
     world.run()
@@ -115,7 +115,7 @@ def test_a_node_that_starts_while_its_cold_tier_is_drained_closes_the_store() ->
 
 
 def test_a_finished_drain_is_reported_again_until_the_map_shows_it() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.set_tier(Tier.HOT, admin=AdminState.DRAINING)
     world.tick(0.1, 45)
     assert len(world.reported(DrainDone)) == 3
@@ -125,7 +125,7 @@ def test_a_finished_drain_is_reported_again_until_the_map_shows_it() -> None:
 
 
 def test_a_drain_onto_a_disk_that_hangs_ends_and_says_what_stayed_behind() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.fail(Tier.HOT)
     fill(world, 20)
     world.set_tier(Tier.WARM, admin=AdminState.DRAINING)
@@ -135,7 +135,7 @@ def test_a_drain_onto_a_disk_that_hangs_ends_and_says_what_stayed_behind() -> No
 
 
 def test_a_drain_that_is_called_off_leaves_the_tier_as_it_was() -> None:
-    world = World()
+    world = ShardUnderTest()
     fill(world, 20)
     world.set_tier(Tier.HOT, admin=AdminState.DRAINING)
     world.set_tier(Tier.HOT, admin=AdminState.IN)
@@ -165,7 +165,7 @@ def test_a_drain_that_is_called_off_after_its_end_here_gives_the_tier_back(
 ) -> None:
     """DrainDone is reported, but Restore is committed before Drained: the map shows the tier in
     service with the generation that the drain had closed."""
-    world = World()
+    world = ShardUnderTest()
     world.store("before", b"v")
     world.set_tier(tier, admin=AdminState.DRAINING, health=health)
     world.tick(0.1, 400)

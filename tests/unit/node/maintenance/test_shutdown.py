@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.engine_maps import apply_to_tiers
-from tests.unit.node.shard_world import World, fill, key, noise, only, settings
+from tests.unit.node.shard_world import ShardUnderTest, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import DeletePrefix, MovePart, Touch, Via
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.cold_messages import ColdOpen, ColdProbe
@@ -26,13 +26,13 @@ from tiercluster.tiermap import AdminState, Health, MapState, Tier
 from .restarts import WALL, restarted, stop
 
 
-def unsaved(world: World) -> int:
+def unsaved(world: ShardUnderTest) -> int:
     (closed,) = world.reported(StoreClosed)
     return closed.lost
 
 
 def test_a_clean_stop_saves_everything_and_a_start_takes_it_over() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     fill(world, 50)
     world.store("zip", b"a" * 10_000, flags=9, ttl=60.0)
     newest = world.shard.store.version
@@ -74,7 +74,7 @@ def test_a_disk_that_reads_a_large_marker_is_neither_probed_nor_closed(is_stoppe
     assert not isinstance(world.cold.log[-1], ColdOpen), "its time is up"
 
 
-def starting() -> World:
+def starting() -> ShardUnderTest:
     """A process that has opened a disk with one entry, and waits for the cluster to resume."""
     world = only(Tier.COLD)
     world.store("k", noise(0))
@@ -174,7 +174,7 @@ def test_a_step_of_the_wall_clock_during_a_stop_brings_no_expired_entry_back(
 
 
 def test_the_next_process_keeps_and_serves_the_parts_of_a_full_disk() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     world.join()
     stored = [parts.Part(number.to_bytes(16), 0, 0, 100, key("k")) for number in range(31)]
     for part in stored:
@@ -214,7 +214,7 @@ def test_only_slots_that_this_node_still_owns_are_adopted() -> None:
 
 
 def test_an_entry_that_the_disk_did_not_take_in_time_is_a_miss_after_a_restart() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     fill(world, 60)
     world.cold.failing = FailureKind.TIMEOUT
     world.shard.begin_stop(world.now, 1.0)
@@ -228,7 +228,7 @@ def test_an_entry_that_the_disk_did_not_take_in_time_is_a_miss_after_a_restart()
 
 
 def test_a_store_that_cannot_be_opened_is_out_at_once() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.shard.tier_health.trip(COLD, Failure(FailureKind.GONE), world.now)
     world.run()
     assert [r.tier for r in world.reported(TierTripped)] == [Tier.COLD]
@@ -238,7 +238,7 @@ def test_a_store_that_cannot_be_opened_is_out_at_once() -> None:
 
 
 def test_a_stop_whose_grace_ends_amid_a_write_keeps_what_is_on_the_disk() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     fill(world, 100)
     on_disk = [number for number in range(100) if world.place(number) == "cold"]
     world.hold_cold = True
@@ -252,9 +252,9 @@ def test_a_stop_whose_grace_ends_amid_a_write_keeps_what_is_on_the_disk() -> Non
     assert [number for number in range(100) if world.get(number) == noise(number)] == on_disk != []
 
 
-def stop_on_a_slow_disk() -> World:
+def stop_on_a_slow_disk() -> ShardUnderTest:
     """Each write takes half of the grace."""
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     fill(world, 100)
     world.hold_cold = True
     world.shard.begin_stop(world.now, 0.2)
@@ -275,7 +275,7 @@ def test_a_stop_goes_on_beyond_its_grace_while_entries_move() -> None:
 
 
 def test_entries_that_a_full_disk_evicts_during_a_stop_count_as_unsaved() -> None:
-    world = World(settings(cold=MiB), is_alone=True)
+    world = ShardUnderTest(settings(cold=MiB), is_alone=True)
     fill(world, 100)
     held = world.shard.store.held
     stop(world)

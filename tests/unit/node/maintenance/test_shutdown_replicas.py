@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.unit.node.fake_cold import FakeCold
-from tests.unit.node.replicas_world import TABLE, World, replicated
+from tests.unit.node.replicas_world import TABLE, ShardWithReplicas, replicated
 from tests.unit.node.shard_world import key, put, settings
 from tiercluster.cluster.protocol.messages import (
     Confirmed,
@@ -58,7 +58,7 @@ from tiercluster.tiermap import (
 from .committed_log import Committed
 
 
-class Shutdown(World):
+class Shutdown(ShardWithReplicas):
     """n1 with a disk; ``holds_close``: the store takes long to close."""
 
     def __init__(self, committed: Committed, holds_close: bool = False) -> None:
@@ -116,12 +116,12 @@ def a_key(tier_map: TierMap, *kept_by: str) -> bytes:
     return next(k for k in names if table[slot_of(k)] == kept_by)
 
 
-def started(committed: Committed, disk: FakeCold) -> World:
+def started(committed: Committed, disk: FakeCold) -> ShardWithReplicas:
     """All have left, n1 last. It returns, the cluster resumes, and an empty n3 grants a lease."""
     before, me = committed.map, committed.map.member("n1")
     assert me is not None
     after = committed.join("n1", "again#1", me.incarnation, disk.marker is not None)
-    world = World.__new__(World)
+    world = ShardWithReplicas.__new__(ShardWithReplicas)
     world.now, world.replies, world.sent, world.turns, world.cold = 1000.0, {}, [], [], []
     config = replace(settings(), peers=())
     world.core = ShardCore(config, "again", world.now)
@@ -363,7 +363,7 @@ def test_a_node_that_finds_nobody_to_backfill_it_counts_its_slots_as_lost() -> N
 
 
 def test_pings_tell_a_stopping_node_how_many_slots_a_member_lacks() -> None:
-    world = World()
+    world = ShardWithReplicas()
     ping = [fields for _, fields in world.sent if isinstance(fields, Ping)][-1]
     assert ping.lacking == sum(kept_by[1] == "n1" for kept_by in TABLE) > 0
     theirs = replace(ping, node="n2", incarnation="i2")

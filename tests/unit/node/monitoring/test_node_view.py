@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.unit.node.control.coordinator_world import LOST, World, join
+from tests.unit.node.control.coordinator_world import LOST, CoordinatorUnderTest, join
 from tiercluster.node.common.messages import ServingChanged
 from tiercluster.node.monitoring.health.findings import FindingKind
 from tiercluster.tiermap import MapState, apply
 
 
-def serving(*, is_in_minority: bool = False) -> World:
+def serving(*, is_in_minority: bool = False) -> CoordinatorUnderTest:
     founded = apply(MapState(), replace(join("n2"), replicas=1))  # so that nothing is to be copied
-    world = World("n2", "n3", state=founded)
+    world = CoordinatorUnderTest("n2", "n3", state=founded)
     world.tell(ServingChanged(True, "lease held", world.state.map.version, is_in_minority))
     return world
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from tests.unit.node.shard_world import World, fill, key, noise, settings
+from tests.unit.node.shard_world import ShardUnderTest, fill, key, noise, settings
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get, Status, Values
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import Tier
 
 
-def read(world: World, names: list[str | int]) -> tuple[Values, bytes]:
+def read(world: ShardUnderTest, names: list[str | int]) -> tuple[Values, bytes]:
     """The answer, which is there although no disk and no other node answers."""
     world.hold_cold = world.hold_peers = True
     rid = world.send(Get(tuple(map(key, names)), at_once=True))
@@ -21,7 +21,7 @@ def read(world: World, names: list[str | int]) -> tuple[Values, bytes]:
 
 
 def test_values_in_memory_are_answered_and_those_on_disk_left_out() -> None:
-    world = World(settings(hot=MiB, warm=MiB, cold=16 * MiB))
+    world = ShardUnderTest(settings(hot=MiB, warm=MiB, cold=16 * MiB))
     fill(world, 150)
     world.tick(times=20)
     places = {number: world.place(number) for number in range(150)}
@@ -36,7 +36,7 @@ def test_values_in_memory_are_answered_and_those_on_disk_left_out() -> None:
 
 def test_with_nothing_in_memory_everything_is_left_out() -> None:
     """Hot has restarted empty, and a replica has the lost entries."""
-    world = World()
+    world = ShardUnderTest()
     world.store("k", b"v")
     world.fail(Tier.HOT)
     values, body = read(world, ["k"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
-from tests.unit.node.replicas_world import World
+from tests.unit.node.replicas_world import ShardWithReplicas
 from tiercluster.node.common.cold_messages import ColdOpening, ColdStarted
 from tiercluster.node.common.messages import ColdAwaited
 from tiercluster.node.maintenance.restart import OPEN_S, PROCESS_START_S
@@ -14,7 +14,7 @@ from tiercluster.node.shard.events import Event, Started
 
 def test_the_opening_of_the_store_ends_if_no_process_can_be_started() -> None:
     """Otherwise parts and the ledger would wait for it even after the tier has recovered."""
-    world = World()
+    world = ShardWithReplicas()
     with patch.object(world, "tell_cold", return_value=False):
         world.step(Started())
     assert not world.core.engine.startup.is_undecided
@@ -27,7 +27,7 @@ def test_the_time_of_the_disk_begins_when_its_process_has_started() -> None:
         reports = [call.args[0] for call in tell.call_args_list]
         return [round(one.until - world.now) for one in reports if isinstance(one, ColdAwaited)]
 
-    world = World()
+    world = ShardWithReplicas()
     assert awaited_after(Started(is_cold_starting=True)) == [PROCESS_START_S]
     world.now += 20
     assert world.core.engine.startup.is_reading(world.now)

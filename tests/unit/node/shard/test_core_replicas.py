@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.unit.node.maps import down, map_of
-from tests.unit.node.replicas_world import N1, N2, N3, TABLE, World, key_of, status
+from tests.unit.node.replicas_world import N1, N2, N3, TABLE, ShardWithReplicas, key_of, status
 from tests.unit.node.shard_world import put, settings
 from tiercluster.cluster.protocol.messages import (
     Count,
@@ -27,7 +27,7 @@ from tiercluster.tiermap import Health, Tier
 
 
 def test_a_write_and_a_read_of_it_are_answered_when_the_replica_has_confirmed() -> None:
-    world = World()
+    world = ShardWithReplicas()
     name = key_of("n1", "n2")
     written, read = world.begin(1, put(name), b"v"), world.get(2, name)
     other = world.get(3, key_of("n1", "n2", 1))
@@ -41,7 +41,7 @@ def test_a_write_and_a_read_of_it_are_answered_when_the_replica_has_confirmed() 
 
 
 def test_a_write_that_only_cold_takes_is_answered_when_the_disk_and_the_replica_have_it() -> None:
-    world = World()
+    world = ShardWithReplicas()
     name = key_of("n1", "n2")
     world.begin(1, put(name), b"0")
     world.confirm()
@@ -65,7 +65,7 @@ def test_a_write_that_only_cold_takes_is_answered_when_the_disk_and_the_replica_
 
 
 def test_a_held_answer_is_sent_when_its_replica_goes_down() -> None:
-    world = World()
+    world = ShardWithReplicas()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     world.use(map_of(2, N1, down(N2, 2), N3))
     assert status(written) is Status.OK
@@ -73,7 +73,7 @@ def test_a_held_answer_is_sent_when_its_replica_goes_down() -> None:
 
 def test_an_unconfirmed_write_whose_key_changes_owner_is_answered_with_moved() -> None:
     two = map_of(2, N1, N2, down(N3, 1))
-    world = World(two)
+    world = ShardWithReplicas(two)
     name = key_of("n3", "n1")
     written, read = world.begin(1, put(name), b"v"), world.get(2, name)
     world.use(map_of(3, N1, N2, replace(N3, incarnation="i3b", since_version=3)))
@@ -82,7 +82,7 @@ def test_an_unconfirmed_write_whose_key_changes_owner_is_answered_with_moved() -
 
 
 def test_a_clear_is_one_message_to_each_replica() -> None:
-    world = World()
+    world = ShardWithReplicas()
     world.confirm()
     cleared = world.begin(1, DeletePrefix(b"\0k", 0))
     world.flush()
@@ -99,7 +99,7 @@ def test_a_clear_is_one_message_to_each_replica() -> None:
 
 
 def test_a_version_that_the_owner_has_evicted_is_deleted_where_it_is_kept() -> None:
-    world = World()
+    world = ShardWithReplicas()
     name = key_of("n1", "n2")
     stored = world.begin(1, put(name), b"v")
     world.confirm()
@@ -118,7 +118,7 @@ def test_a_version_that_the_owner_has_evicted_is_deleted_where_it_is_kept() -> N
 
 
 def test_writes_are_shed_while_a_copy_lags_too_far_behind_and_refused_for_good() -> None:
-    world = World()
+    world = ShardWithReplicas()
     name = key_of("n1", "n2")
     value = bytes(64 * 2**10)
     for rid in range(1, MAX_BYTES // len(value) + 2):
@@ -134,7 +134,7 @@ def test_writes_are_shed_while_a_copy_lags_too_far_behind_and_refused_for_good()
 
 
 def test_a_write_waits_for_its_replica_even_in_a_minority() -> None:
-    world = World()
+    world = ShardWithReplicas()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     for _ in range(20):
         world.step(TurnBegan(world.now))
@@ -143,7 +143,7 @@ def test_a_write_waits_for_its_replica_even_in_a_minority() -> None:
 
 
 def test_the_control_worker_hears_of_a_replica_that_confirms_nothing() -> None:
-    world = World()
+    world = ShardWithReplicas()
     world.begin(1, put(key_of("n1", "n2")), b"v")
     for _ in range(7):
         world.now += 0.1
@@ -154,7 +154,7 @@ def test_the_control_worker_hears_of_a_replica_that_confirms_nothing() -> None:
 
 
 def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_ping() -> None:
-    world = World()
+    world = ShardWithReplicas()
     heartbeat_s = settings().detector.heartbeat_s
     replica_state = world.core.engine.replica_state
     for owner, slots in replica_state.slots_to_backfill_by_owner().items():
@@ -171,7 +171,7 @@ def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_pin
 
 
 def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
-    world = World()
+    world = ShardWithReplicas()
     engine = world.core.engine
     for owner, slots in engine.replica_state.slots_to_backfill_by_owner().items():
         engine.replica_state.note_backfilled(owner, tuple(slots))

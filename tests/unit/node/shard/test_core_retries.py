@@ -12,7 +12,7 @@ from tests.unit.node.replicas_world import (
     N1,
     N2,
     N3,
-    World,
+    ShardWithReplicas,
     key_of,
     named,
     replicated,
@@ -45,7 +45,7 @@ from tiercluster.tiermap import NodeState
 
 
 def test_a_retry_of_a_held_write_waits_and_gets_the_same_answer() -> None:
-    world = World()
+    world = ShardWithReplicas()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     world.begin(1, put(key_of("n1", "n2")), b"v", retry=True)
     assert written() is None
@@ -60,7 +60,7 @@ def test_a_retry_of_a_held_write_waits_and_gets_the_same_answer() -> None:
 
 def test_a_held_write_is_also_answered_on_the_connection_of_its_retry() -> None:
     """The connection by which it came first may be gone: the retry must not wait for another."""
-    world = World()
+    world = ShardWithReplicas()
     fields = put(key_of("n1", "n2"))
     world.begin(1, fields, b"v")
     retry = Request(Kind.STORE, 1, 1, int((world.now + 5.0) * 1000), CLIENT, True, fields, b"v")
@@ -74,7 +74,7 @@ def test_a_held_write_is_also_answered_on_the_connection_of_its_retry() -> None:
 def test_a_prefix_delete_that_was_answered_as_moved_succeeds_when_retried() -> None:
     """Its retry names the first request, and goes to the same node."""
     two = map_of(2, N1, N2, down(N3, 1))
-    world = World(two)
+    world = ShardWithReplicas(two)
     world.begin(9, put(key_of("n1", "n2")), b"v")
     world.confirm()
     cleared = world.begin(1, DeletePrefix(b"\0k", 0))
@@ -90,7 +90,7 @@ def test_a_prefix_delete_that_was_answered_as_moved_succeeds_when_retried() -> N
 def test_after_a_key_left_and_came_back_a_set_is_retried_and_an_incr_is_unknown() -> None:
     """n1's own memory of the write says only that it had moved."""
     two = map_of(2, N1, N2, down(N3, 1))
-    world = World(two)
+    world = ShardWithReplicas(two)
     name = key_of("n3", "n1")
     written = world.begin(1, put(name), b"v")
     counted = world.begin(2, Incr(key_of("n3", "n1", 1), 1, 1, None))
@@ -110,7 +110,7 @@ def test_after_a_key_left_and_came_back_a_set_is_retried_and_an_incr_is_unknown(
 
 
 def told_by(
-    world: World,
+    world: ShardWithReplicas,
     node: str,
     seq: int,
     name: bytes,
@@ -154,7 +154,7 @@ def test_a_replicated_write_that_was_dropped_since_is_not_reported_as_done(
     table = holders(first)
     names = (key(f"k{i}") for i in range(2000))
     name = next(k for k in names if table[slot_of(k)] == ("n3", "n2", "n1"))
-    world = World(first)
+    world = ShardWithReplicas(first)
     told_by(world, "n3", 1, name, b"5")
     told_by(world, "n3", 2, name, b"6", named(70, counts=counts), 7)
     world.use(map_of(2, newcomer, N2, down(N3, 2)))
@@ -177,7 +177,7 @@ def test_a_replicated_write_that_was_dropped_since_is_not_reported_as_done(
 
 
 def test_the_next_owner_repeats_the_answer_of_a_replicated_write() -> None:
-    world = World()
+    world = ShardWithReplicas()
     counter, name = key_of("n3", "n1"), key_of("n3", "n1", 1)
     replicated(world, counter, b"5", named(70, counts=True))
     replicated(world, name, b"v", named(71), 2)
@@ -194,14 +194,14 @@ def test_the_next_owner_repeats_the_answer_of_a_replicated_write() -> None:
 
 
 def test_a_retry_does_not_get_the_answer_of_another_verb() -> None:
-    world, counter = World(), key_of("n3", "n1")
+    world, counter = ShardWithReplicas(), key_of("n3", "n1")
     replicated(world, counter, b"5", named(70))
     taken_over(world)
     assert status(world.begin(1, Incr(counter, 1, 1, None), prior=70)) is Status.UNKNOWN_OUTCOME
 
 
 def test_a_repeated_answer_waits_until_the_other_replica_has_the_write() -> None:
-    world, counter = World(map_of(1, N1, N2, N3, replicas=3)), key_of("n3", "n1")
+    world, counter = ShardWithReplicas(map_of(1, N1, N2, N3, replicas=3)), key_of("n3", "n1")
     replicated(world, counter, b"5", named(70, counts=True), position=100)
     world.use(map_of(2, N1, N2, down(N3, 2), replicas=3))
     world.now += 0.1
@@ -213,7 +213,7 @@ def test_a_repeated_answer_waits_until_the_other_replica_has_the_write() -> None
 
 
 def test_an_unseen_incr_is_applied_by_a_node_that_has_long_held_the_slot() -> None:
-    world = World()
+    world = ShardWithReplicas()
     counter = key_of("n3", "n1")
     replicated(world, counter, b"5", b"")
     world.now += RETRY_PERIOD_S
@@ -227,7 +227,7 @@ def test_an_unseen_incr_is_applied_by_a_node_that_has_long_held_the_slot() -> No
 
 
 def test_an_unseen_incr_or_add_is_unknown_to_a_node_that_is_new_to_the_slot() -> None:
-    world = World()
+    world = ShardWithReplicas()
     counter, name = key_of("n3", "n1"), key_of("n3", "n1", 1)
     before = world.now - 0.01  # it had the owner's stream
     replicated(world, counter, b"5", b"")
@@ -253,7 +253,7 @@ def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again(
     moves = [*zip(holders(before), holders(after), strict=True)]
     names = (key(f"k{i}") for i in range(2000))
     counter = next(k for k in names if moves[slot_of(k)] == (("n3", "n2"), ("n1", "n2")))
-    world = World(before)
+    world = ShardWithReplicas(before)
     world.now += RETRY_PERIOD_S
     world.use(after)
     began = world.now + 0.01
@@ -267,7 +267,7 @@ def test_the_first_node_does_not_count_twice_in_slots_that_it_once_began_empty()
     three = map_of(2, N1, N2, N3, replicas=3)
     table, names = holders(three), (key(f"k{i}") for i in range(2000))
     counter = next(k for k in names if table[slot_of(k)] == ("n3", "n2", "n1"))
-    world = World(map_of(1, N1, replicas=3))
+    world = ShardWithReplicas(map_of(1, N1, replicas=3))
     world.use(three)
     told_by(world, "n3", 1, counter, b"5")
     world.now += RETRY_PERIOD_S
@@ -281,7 +281,7 @@ def test_the_first_node_does_not_count_twice_in_slots_that_it_once_began_empty()
     assert status(again) is Status.UNKNOWN_OUTCOME
 
 
-class LosesOwner(World):
+class LosesOwner(ShardWithReplicas):
     """n1 has long replicated the keys of n3, together with n2, but is incomplete. n3 dies."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from tests.unit.node.replicas_world import (
     N1,
     N2,
     N3,
-    World,
+    ShardWithReplicas,
     key_of,
     run_until_stable,
     status,
@@ -51,7 +51,9 @@ def cas(name: bytes, value: bytes, version: int) -> Store:
     return put(name, value, Mode.CAS, version)
 
 
-def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "boot#1") -> str:
+def told(
+    world: ShardWithReplicas, name: bytes, value: bytes, version: int, *, to: str = "boot#1"
+) -> str:
     """n2, which owns the key, tells n1 that its slot is complete; returns n1's reason to refuse."""
     message = Replicate(
         "n2",
@@ -76,7 +78,7 @@ def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "bo
     return fields.why
 
 
-def version_of(world: World, name: bytes, value: bytes) -> int:
+def version_of(world: ShardWithReplicas, name: bytes, value: bytes) -> int:
     """Of a value that is stored now."""
     stored = world.begin(1, put(name, value), value)
     world.confirm()
@@ -90,7 +92,7 @@ def version_of(world: World, name: bytes, value: bytes) -> int:
 def test_a_cas_that_waits_while_another_owner_takes_a_rival_cas_does_not_also_win(
     is_stored: bool,
 ) -> None:
-    world = World(EARLIER)
+    world = ShardWithReplicas(EARLIER)
     name = key_of("n2", "n1")
     first = version_of(world, name, b"v")
     waiting = world.begin(2, cas(name, LARGE, first), LARGE)
@@ -108,7 +110,7 @@ def test_a_cas_that_waits_while_another_owner_takes_a_rival_cas_does_not_also_wi
 
 def test_a_write_that_waits_while_this_node_is_removed_from_three_has_moved() -> None:
     """Two nodes keep no replicas, but n2 serves the value that it has: the previous one."""
-    world, name = World(), key_of("n1", "n2")
+    world, name = ShardWithReplicas(), key_of("n1", "n2")
     version_of(world, name, b"v")
     waiting = world.begin(2, put(name, LARGE), LARGE)
     (asked,) = world.writes()
@@ -118,7 +120,7 @@ def test_a_write_that_waits_while_this_node_is_removed_from_three_has_moved() ->
 
 
 def test_a_write_that_waits_while_this_node_is_out_and_comes_back_has_moved() -> None:
-    world = World()
+    world = ShardWithReplicas()
     name = key_of("n1", "n2")
     first = version_of(world, name, b"v")
     waiting = world.begin(2, put(name, LARGE), LARGE)
@@ -143,7 +145,7 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
 ) -> None:
     """n2 gives its values the same versions, so n1's write would pass for one of them. n1 may have
     read a write that n2 never heard of."""
-    world = World(map_of(1, memory(N1, Health.DOWN), BACKFILLING, N3))
+    world = ShardWithReplicas(map_of(1, memory(N1, Health.DOWN), BACKFILLING, N3))
     name = key_of("n2", "n1")
     stored = world.begin(1, put(name, b"5"), b"5")
     (asked,) = world.writes()
@@ -165,7 +167,7 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
 def test_a_stall_of_the_shard_does_not_count_against_the_disk(
     turns: int, is_given_up: bool
 ) -> None:
-    world = World()
+    world = ShardWithReplicas()
     world.begin(1, put(key_of("n1", "n2"), LARGE), LARGE)
     for _ in range(turns):
         world.now += (MAX_SILENCE_S + 0.1) / turns
@@ -176,7 +178,7 @@ def test_a_stall_of_the_shard_does_not_count_against_the_disk(
 
 
 def test_a_set_whose_key_leaves_and_comes_back_is_applied_once() -> None:
-    world, name = World(EARLIER), key_of("n2", "n1")
+    world, name = ShardWithReplicas(EARLIER), key_of("n2", "n1")
     world.begin(1, put(name, b"A"), b"A")
     world.use(LATER)
     world.granted()
@@ -193,7 +195,7 @@ def test_a_set_whose_key_leaves_and_comes_back_is_applied_once() -> None:
 
 @pytest.mark.parametrize("has_marker", [True, False])
 def test_a_sleep_does_not_end_the_wait_of_a_stop_for_a_disk_that_opens(has_marker: bool) -> None:
-    world = World()
+    world = ShardWithReplicas()
     engine = world.core.engine
     engine.startup.begin()
     if has_marker:

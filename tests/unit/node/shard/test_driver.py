@@ -7,7 +7,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from tests.unit.node.core_world import ALONE, CoreWorld
-from tests.unit.node.replicas_world import World, key_of
+from tests.unit.node.replicas_world import ShardWithReplicas, key_of
 from tests.unit.node.shard_world import CLIENT, put
 from tiercluster.cluster.protocol.messages import Get, Hello, Kind, Replicate, Request
 from tiercluster.node.common.effects import ToClient, ToCold
@@ -20,7 +20,7 @@ HELLO = Requested(b"c", Request(Kind.HELLO, 7, 0, 0, CLIENT, False, Hello()))
 
 
 def test_a_step_returns_each_effect_once() -> None:
-    world = World()
+    world = ShardWithReplicas()
     [effect] = world.core.step(HELLO, world.now)
     assert isinstance(effect, ToClient)
     assert (effect.identity, effect.reply.rid) == (b"c", 7)
@@ -32,7 +32,7 @@ def test_only_a_request_that_leaves_work_behind_needs_the_end_of_its_turn() -> N
     alone.flush()
     alone.ask(1, put(name), b"v")
     assert (alone.ask(2, Get((name,))).body, alone.core.has_work) == (b"v", False)
-    replicated = World()
+    replicated = ShardWithReplicas()
     replicated.begin(1, put(name), b"v")
     assert replicated.core.has_work
 
@@ -56,14 +56,14 @@ def test_the_effects_of_a_failure_follow_all_earlier_ones() -> None:
     ],
 )
 def test_a_dropped_message_is_counted(event: Event, full: str, counter: str) -> None:
-    world = World()
+    world = ShardWithReplicas()
     with patch.object(world, full, return_value=False):
         world.step(event)
     assert world.core.reports.counters == {counter: 1}
 
 
 def test_a_write_that_the_link_refused_is_sent_again_without_waiting_for_a_timeout() -> None:
-    world = World()
+    world = ShardWithReplicas()
     world.begin(1, put(key_of("n1", "n2")), b"v")
     with patch.object(world, "send_peer", return_value=False):
         world.flush()
@@ -72,7 +72,7 @@ def test_a_write_that_the_link_refused_is_sent_again_without_waiting_for_a_timeo
 
 
 def test_a_write_carries_the_time_on_its_replicas_clock() -> None:
-    world = World()  # whose peers' clocks showed 0 at the last ping
+    world = ShardWithReplicas()  # whose peers' clocks showed 0 at the last ping
     world.now += 0.25
     world.begin(1, put(key_of("n1", "n2")), b"v")
     world.flush()

@@ -44,7 +44,7 @@ def request(kind: Kind = Kind.GET, fields: Fields | None = None, rid: int = 1) -
     return Request(kind, rid, 0, 0, bytes(CLIENT_ID_BYTES), False, fields or Get((b"k",)))
 
 
-class World:
+class LoopUnderTest:
     """A loop whose core only records its events; each takes ``step_s``."""
 
     def __init__(self) -> None:
@@ -96,12 +96,12 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> LoopUnderTest:
+    return LoopUnderTest()
 
 
 def test_orders_and_replies_come_before_requests_and_none_takes_the_whole_turn(
-    world: World,
+    world: LoopUnderTest,
 ) -> None:
     world.core.has_work, world.orders = True, [StopServing(0.0)]
     world.requests += [request()] * 2 * REQUEST_TURN
@@ -121,7 +121,7 @@ def test_orders_and_replies_come_before_requests_and_none_takes_the_whole_turn(
     ],
 )
 def test_a_request_for_another_node_is_refused_before_the_core_sees_it(
-    world: World, founded: str, to: Recipient, is_handled: bool
+    world: LoopUnderTest, founded: str, to: Recipient, is_handled: bool
 ) -> None:
     world.core.view.advance(MapState(TierMap(founded=founded)), world.now)
     world.requests.append(replace(request(), to=to))
@@ -130,20 +130,22 @@ def test_a_request_for_another_node_is_refused_before_the_core_sees_it(
     assert refusals == ([] if is_handled else [Status.MISDIRECTED])
 
 
-def test_when_time_is_spent_each_source_still_gets_one_message(world: World) -> None:
+def test_when_time_is_spent_each_source_still_gets_one_message(world: LoopUnderTest) -> None:
     world.step_s = 2 * TURN_S
     world.requests += [request()] * 2
     assert world.turn(busy_peers=2) == [PeerReplied, PeerReplied, Requested]
 
 
-def test_the_timers_of_the_shell_do_not_depend_on_those_of_the_core(world: World) -> None:
+def test_the_timers_of_the_shell_do_not_depend_on_those_of_the_core(world: LoopUnderTest) -> None:
     """On a saturated shard the core's are due in mid-turn, never when a turn begins."""
     assert (world.turn(), world.chores) == ([], 1)
     world.now += CHORES_S
     assert (world.turn(), world.chores) == ([TurnBegan], 2)
 
 
-def test_bulk_requests_wait_behind_small_ones_once_a_backlog_has_formed(world: World) -> None:
+def test_bulk_requests_wait_behind_small_ones_once_a_backlog_has_formed(
+    world: LoopUnderTest,
+) -> None:
     world.now += TURN_S  # the turn's time is spent
     world.loop.request_received(b"c", request(fields=BULK, rid=1))
     assert world.loop.pause_s(math.inf) == 0
@@ -152,7 +154,7 @@ def test_bulk_requests_wait_behind_small_ones_once_a_backlog_has_formed(world: W
     assert [event.request.rid for event in world.events if type(event) is Requested] == [3, 1, 2]
 
 
-def test_a_ping_does_not_wait_for_all_the_bulk_requests_before_it(world: World) -> None:
+def test_a_ping_does_not_wait_for_all_the_bulk_requests_before_it(world: LoopUnderTest) -> None:
     world.step_s = 4 * TURN_S
     world.requests += [request(Kind.GET, BULK, rid) for rid in range(1, 11)]
     world.requests.append(request(Kind.PEER_PING, rid=11))
@@ -161,7 +163,7 @@ def test_a_ping_does_not_wait_for_all_the_bulk_requests_before_it(world: World) 
     assert [event.request.rid for event in world.events if type(event) is Requested] == [11, 2]
 
 
-def test_long_requests_and_due_timers_take_turns(world: World) -> None:
+def test_long_requests_and_due_timers_take_turns(world: LoopUnderTest) -> None:
     world.step_s, world.core.next_turn_at = 2 * TURN_S, 0.0
     world.requests += [request(Kind.GET, BULK, rid) for rid in (1, 2)]
     turns = [(Requested in world.turn(), world.events[-1]) for _ in range(3)]
@@ -169,7 +171,7 @@ def test_long_requests_and_due_timers_take_turns(world: World) -> None:
     assert turns == [long, short, long]
 
 
-def test_a_read_waits_until_its_client_has_read_earlier_answers(world: World) -> None:
+def test_a_read_waits_until_its_client_has_read_earlier_answers(world: LoopUnderTest) -> None:
     world.unread.sent(b"c", RECEIPT_BYTES, Mock(done=False), world.now)
     world.clogged = True
     world.requests.append(request())
@@ -179,7 +181,7 @@ def test_a_read_waits_until_its_client_has_read_earlier_answers(world: World) ->
     assert world.turn() == [Requested]
 
 
-def test_malformed_and_forbidden_requests_are_refused(world: World) -> None:
+def test_malformed_and_forbidden_requests_are_refused(world: LoopUnderTest) -> None:
     world.loop.frames_received(b"c", [b"nonsense"])
     world.loop.request_received(b"c", request(Kind.PROBE, Probe("cold")), APPLICATION)
     refusals = [event.status for event in world.events if type(event) is Intercepted]
@@ -187,7 +189,7 @@ def test_malformed_and_forbidden_requests_are_refused(world: World) -> None:
 
 
 def test_reads_from_the_disk_pause_while_unsent_answers_exceed_their_budget() -> None:
-    world = World()
+    world = LoopUnderTest()
     world.unread.add(1, AMPLE.answer_bytes + 1)
     world.turn()
     world.core.pause_disk_reads.assert_called_once_with(is_paused=True)

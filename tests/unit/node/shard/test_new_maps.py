@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.unit.node.maps import down, map_of
-from tests.unit.node.replicas_world import ALL, N1, N2, N3, World, key_of, status
+from tests.unit.node.replicas_world import ALL, N1, N2, N3, ShardWithReplicas, key_of, status
 from tests.unit.node.shard_world import put
 from tiercluster.cluster.protocol.messages import Status
 from tiercluster.node.common.map_view import SPREAD_S
@@ -13,13 +13,13 @@ from tiercluster.node.common.map_view import SPREAD_S
 STEP_S = 0.1
 
 
-def old_cluster() -> World:
-    world = World()
+def old_cluster() -> ShardWithReplicas:
+    world = ShardWithReplicas()
     wait(world, SPREAD_S + STEP_S)
     return world
 
 
-def wait(world: World, seconds: float) -> None:
+def wait(world: ShardWithReplicas, seconds: float) -> None:
     """Let time pass, while the peers answer pings and confirm no write."""
     for _ in range(round(seconds / STEP_S)):
         world.now += STEP_S
@@ -39,7 +39,7 @@ def test_a_write_gets_signs_of_life_while_its_replica_may_be_applying_the_map() 
 
 
 def test_they_end_once_the_map_is_too_old_to_explain_the_wait() -> None:
-    world = World()
+    world = ShardWithReplicas()
     answer = world.begin(1, put(key_of("n1", "n2"), b"v"), b"v")
     wait(world, SPREAD_S + STEP_S)
     told = world.told_to_wait

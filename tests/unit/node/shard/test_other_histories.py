@@ -29,7 +29,7 @@ LOST = Member("n3", "c:1", state=NodeState.DOWN)
 RECOVERED = replace(OURS, members=(replace(N1, raft="a:2"), N2, LOST), recovered_in=OURS.version)
 
 
-class World(CoreWorld):
+class ShardWithHistory(CoreWorld):
     told: tuple[str, ...] = ()  # which cluster this node is of
     pinged: tuple[str, ...] = ()
 
@@ -49,7 +49,7 @@ class World(CoreWorld):
 
 @pytest.mark.parametrize(("founded", "counts"), [("n1#1", True), ("z#1", False)])
 def test_an_answer_of_another_cluster_counts_for_nothing(founded: str, counts: bool) -> None:
-    world = World(OURS)
+    world = ShardWithHistory(OURS)
     world.pass_by(1.0)
     world.pong(OURS.version, founded)
     _, reason = world.core.serving_state(world.now)
@@ -58,7 +58,7 @@ def test_an_answer_of_another_cluster_counts_for_nothing(founded: str, counts: b
 
 @pytest.mark.parametrize("ahead", [-1, 0, 1])
 def test_a_voter_tells_of_a_recovery_those_that_are_out_or_have_another_map(ahead: int) -> None:
-    world = World(RECOVERED)
+    world = ShardWithHistory(RECOVERED)
     world.pong(RECOVERED.version, "n1#1")
     assert set(world.told) == {"n3"}
     world.pong(RECOVERED.version + ahead, "n1#1", "another")
@@ -108,7 +108,7 @@ AT = FORCED_RECONFIGURATION_GAP + 4
 def test_control_is_told_of_a_split_brain_that_we_have_lost_or_must_resolve(
     told: ClusterInfo, news: list[object], is_answer: bool
 ) -> None:
-    world = World(replace(OURS, version=AT + 5, recovered_in=AT, recovery="m"))
+    world = ShardWithHistory(replace(OURS, version=AT + 5, recovered_in=AT, recovery="m"))
     if is_answer:
         world.step(PeerReplied("n2", Reply(Kind.PEER_CLUSTER, 0, 0, 0, Status.OK, told)))
     else:
@@ -124,13 +124,13 @@ def test_control_is_told_of_a_split_brain_that_we_have_lost_or_must_resolve(
 def test_a_member_that_has_leapt_is_asked_for_its_history(
     ahead: int, told: tuple[str, ...]
 ) -> None:
-    world = World(OURS)
+    world = ShardWithHistory(OURS)
     world.told = ()  # it had no lease at first
     world.pong(OURS.version + ahead, "n1#1", "another")
     assert world.told == told
 
 
-def told_in_a_beat(world: World) -> set[str]:
+def told_in_a_beat(world: ShardWithHistory) -> set[str]:
     world.told = ()
     world.pass_by(0.11)
     return set(world.told)
@@ -141,11 +141,11 @@ def test_a_grantor_calls_the_address_of_a_member_that_is_down(
     state: NodeState, told: set[str]
 ) -> None:
     members = (replace(N1, raft="a:2"), N2, replace(LOST, state=state))
-    assert told_in_a_beat(World(replace(OURS, members=members))) == told
+    assert told_in_a_beat(ShardWithHistory(replace(OURS, members=members))) == told
 
 
 def test_a_node_without_a_lease_calls_the_grantors() -> None:
-    world = World(replace(OURS, members=(N1, replace(N2, raft="b:2"))))
+    world = ShardWithHistory(replace(OURS, members=(N1, replace(N2, raft="b:2"))))
     assert told_in_a_beat(world) == set()
     world.pass_by(0.4)
     assert told_in_a_beat(world) == {"n2"}
@@ -153,7 +153,9 @@ def test_a_node_without_a_lease_calls_the_grantors() -> None:
 
 @pytest.mark.parametrize(("lease_ms", "searches"), [(400, False), (0, True)])
 def test_grants_that_arrive_too_late_cause_no_extra_messages(lease_ms: int, searches: bool) -> None:
-    world = World(replace(OURS, members=(N1, replace(N2, raft="b:2"), replace(N2, id="n3"))))
+    world = ShardWithHistory(
+        replace(OURS, members=(N1, replace(N2, raft="b:2"), replace(N2, id="n3")))
+    )
     sent_ms = int(world.now * 1000)
     world.pass_by(2.0)
     for node, at_ms, granted_ms in (("n2", sent_ms, lease_ms), ("n3", sent_ms + 2000, 0)):
@@ -168,7 +170,7 @@ def test_grants_that_arrive_too_late_cause_no_extra_messages(lease_ms: int, sear
 
 def test_many_missing_members_are_called_in_turn() -> None:
     lost = tuple(replace(LOST, id=f"x{i:02}") for i in range(2 * MAX_MISSING_PER_BEAT))
-    world = World(replace(OURS, members=(replace(N1, raft="a:2"), *lost)))
+    world = ShardWithHistory(replace(OURS, members=(replace(N1, raft="a:2"), *lost)))
     first, second = told_in_a_beat(world), told_in_a_beat(world)
     assert len(first) == len(second) == MAX_MISSING_PER_BEAT
     assert first | second == {member.id for member in lost}
@@ -180,7 +182,7 @@ def test_many_missing_members_are_called_in_turn() -> None:
 def test_control_is_told_of_another_cluster_and_of_a_newer_map(
     founded: str, ahead: int, is_news: bool
 ) -> None:
-    world, info = World(OURS), ClusterInfo("b:1", founded, 0, "", OURS.version + ahead)
+    world, info = ShardWithHistory(OURS), ClusterInfo("b:1", founded, 0, "", OURS.version + ahead)
     world.step(PeerReplied("n2", Reply(Kind.PEER_CLUSTER, 0, 0, 0, Status.OK, info)))
     heard = [one for one in world.reports if isinstance(one, ClusterHeard)]
     assert heard == [ClusterHeard(info, "n2")] * is_news
@@ -192,7 +194,7 @@ def test_a_node_that_has_moved_does_not_insist_on_the_old_addresses_of_others(
 ) -> None:
     here = replace(N1, raft="a:2", address=settings().address)
     before = replace(here, address="before:1") if has_moved else here
-    world = World(replace(OURS, members=(before, LOST)))
+    world = ShardWithHistory(replace(OURS, members=(before, LOST)))
     world.use(replace(OURS, version=3, members=(here, LOST)))
     assert told_in_a_beat(world) == {"n3"}
     assert world.info.expects == ("" if has_moved else "n3")
@@ -202,6 +204,9 @@ def test_a_node_that_has_moved_does_not_insist_on_the_old_addresses_of_others(
 def test_a_new_node_joins_a_recovered_cluster_only_if_that_expects_it(
     expects: str, obeys: bool
 ) -> None:
-    world, info = World(TierMap()), ClusterInfo("b:1", "z#1", AT, "a", AT, expects=expects)
+    world, info = (
+        ShardWithHistory(TierMap()),
+        ClusterInfo("b:1", "z#1", AT, "a", AT, expects=expects),
+    )
     world.step(Requested(b"n2", Request(Kind.PEER_CLUSTER, 0, 0, 0, bytes(8), False, info)))
     assert (SplitBrainLost("b:1", AT) in world.reports) is obeys

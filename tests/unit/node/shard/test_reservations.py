@@ -17,7 +17,7 @@ def write(rid: int, slow: Slow, timeout_s: float = 30.0) -> Request:
     return Request(Kind.STORE, rid, 1, deadline_ms, b"client-1", False, fields, slow=slow)
 
 
-class World:
+class ReservationsUnderTest:
     """A node with room for two writes."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class World:
 
 
 def test_room_is_reserved_until_the_write_is_answered() -> None:
-    world = World()
+    world = ReservationsUnderTest()
     world.ask(1, 2, 3)
     assert world.tick(0.0) == [(1, Status.PROCEED), (2, Status.PROCEED)]
 
@@ -54,14 +54,14 @@ def test_room_is_reserved_until_the_write_is_answered() -> None:
 
 
 def test_the_call_that_has_waited_longest_comes_first() -> None:
-    world = World()
+    world = ReservationsUnderTest()
     world.ask(1, 2)
     world.ask(3, waited_ms=5000)
     assert world.tick(0.0) == [(3, Status.PROCEED), (1, Status.PROCEED)]
 
 
 def test_a_client_is_told_to_ask_again_well_before_its_timeout() -> None:
-    world = World()
+    world = ReservationsUnderTest()
     world.ask(1, 2, 3)
     world.ask(4, timeout_s=0.4)
     world.tick(0.0)
@@ -71,7 +71,7 @@ def test_a_client_is_told_to_ask_again_well_before_its_timeout() -> None:
 
 
 def test_room_that_is_not_used_is_given_to_others() -> None:
-    world = World()
+    world = ReservationsUnderTest()
     world.ask(1, 2)
     world.tick(0.0)
     world.ask(3)
@@ -79,7 +79,7 @@ def test_room_that_is_not_used_is_given_to_others() -> None:
 
 
 def test_room_is_kept_while_its_write_may_be_queued_behind_others() -> None:
-    world = World()
+    world = ReservationsUnderTest()
     world.ask(1, 2)
     world.tick(0.0)
     world.ask(3)
@@ -89,7 +89,7 @@ def test_room_is_kept_while_its_write_may_be_queued_behind_others() -> None:
 
 
 def test_a_repeated_request_reserves_no_more_room() -> None:
-    world = World()
+    world = ReservationsUnderTest()
     world.ask(1)
     world.tick(0.0)
     world.ask(1, 2)

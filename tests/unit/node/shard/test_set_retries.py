@@ -14,7 +14,7 @@ from tests.unit.node.replicas_world import (
     N1,
     N2,
     N3,
-    World,
+    ShardWithReplicas,
     key_of,
     named,
     replicated,
@@ -48,13 +48,13 @@ def batch(*keys: bytes) -> Store:
     return Store(int(Mode.SET), keys, (1,) * len(keys), bytes(len(keys)), (None,))
 
 
-def read(world: World, *keys: bytes) -> list[bytes]:
+def read(world: ShardWithReplicas, *keys: bytes) -> list[bytes]:
     reads = [world.get(100 + index, key) for index, key in enumerate(keys)]
     world.confirm()
     return [reply.body for answer in reads if (reply := answer())]
 
 
-def names_sent(world: World) -> list[bytes]:
+def names_sent(world: ShardWithReplicas) -> list[bytes]:
     """Without the time that is left."""
     world.flush()
     names = b"".join(
@@ -67,7 +67,7 @@ def names_sent(world: World) -> list[bytes]:
 
 
 def test_a_batch_and_a_retry_go_to_the_replicas_under_the_first_id() -> None:
-    world, keys = World(), [key_of("n1", "n2", number) for number in range(3)]
+    world, keys = ShardWithReplicas(), [key_of("n1", "n2", number) for number in range(3)]
     world.begin(70, batch(*keys[:2]), b"AA")
     world.begin(71, put(keys[2]), b"A", prior=70)
     assert names_sent(world) == [BATCH[:-4]] * 3
@@ -75,7 +75,7 @@ def test_a_batch_and_a_retry_go_to_the_replicas_under_the_first_id() -> None:
 
 @pytest.mark.parametrize("newer", [b"B", b""], ids=["set", "delete"])
 def test_the_next_owner_stores_only_the_keys_of_a_batch_that_did_not_reach_it(newer: bytes) -> None:
-    world = World()
+    world = ShardWithReplicas()
     replicated(world, ONE, b"A", BATCH)
     taken_over(world)
     world.begin(1, put(ONE) if newer else Delete((ONE,)), newer)
@@ -85,7 +85,7 @@ def test_the_next_owner_stores_only_the_keys_of_a_batch_that_did_not_reach_it(ne
 
 
 def test_the_answer_has_all_keys_if_the_rest_waits_for_the_disk() -> None:
-    world = World()
+    world = ShardWithReplicas()
     replicated(world, ONE, b"A", BATCH)
     taken_over(world)
     world.begin(1, replace(batch(ONE, OTHER), sizes=(1, len(LARGE))), b"A" + LARGE, prior=70)
@@ -97,7 +97,7 @@ def test_the_answer_has_all_keys_if_the_rest_waits_for_the_disk() -> None:
 
 
 def test_a_retried_batch_with_a_duplicate_key_leaves_the_last_value() -> None:
-    world = World()
+    world = ShardWithReplicas()
     replicated(world, ONE, b"A", BATCH)
     taken_over(world)
     world.begin(1, batch(ONE, ONE), b"AC", prior=70)
@@ -105,7 +105,7 @@ def test_a_retried_batch_with_a_duplicate_key_leaves_the_last_value() -> None:
 
 
 def test_the_key_that_stays_when_another_of_its_batch_moves_is_not_stored_again() -> None:
-    world, stays = World(EARLIER), key_of("n1", "n3")
+    world, stays = ShardWithReplicas(EARLIER), key_of("n1", "n3")
     first = world.begin(1, batch(key_of("n2", "n1"), stays), b"AA")
     world.use(LATER)
     assert status(first) is Status.MOVED
@@ -118,7 +118,7 @@ def test_the_key_that_stays_when_another_of_its_batch_moves_is_not_stored_again(
 
 @pytest.mark.parametrize("is_applied", [True, False], ids=["here", "elsewhere"])
 def test_a_key_that_left_came_back_and_was_deleted_stays_deleted(is_applied: bool) -> None:
-    world, name = World(EARLIER), key_of("n2", "n1")
+    world, name = ShardWithReplicas(EARLIER), key_of("n2", "n1")
     if is_applied:
         world.begin(1, put(name), b"A")
     world.now += 0.1
@@ -132,7 +132,7 @@ def test_a_key_that_left_came_back_and_was_deleted_stays_deleted(is_applied: boo
     assert status(again) is Status.UNKNOWN_OUTCOME
 
 
-class Unheard(World):
+class Unheard(ShardWithReplicas):
     """n3 answers no ping."""
 
     def step(self, event: Event) -> None:
@@ -183,7 +183,7 @@ def test_a_ping_under_another_map_or_incarnation_vouches_for_nothing(
 
 @pytest.mark.parametrize("mode", [Mode.SET, Mode.ADD])
 def test_the_first_write_to_an_owner_that_then_dies_is_applied_by_its_replica(mode: Mode) -> None:
-    world = World()
+    world = ShardWithReplicas()
     run_until_stable(world)
     began = world.now + 0.01
     world.now += 0.1
@@ -195,7 +195,7 @@ def test_the_first_write_to_an_owner_that_then_dies_is_applied_by_its_replica(mo
 
 def test_a_batch_that_was_forgotten_is_not_stored_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retries, "MAX_SET_KEYS", 0)
-    world = World()
+    world = ShardWithReplicas()
     replicated(world, OTHER, b"v", b"")
     world.now += 0.1
     replicated(world, ONE, b"A", BATCH, 2)
@@ -204,7 +204,7 @@ def test_a_batch_that_was_forgotten_is_not_stored_again(monkeypatch: pytest.Monk
 
 
 def test_a_name_outlives_the_deadline_of_its_first_request() -> None:
-    world = World()
+    world = ShardWithReplicas()
     replicated(world, OTHER, b"v", b"")
     world.now += 0.01
     replicated(world, ONE, b"A", named(70)[:-4] + (1000).to_bytes(4), 2)

@@ -31,7 +31,7 @@ from tiercluster.tiermap import (
 NEWEST = KEPT_CHANGES + 10
 
 
-class World:
+class SubscribersUnderTest:
     def __init__(self, limit: int = LIMIT) -> None:
         self.view, self.outbox = MapView("n1", "boot"), Outbox()
         replies = Replies(self.view, self.outbox, BackgroundBudget())
@@ -67,7 +67,7 @@ class World:
 def test_missed_changes_come_in_order_before_the_whole_map(
     args: Subscribe, recovered_in: int, bases: list[int]
 ) -> None:
-    world = World()
+    world = SubscribersUnderTest()
     for _ in range(NEWEST):
         world.change_map(recovered_in)
     world.subscribe(b"subscriber", 0.0, args)
@@ -75,7 +75,7 @@ def test_missed_changes_come_in_order_before_the_whole_map(
 
 
 def test_a_client_that_subscribed_before_the_first_map_can_read_it() -> None:
-    world, feed = World(), MapFeed()
+    world, feed = SubscribersUnderTest(), MapFeed()
     world.subscribe(b"client", 0.0)
     world.change_map()
     (sent,) = world.outbox
@@ -84,7 +84,7 @@ def test_a_client_that_subscribed_before_the_first_map_can_read_it() -> None:
 
 
 def test_a_subscription_that_is_not_renewed_expires() -> None:
-    world = World()
+    world = SubscribersUnderTest()
     world.subscribe(b"a", 1.0)
     world.subscribe(b"b", 1.0)
     world.subscribe(b"b", 10.0)
@@ -93,7 +93,7 @@ def test_a_subscription_that_is_not_renewed_expires() -> None:
 
 
 def test_a_dropped_subscriber_gets_no_more_changes() -> None:
-    world = World()
+    world = SubscribersUnderTest()
     world.subscribe(b"a", 1.0)
     world.subscribers.drop(b"a")
     world.subscribers.drop(b"unknown")
@@ -101,7 +101,7 @@ def test_a_dropped_subscriber_gets_no_more_changes() -> None:
 
 
 def test_at_the_limit_new_subscribers_are_refused_and_old_ones_can_renew() -> None:
-    world = World(limit=1)
+    world = SubscribersUnderTest(limit=1)
     world.subscribe(b"a", 1.0)
     world.subscribe(b"b", 1.0)
     world.subscribe(b"a", 2.0)
@@ -115,7 +115,7 @@ def test_a_subscriber_gets_every_map_with_its_events_and_a_client_without() -> N
             [decode_event(e).version for e in sent.reply.fields.events] for sent in world.outbox
         ]
 
-    world = World()
+    world = SubscribersUnderTest()
     for _ in range(3):
         world.change_map()
     world.subscribe(b"subscriber", 0.0, Subscribe(1, replay=True))
@@ -127,7 +127,7 @@ def test_a_subscriber_gets_every_map_with_its_events_and_a_client_without() -> N
 
 @pytest.mark.parametrize("is_member", [False, True])
 def test_only_members_learn_which_namespaces_have_quotas(is_member: bool) -> None:
-    world = World()
+    world = SubscribersUnderTest()
     for id in "12":  # a whole map is pushed, and then a delta
         world.subscribe(b"c", 0.0, Subscribe(0, replay=is_member))
         command = LimitNamespace(id=id, by="", namespace=b"secret", limit_bytes=int(id))

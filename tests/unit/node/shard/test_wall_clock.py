@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import tiercluster
-from tests.unit.node.control.coordinator_world import World
+from tests.unit.node.control.coordinator_world import CoordinatorUnderTest
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.shard_world import key, only
 from tiercluster.cluster.protocol.messages import Store
@@ -78,7 +78,7 @@ def test_the_wall_clock_is_read_where_it_decides_nothing_and_nowhere_else() -> N
     assert found == WALL_CLOCK
 
 
-class Jumping(World):
+class Jumping(CoordinatorUnderTest):
     """A coordinator whose wall clock jumps at each step."""
 
     def run(self, seconds: float) -> None:
@@ -101,7 +101,7 @@ class Jumping(World):
 
 @pytest.mark.slow
 def test_nobody_is_voted_out_and_nothing_fails_or_recovers_by_a_jump() -> None:
-    calm, jumping = World("n2", "n3"), Jumping("n2", "n3")
+    calm, jumping = CoordinatorUnderTest("n2", "n3"), Jumping("n2", "n3")
     for world in (calm, jumping):
         world.run(5.0)
         world.trip()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.node.shard_world import World, counter, fill, noise, only
+from tests.unit.node.shard_world import ShardUnderTest, counter, fill, noise, only
 from tiercluster.node.common.messages import Probed, TierTripped
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.tiermap import Tier
@@ -10,13 +10,13 @@ from tiercluster.tiermap import Tier
 ENTRIES = 100
 
 
-def with_entries_on_disk() -> World:
+def with_entries_on_disk() -> ShardUnderTest:
     world = only(Tier.COLD)
     fill(world, ENTRIES)
     return world
 
 
-def probe(world: World, times: int = 1) -> Probed:
+def probe(world: ShardUnderTest, times: int = 1) -> Probed:
     """One each second; the result of the last."""
     for _ in range(times):
         world.now += 1.0
@@ -25,7 +25,7 @@ def probe(world: World, times: int = 1) -> Probed:
     return [report for report in world.reports if isinstance(report, Probed)][-1]
 
 
-def kept(world: World) -> int:
+def kept(world: ShardUnderTest) -> int:
     return sum(world.get(number) == noise(number) for number in range(ENTRIES))
 
 
@@ -37,7 +37,7 @@ def test_a_tier_in_use_makes_room_on_a_full_disk_without_waiting_for_a_write() -
     assert 85 <= kept(world) == ENTRIES - counter(world, "tier_lost") <= 90
 
 
-def leave_room(world: World, size_bytes: float) -> None:
+def leave_room(world: ShardUnderTest, size_bytes: float) -> None:
     """Other programs fill the file system, and the cold process measures that."""
     world.cold.room_bytes = size_bytes
     world.shard.store.note_space(int(size_bytes))

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from tests.unit.node.maintenance.restarts import restarted, stop
-from tests.unit.node.shard_world import NOISE, World, settings
+from tests.unit.node.shard_world import NOISE, ShardUnderTest, settings
 from tiercluster.cluster.protocol.messages import (
     Delete,
     DeletePrefix,
@@ -37,7 +37,7 @@ from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space, namespace_of, namespaced_key
 
 
-class Filled(World):
+class Filled(ShardUnderTest):
     """``sizes``: of the values that were stored, by key."""
 
     def __init__(self) -> None:

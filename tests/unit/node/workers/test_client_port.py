@@ -30,7 +30,7 @@ from tiercluster.node.workers.poller import Poller
 ANSWER = [b"head", bytes(8 * 2**20)]
 
 
-class World:
+class ClientPortUnderTest:
     """A port with one client, which has sent a request."""
 
     def __init__(self, stack: ExitStack) -> None:
@@ -62,20 +62,20 @@ class World:
 
 
 @pytest.fixture
-def connected() -> Iterator[World]:
+def connected() -> Iterator[ClientPortUnderTest]:
     with ExitStack() as stack:
-        yield World(stack)
+        yield ClientPortUnderTest(stack)
 
 
 @pytest.fixture
-def world(connected: World) -> World:
+def world(connected: ClientPortUnderTest) -> ClientPortUnderTest:
     """The client has been sent five large answers."""
     for _ in range(5):
         assert connected.port.send(b"c", ANSWER, 0.0)
     return connected
 
 
-def test_a_connection_is_clogged_until_it_has_read(world: World) -> None:
+def test_a_connection_is_clogged_until_it_has_read(world: ClientPortUnderTest) -> None:
     world.unread.recount(0.0)
     assert world.unread.is_clogged(b"c")
     assert not world.unread.is_clogged(b"other")
@@ -88,7 +88,7 @@ def test_a_connection_is_clogged_until_it_has_read(world: World) -> None:
 
 @pytest.mark.linux
 def test_a_client_to_which_bytes_are_still_leaving_is_only_slow(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: ClientPortUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_port, "STUCK_S", 3600.0)
     world.unread.recount(CLIENT_TIMEOUT_S - 1)
@@ -98,7 +98,7 @@ def test_a_client_to_which_bytes_are_still_leaving_is_only_slow(
 
 @pytest.mark.parametrize("is_crowded", [True, False])
 def test_a_client_that_never_reads_is_hung_up_on(
-    world: World, is_crowded: bool, monkeypatch: pytest.MonkeyPatch
+    world: ClientPortUnderTest, is_crowded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_crowded:
         monkeypatch.setattr(memory_budget, "MAX_ANSWER_BYTES", 2**20)
@@ -113,12 +113,12 @@ def test_a_client_that_never_reads_is_hung_up_on(
     wait_until(world.is_empty, "its answers are freed")
 
 
-def test_an_answer_without_room_is_not_lost_in_silence(world: World) -> None:
+def test_an_answer_without_room_is_not_lost_in_silence(world: ClientPortUnderTest) -> None:
     assert not all(world.port.send(b"c", [b"small"], 0.0) for _ in range(100))
     assert world.port.send(b"gone", [b"small"], 0.0)
 
 
-def test_smaller_answers_are_counted_together(world: World) -> None:
+def test_smaller_answers_are_counted_together(world: ClientPortUnderTest) -> None:
     before = world.unread.size_bytes
     for _ in range(2):
         assert world.port.send(b"c", [bytes(300_000)], 0.0)
@@ -127,7 +127,7 @@ def test_smaller_answers_are_counted_together(world: World) -> None:
 
 @pytest.mark.linux
 def test_only_unread_requests_count_and_those_of_a_dropped_connection_are_not_served(
-    connected: World, monkeypatch: pytest.MonkeyPatch
+    connected: ClientPortUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(memory_budget, "MAX_UNREAD_REQUEST_BYTES", 5000)
     port = connected.port
@@ -143,7 +143,9 @@ def test_only_unread_requests_count_and_those_of_a_dropped_connection_are_not_se
     assert connected.client.recv(1) == b""
 
 
-def test_a_message_of_too_many_frames_is_thrown_away_in_slices(connected: World) -> None:
+def test_a_message_of_too_many_frames_is_thrown_away_in_slices(
+    connected: ClientPortUnderTest,
+) -> None:
     connected.send([b"x"] * 1000)
     slices = 1
     while connected.port.receive():
@@ -202,7 +204,7 @@ def test_a_silent_connection_is_closed_when_its_key_loses_its_role(
 
 
 def test_a_revocation_spares_a_socket_that_has_the_descriptor_of_an_earlier_connection(
-    connected: World,
+    connected: ClientPortUnderTest,
 ) -> None:
     connections = connected.port.connections
     (descriptor,) = connections
@@ -222,7 +224,7 @@ def test_a_revocation_spares_a_socket_that_has_the_descriptor_of_an_earlier_conn
 
 
 def test_a_queued_request_is_not_credited_to_the_next_connection_on_its_descriptor(
-    connected: World, monkeypatch: pytest.MonkeyPatch
+    connected: ClientPortUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port = connected.port
     number = connected.client.getpeername()[1]

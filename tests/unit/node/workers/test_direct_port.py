@@ -24,7 +24,7 @@ from tiercluster.node.workers.poller import Poller
 MIB = 2**20
 
 
-class World:
+class DirectPortUnderTest:
     """A request is a number: the size of its answer."""
 
     def __init__(self, stack: ExitStack) -> None:
@@ -53,12 +53,12 @@ class World:
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
+def world() -> Iterator[DirectPortUnderTest]:
     with ExitStack() as stack:
-        yield World(stack)
+        yield DirectPortUnderTest(stack)
 
 
-def test_requests_wait_until_the_answers_before_them_are_read(world: World) -> None:
+def test_requests_wait_until_the_answers_before_them_are_read(world: DirectPortUnderTest) -> None:
     connection, reader, answers = world.ask(*[MIB] * 40), FrameReader(), 0
     world.turns(50)
     assert 0 < len(world.served) < 20  # the system's buffers take a few
@@ -68,7 +68,9 @@ def test_requests_wait_until_the_answers_before_them_are_read(world: World) -> N
             answers += len(reader.feed(connection.recv(MIB)))
 
 
-def test_requests_behind_unread_answers_are_served_after_a_hang_up(world: World) -> None:
+def test_requests_behind_unread_answers_are_served_after_a_hang_up(
+    world: DirectPortUnderTest,
+) -> None:
     with world.ask(*[MIB] * 40):
         world.turns(50)
         assert len(world.served) < 40
@@ -77,7 +79,7 @@ def test_requests_behind_unread_answers_are_served_after_a_hang_up(world: World)
 
 
 def test_connections_take_turns_when_time_is_short(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: DirectPortUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backpressure, "PORT_TURN_S", 0.0)
     world.ask(*[1] * 100)
@@ -88,7 +90,7 @@ def test_connections_take_turns_when_time_is_short(
 
 
 def test_the_connection_that_holds_most_memory_is_dropped(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: DirectPortUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(memory_budget, "MAX_DIRECT_PORT_BYTES", 50 * MIB)
     world.ask(45 * MIB)

@@ -19,7 +19,7 @@ from tiercluster.node.workers.map_subscriber import MapSubscriberWorker
 from tiercluster.tiermap import Member, TierMap, encode_map
 
 
-class World:
+class MapSubscriberUnderTest:
     """A map subscriber that has subscribed to its seed."""
 
     def __init__(self, member: zmq.Socket[bytes]) -> None:
@@ -42,18 +42,18 @@ class World:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[MapSubscriberUnderTest]:
     # A busy machine takes its time.
     monkeypatch.setattr(map_subscription, "UPSTREAM_TIMEOUT_S", math.inf)
     monkeypatch.setattr(map_subscription, "PROPOSAL_TIMEOUT_S", 0.0)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as member:
-        world = World(member)
+        world = MapSubscriberUnderTest(member)
         yield world
         world.subscriber.stop(120)
 
 
 def test_a_member_of_another_version_is_named_and_not_believed(
-    world: World, caplog: pytest.LogCaptureFixture
+    world: MapSubscriberUnderTest, caplog: pytest.LogCaptureFixture
 ) -> None:
     world.send_another_protocol()
     text = f"speaks protocol {PROTOCOL + 1}, this node {PROTOCOL}: upgrade this node"
@@ -61,7 +61,7 @@ def test_a_member_of_another_version_is_named_and_not_believed(
     assert world.delivered == []
 
 
-def test_a_map_is_delivered_and_a_barrier_is_proposed(world: World) -> None:
+def test_a_map_is_delivered_and_a_barrier_is_proposed(world: MapSubscriberUnderTest) -> None:
     world.send_map(2)
     wait_until(lambda: world.delivered, "the map is delivered")
     assert world.delivered[0].state.map.version == 2

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.unit.node.shard_world import MiB, World, key, settings
+from tests.unit.node.shard_world import MiB, ShardUnderTest, key, settings
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.store.changes import Batch
 from tiercluster.node.workers import memory_watch
@@ -23,7 +23,7 @@ class Process:
         self.now, self.longest_s = 100.0, 0.0
         self.used, self.holes, self.pinned, self.gain = 40 * MiB, 0, 0, 0
         self.trims = self.rounds = 0
-        self.store = World(settings(hot=80 * MiB, warm=20 * MiB)).shard.store
+        self.store = ShardUnderTest(settings(hot=80 * MiB, warm=20 * MiB)).shard.store
         monkeypatch.setattr(memory_watch, "defragment", self._defragment)
         self.watch = MemoryWatch(self.store, self.resident, self._trim, lambda: self.now)
         self.used = 140 * MiB

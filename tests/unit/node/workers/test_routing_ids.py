@@ -33,7 +33,7 @@ CLIENTS = {
 ROUTING_ID = slice(5)  # of an identity
 
 
-class World:
+class PortWithClients:
     def __init__(self, stack: ExitStack) -> None:
         self._stack, self._context = stack, stack.enter_context(zmq.Context())
         settings, poller = NodeSettings(credentials=Path()), stack.enter_context(closing(Poller()))
@@ -88,7 +88,7 @@ def stack() -> Iterator[ExitStack]:
 def test_the_next_holder_of_a_routing_id_gets_no_late_answer(
     stack: ExitStack, speaks: bool
 ) -> None:
-    world = World(stack)
+    world = PortWithClients(stack)
     with world.connect(WEB) as web:
         world.port.send(identity := world.identity_of(web), [b"answer"], 0.0)
         assert web.recv() == b"answer"
@@ -108,7 +108,7 @@ def test_at_a_full_port_the_application_with_most_connections_gives_way(
     monkeypatch.setattr(
         client_port, "client_connection_table", lambda: ConnectionTable(3, surplus=9)
     )
-    world = World(stack)
+    world = PortWithClients(stack)
     connections = world.port.connections
 
     def connect(pair: KeyPair) -> Socket:
@@ -134,7 +134,7 @@ def test_at_a_full_port_the_application_with_most_connections_gives_way(
 def test_the_queue_of_a_connection_takes_all_its_answers_however_many_went_before(
     stack: ExitStack, taken: int
 ) -> None:
-    router = World(stack).port.socket
+    router = PortWithClients(stack).port.socket
     router.bind("inproc://port")  # so the client reads from the port's own queue
     client = stack.enter_context(router.context.socket(zmq.DEALER))
     client.rcvhwm, client.routing_id = 1, b"client"
@@ -149,7 +149,7 @@ def test_the_queue_of_a_connection_takes_all_its_answers_however_many_went_befor
 def test_routing_ids_differ_between_processes(stack: ExitStack) -> None:
     def first_id() -> bytes:
         CDLL(None).srand(1)  # as in a new process
-        world = World(stack)
+        world = PortWithClients(stack)
         return world.identity_of(world.connect(WEB))
 
     assert first_id() != first_id()

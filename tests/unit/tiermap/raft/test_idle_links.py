@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.raft.raft_world import STEP_S, Weather, World
+from tests.simulation.raft.raft_world import STEP_S, RaftWorld, Weather
 from tiercluster.tiermap.raft.settings import RaftSettings
 
 CALM = Weather(crash=0, compact=0, blip=0, usurp=0)
@@ -16,7 +16,7 @@ IDLE_S = 20.0  # ten times as long as a link may be silent
 FIRST_S = RaftSettings("a", "h:1", (), Path()).election_max_s + 6 * STEP_S
 
 
-def pass_by(world: World, seconds: float) -> None:
+def pass_by(world: RaftWorld, seconds: float) -> None:
     until = world.clock.now + seconds
     while world.clock.now < until:
         world.step(1.0)
@@ -29,7 +29,7 @@ def test_h17_the_first_election_after_an_idle_time_finds_a_leader(
 ) -> None:
     """Followers have nothing to say to each other while a leader lives: theirs is the idle link.
     Only one of them stands, so that no split vote is taken for a lost one."""
-    with closing(World(seed, tmp_path, monkeypatch, weather=CALM)) as world:
+    with closing(RaftWorld(seed, tmp_path, monkeypatch, weather=CALM)) as world:
         world.heal()
         pass_by(world, IDLE_S)
         (led,) = (name for name in world.names if world.members[name].consensus.is_leader)

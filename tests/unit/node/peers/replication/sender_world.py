@@ -29,7 +29,7 @@ def new_sender(node: str, outbox: Outbox) -> ReplicationSender:
     return ReplicationSender(node, outbox, LedgerTable(DiskBudget(0), hashes), ChangeLog(hashes))
 
 
-class World:
+class SenderUnderTest:
     """The streams of n1."""
 
     def __init__(self, tier_map: TierMap = ALL) -> None:

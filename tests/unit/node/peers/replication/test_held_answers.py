@@ -10,11 +10,11 @@ from tiercluster.cluster.protocol.routing import ring_of, slot_of
 from tiercluster.node.peers.replication.stream import QUERY_S
 from tiercluster.tiermap import NodeState
 
-from .sender_world import ALL, N1, N2, N3, World
+from .sender_world import ALL, N1, N2, N3, SenderUnderTest
 
 
 def test_an_answer_waits_for_every_message_before_it_and_for_no_later_one() -> None:
-    world = World(map_of(1, N1, N2, N3, replicas=3))
+    world = SenderUnderTest(map_of(1, N1, N2, N3, replicas=3))
     name = world.key_to("n2", "n3")
     world.put(name)
     world.hold(name)
@@ -33,7 +33,7 @@ def test_an_answer_waits_for_every_message_before_it_and_for_no_later_one() -> N
 
 
 def test_only_reads_of_unconfirmed_keys_wait() -> None:
-    world = World()
+    world = SenderUnderTest()
     name, other = world.key_to("n2"), world.key_to("n2", number=1)
     world.put(name)
     assert world.must_wait(name)
@@ -43,7 +43,7 @@ def test_only_reads_of_unconfirmed_keys_wait() -> None:
 
 
 def test_answers_held_for_a_replica_are_released_when_it_is_down() -> None:
-    world = World()
+    world = SenderUnderTest()
     name = world.key_to("n2")
     world.put(name)
     world.flush()
@@ -55,7 +55,7 @@ def test_answers_held_for_a_replica_are_released_when_it_is_down() -> None:
 
 def test_a_held_answer_is_given_up_when_its_key_moves() -> None:
     only_two = map_of(1, N1, N2, replace(N3, state=NodeState.DOWN))
-    world = World(only_two)
+    world = SenderUnderTest(only_two)
     name = next(
         k
         for k in (key(f"k{i}") for i in range(1000))
@@ -77,7 +77,7 @@ def test_a_held_answer_is_given_up_when_its_key_moves() -> None:
 
 
 def test_a_new_incarnation_gives_up_all_held_answers() -> None:
-    world = World()
+    world = SenderUnderTest()
     name = world.key_to("n2")
     world.put(name)
     world.hold(name)

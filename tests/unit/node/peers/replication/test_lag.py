@@ -35,19 +35,21 @@ from tiercluster.values.keys import namespaced_key
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
 
 from . import persistent_values
-from .sender_world import N1, N2, N3, World
+from .sender_world import N1, N2, N3, SenderUnderTest
 
 DUE = 8  # the commit that ends a lag
 
 
-def confirm_lagging(world: World, message: tuple[str, Replicate], has_row: bytes = b"\1") -> None:
+def confirm_lagging(
+    world: SenderUnderTest, message: tuple[str, Replicate], has_row: bytes = b"\1"
+) -> None:
     node, sent = message
     lag = LedgerLag(sent.seq, DUE, has_row)
     reply = Confirmed(sent.to, sent.epoch, sent.seq, "", lag=lag, durable=DUE - 1)
     world.streams.confirmed(node, reply, world.now)
 
 
-def write(world: World) -> bytes:
+def write(world: SenderUnderTest) -> bytes:
     name = world.key_to("n2")
     world.put(name)
     world.hold(name)
@@ -55,7 +57,7 @@ def write(world: World) -> bytes:
 
 
 def test_the_answers_that_a_departure_releases_wait_until_the_new_replica_has_the_log() -> None:
-    world = World()
+    world = SenderUnderTest()
     name = write(world)
     world.flush()
     after = map_of(2, N1, down(N2, 2), N3)
@@ -69,7 +71,7 @@ def test_the_answers_that_a_departure_releases_wait_until_the_new_replica_has_th
 
 
 def test_answers_wait_for_the_commit_of_a_replicas_ledger() -> None:
-    world = World()
+    world = SenderUnderTest()
     name = write(world)
     confirm_lagging(world, world.flush()[0])
     assert not world.released()
@@ -81,7 +83,7 @@ def test_answers_wait_for_the_commit_of_a_replicas_ledger() -> None:
 
 
 def test_only_the_keys_that_a_prefix_delete_selects_wait_for_a_replicas_ledger() -> None:
-    world = World()
+    world = SenderUnderTest()
     selected = world.key_to("n2")
     other = world.key_to("n2", number=1)
     assert not other.startswith(selected)
@@ -94,7 +96,7 @@ def test_only_the_keys_that_a_prefix_delete_selects_wait_for_a_replicas_ledger()
 
 
 def test_a_new_key_does_not_wait_with_a_changed_one_in_its_message() -> None:
-    world = World()
+    world = SenderUnderTest()
     changed = write(world)
     new = world.key_to("n2", number=1)
     world.put(new)
@@ -104,7 +106,7 @@ def test_a_new_key_does_not_wait_with_a_changed_one_in_its_message() -> None:
 
 
 def test_after_a_lost_confirmation_all_changes_of_its_message_wait_but_no_eviction() -> None:
-    world = World()
+    world = SenderUnderTest()
     changed = write(world)
     evicted = world.key_to("n2", number=1)
     world.streams.evict(slot_of(evicted), evicted)
@@ -117,7 +119,7 @@ def test_after_a_lost_confirmation_all_changes_of_its_message_wait_but_no_evicti
 
 
 def test_a_reply_that_was_overtaken_ends_no_lag() -> None:
-    world = World()
+    world = SenderUnderTest()
     write(world)
     (first,) = world.flush()
     name = write(world)
@@ -130,7 +132,7 @@ def test_writes_are_shed_while_too_many_messages_await_a_replicas_ledger(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sender, "MAX_BARRIERS", 3)
-    world = World()
+    world = SenderUnderTest()
     slots = [slot_of(world.key_to("n2"))]
     for _ in range(3):
         assert not world.streams.is_full(slots)
@@ -187,7 +189,7 @@ def test_a_replica_remembers_a_change_until_the_owners_ledger_has_it() -> None:
 
 @pytest.mark.parametrize("intervals", [1, MAX_EVENTS])
 def test_full_logs_and_the_writes_after_them_fit_the_wire(intervals: int) -> None:
-    world = World()
+    world = SenderUnderTest()
     slot = slot_of(world.key_to("n2"))
     longest = namespaced_key(b"n" * MAX_NAMESPACE_BYTES, b"k" * MAX_KEY_BYTES)
     keys = (ANY_VERSION,) * (MAX_CHANGES // intervals)
@@ -208,7 +210,7 @@ def test_full_logs_and_the_writes_after_them_fit_the_wire(intervals: int) -> Non
 
 
 def test_what_the_logs_of_a_message_have_in_common_is_sent_once() -> None:
-    world = World()
+    world = SenderUnderTest()
     slots = [slot for slot in range(SLOTS) if "n2" in world.streams.replicas_of(slot)]
     prefixes = ((b"\0cleared", 7),)
     logs = [

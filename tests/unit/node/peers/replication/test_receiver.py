@@ -42,7 +42,7 @@ ALL = map_of(1, N1, N2, N3, N4)
 OWNER_DOWN = map_of(2, replace(N1, state=NodeState.DOWN, since_version=2), N2, N3, N4)
 
 
-class World:
+class ReceiverUnderTest:
     """The shard of n3. Messages of n1 are made by hand."""
 
     def __init__(self, tier_map: TierMap = ALL) -> None:
@@ -118,7 +118,7 @@ class World:
 
 
 def test_messages_are_applied_in_order_and_once() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     name = world.key_of("n1", "n3")
     assert world.take(2, [name], b"2") == Confirmed(
         "boot#1", 1, 0, "messages before this one are missing"
@@ -130,14 +130,14 @@ def test_messages_are_applied_in_order_and_once() -> None:
 
 
 def test_a_query_is_told_how_far_the_stream_is_applied() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     assert world.take(QUERY_SEQ, [], b"") == Confirmed("boot#1", 1, 0, "", is_of_query=True)
     world.take(1, [world.key_of("n1", "n3")], b"1")
     assert world.take(QUERY_SEQ, [], b"") == Confirmed("boot#1", 1, 1, "", is_of_query=True)
 
 
 def test_puts_drops_and_touches_are_applied() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     a, b = world.key_of("n1", "n3"), world.key_of("n1", "n3", number=1)
     world.take(1, [a, b])
     world.take(2, [a], kind=OpKind.DROP)
@@ -151,7 +151,7 @@ def test_puts_drops_and_touches_are_applied() -> None:
 
 
 def test_a_clear_removes_only_the_entries_of_its_owner() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     mine, theirs = world.key_of("n1", "n3"), world.key_of("n3", "n1")
     world.take(1, [mine])
     assert world.shard.store.directory.get(mine, slot_of(mine)) is not None
@@ -164,7 +164,7 @@ def test_a_clear_removes_only_the_entries_of_its_owner() -> None:
 
 
 def test_without_memory_a_copy_goes_to_the_disk() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     name = world.key_of("n1", "n3")
     world.take(1, [name], b"old")
     tiers = tuple(
@@ -184,7 +184,7 @@ def test_without_memory_a_copy_goes_to_the_disk() -> None:
     "fields", [{"incarnation": "i0"}, {"to": "boot#0"}, {"to": ""}, {"node": "n9"}]
 )
 def test_a_message_of_another_incarnation_is_refused(fields: dict[str, object]) -> None:
-    world = World()
+    world = ReceiverUnderTest()
     name = world.key_of("n1", "n3")
     answer = world.take(1, [name], **fields)
     assert (answer.applied, bool(answer.why)) == (0, True)
@@ -192,7 +192,7 @@ def test_a_message_of_another_incarnation_is_refused(fields: dict[str, object]) 
 
 
 def test_a_message_from_a_newer_map_waits_until_that_is_applied() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     assert world.take(1, [world.key_of("n1", "n3")], version=2).applied == 0
     world.use(map_of(2, N1, N2, N3, N4))
     assert world.take(1, [world.key_of("n1", "n3")], version=2).applied == 1
@@ -200,7 +200,7 @@ def test_a_message_from_a_newer_map_waits_until_that_is_applied() -> None:
 
 def test_a_message_from_before_the_keys_moved_away_and_back_is_refused() -> None:
     """It was in flight all along. n2 owned the key in between and overwrote it."""
-    world = World(map_of(1, N1, N2, N3, N4, replicas=3))
+    world = ReceiverUnderTest(map_of(1, N1, N2, N3, N4, replicas=3))
     name = world.key_of("n1", "n2", "n3")
     world.take(1, [name], b"first")
     out = tuple(replace(t, health=Health.DOWN, since_version=2) for t in N1.tiers)
@@ -217,11 +217,11 @@ def test_a_message_from_before_the_keys_moved_away_and_back_is_refused() -> None
 def test_a_message_from_before_a_gap_is_refused_after_it() -> None:
     """n2 replicated the slot in between instead, and the owner's writes of that time did not come
     here."""
-    world = World(map_of(1, N1, replace(N2, state=NodeState.DOWN), N3, N4))
+    world = ReceiverUnderTest(map_of(1, N1, replace(N2, state=NodeState.DOWN), N3, N4))
     name = next(
         k
         for k in (world.key_of("n1", "n3", number=i) for i in range(99))
-        if World(ALL).shard.replica_state.table[slot_of(k)] == ("n1", "n2")
+        if ReceiverUnderTest(ALL).shard.replica_state.table[slot_of(k)] == ("n1", "n2")
     )
     world.use(replace(ALL, version=2, ring_version=2))
     world.use(map_of(3, N1, replace(N2, state=NodeState.DOWN, since_version=3), N3, N4))
@@ -230,7 +230,7 @@ def test_a_message_from_before_a_gap_is_refused_after_it() -> None:
 
 
 def test_a_new_stream_ends_the_older_one() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     name = world.key_of("n1", "n3")
     world.take(1, [name], epoch=2)
     answer = world.take(1, [name], b"old", epoch=1)
@@ -242,7 +242,7 @@ def test_a_new_stream_ends_the_older_one() -> None:
 
 
 def test_a_replica_serves_its_entries_when_the_owner_goes() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     name = world.key_of("n1", "n3")
     world.take(1, [name])
     world.use(OWNER_DOWN)
@@ -258,7 +258,7 @@ def idempotency_key_of(rid: int, left_ms: int = 500, counts: bool = False) -> by
 
 
 def test_the_names_of_writes_are_remembered_with_their_answers() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     name = world.key_of("n1", "n3")
     world.take(1, [name], idempotency_keys=idempotency_key_of(7))
     world.take(2, [name], b"5", idempotency_keys=idempotency_key_of(8, counts=True))
@@ -276,7 +276,7 @@ def test_the_names_of_writes_are_remembered_with_their_answers() -> None:
 
 @pytest.mark.parametrize("value", [b"", b"x", b"9" * 5000, b"99999999999999999999", b"1_0", b" 1"])
 def test_an_incr_with_an_invalid_value_is_stored_but_not_remembered(value: bytes) -> None:
-    world = World()
+    world = ReceiverUnderTest()
     name = world.key_of("n1", "n3")
     assert (
         world.take(1, [name], value, idempotency_keys=idempotency_key_of(8, counts=True)).applied
@@ -290,7 +290,7 @@ def test_an_incr_with_an_invalid_value_is_stored_but_not_remembered(value: bytes
 
 
 def test_owners_are_asked_for_incomplete_slots_until_they_have_sent_them() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     replica_state = world.shard.replica_state
     wanted = replica_state.slots_to_backfill_by_owner()
     is_backfilling = world.tick(0.0)
@@ -306,7 +306,7 @@ def test_owners_are_asked_for_incomplete_slots_until_they_have_sent_them() -> No
     assert {f.to for f in world.tick(REQUEST_AGAIN_S * 0.2)} == {"i2", "i4"}
 
 
-def request_backfill(world: World, *slots: int, **fields: object) -> object:
+def request_backfill(world: ReceiverUnderTest, *slots: int, **fields: object) -> object:
     asked = replace(StartBackfill("n1", "i1", "boot#1", slots), **fields)  # type: ignore[arg-type]
     request = Request(Kind.BACKFILL, 1, world.map.version, 0, CLIENT, False, asked)
     answered = handle(world.shard, request, Origin(b"", 1, Kind.BACKFILL), world.now)
@@ -315,7 +315,7 @@ def request_backfill(world: World, *slots: int, **fields: object) -> object:
 
 
 def test_only_replicas_are_sent_the_entries() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     mine = slot_of(world.key_of("n3", "n1"))
     others = [slot_of(world.key_of("n3", "n2")), slot_of(world.key_of("n1", "n3")), -1, 99999]
     assert isinstance(request_backfill(world, *others), Ack)
@@ -326,14 +326,14 @@ def test_only_replicas_are_sent_the_entries() -> None:
 
 @pytest.mark.parametrize("fields", [{"to": "boot#0"}, {"incarnation": "i0"}, {"node": "n9"}])
 def test_a_backfill_of_another_incarnation_is_refused(fields: dict[str, object]) -> None:
-    world = World()
+    world = ReceiverUnderTest()
     mine = slot_of(world.key_of("n3", "n1"))
     assert isinstance(request_backfill(world, mine, **fields), Refusal)
 
 
 @pytest.mark.parametrize(("sent_ms", "expires"), [(97_000, 102.0), (0, 105.0), (999_000, 105.0)])
 def test_a_ttl_counts_from_the_sending_of_a_delayed_message(sent_ms: int, expires: float) -> None:
-    world = World()
+    world = ReceiverUnderTest()
     name = world.key_of("n1", "n3")
     world.take(1, [name], ttls=(5.0,), sent_ms=sent_ms)
     world.now = expires - 0.01
@@ -343,7 +343,7 @@ def test_a_ttl_counts_from_the_sending_of_a_delayed_message(sent_ms: int, expire
 
 
 def test_a_value_that_expired_on_its_way_still_replaces_the_old_one() -> None:
-    world = World()
+    world = ReceiverUnderTest()
     name = world.key_of("n1", "n3")
     world.take(1, [name])
     world.take(2, [name], ttls=(1.0,), sent_ms=97_000)

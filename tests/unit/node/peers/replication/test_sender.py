@@ -19,14 +19,14 @@ from tiercluster.node.peers.replication.stream import (
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.store.tiers.entry import NEVER
 
-from .sender_world import N1, N2, N3, World
+from .sender_world import N1, N2, N3, SenderUnderTest
 
 
 def test_a_slot_that_has_moved_away_is_not_backfilled() -> None:
     """The member that is backfilled first owns the slots; this one was backfilling a third. Its
     messages would be refused, and all behind them would wait."""
     backfilling_members = [replace(member, backfilling=True) for member in (N2, N3)]
-    world = World(map_of(1, N1, *backfilling_members))
+    world = SenderUnderTest(map_of(1, N1, *backfilling_members))
     table = holders(map_of(2, N1, N2, backfilling_members[1]))
     slot = next(s for s in range(SLOTS) if table[s] == ("n2", "n1", "n3"))
     mine = next(s for s in range(SLOTS) if table[s] == ("n1", "n2", "n3"))
@@ -39,7 +39,7 @@ def test_a_slot_that_has_moved_away_is_not_backfilled() -> None:
 
 
 def test_the_writes_of_a_turn_go_in_one_message_to_each_replica() -> None:
-    world = World()
+    world = SenderUnderTest()
     a, b, c = world.key_to("n2"), world.key_to("n2", number=1), world.key_to("n3")
     for name in (a, b, c):
         world.put(name)
@@ -51,7 +51,7 @@ def test_the_writes_of_a_turn_go_in_one_message_to_each_replica() -> None:
 
 
 def test_a_message_is_closed_at_its_limits() -> None:
-    world = World()
+    world = SenderUnderTest()
     name = world.key_to("n2")
     for _ in range(MAX_MESSAGE_OPS + 1):
         world.put(name)
@@ -59,7 +59,7 @@ def test_a_message_is_closed_at_its_limits() -> None:
 
 
 def test_a_clear_closes_its_message_and_the_end_of_a_backfill_does_not() -> None:
-    world = World()
+    world = SenderUnderTest()
     name = world.key_to("n2")
     world.put(name)
     world.streams.clear(b"\0k", (slot_of(name), slot_of(world.key_to("n3"))), 7)
@@ -77,7 +77,7 @@ def test_a_clear_closes_its_message_and_the_end_of_a_backfill_does_not() -> None
     ]
 
 
-def send_some(world: World, count: int) -> list[tuple[str, Replicate]]:
+def send_some(world: SenderUnderTest, count: int) -> list[tuple[str, Replicate]]:
     name, sent = world.key_to("n2"), []
     for _ in range(count):
         world.put(name)
@@ -90,7 +90,7 @@ def numbers(sent: list[tuple[str, Replicate]]) -> list[int]:
 
 
 def test_a_silent_replica_gets_queries_with_backoff_and_no_second_copy() -> None:
-    world = World()
+    world = SenderUnderTest()
     [first] = send_some(world, 1)
     assert world.tick(QUERY_S * 0.9) == []
     [(_, query)] = world.tick(QUERY_S * 0.2)
@@ -105,14 +105,14 @@ def test_a_silent_replica_gets_queries_with_backoff_and_no_second_copy() -> None
 
 
 def test_a_replica_that_keeps_confirming_is_not_queried() -> None:
-    world = World()
+    world = SenderUnderTest()
     for message in send_some(world, 5):
         assert world.tick(QUERY_S * 0.9) == []
         world.confirm(message)
 
 
 def test_only_what_the_answer_to_a_query_lacks_is_resent() -> None:
-    world = World()
+    world = SenderUnderTest()
     first, second, _ = send_some(world, 3)
     [query] = world.tick(QUERY_S * 1.1)
     world.confirm(first)
@@ -124,7 +124,7 @@ def test_only_what_the_answer_to_a_query_lacks_is_resent() -> None:
 
 
 def test_refused_messages_are_resent_once_however_slowly_the_refusals_arrive() -> None:
-    world = World()
+    world = SenderUnderTest()
     queries = []
     for message in send_some(world, 3):
         world.confirm(message, 0, "not yet")
@@ -136,7 +136,7 @@ def test_refused_messages_are_resent_once_however_slowly_the_refusals_arrive() -
 
 
 def test_a_refused_message_and_its_successors_are_resent_after_a_short_pause() -> None:
-    world = World()
+    world = SenderUnderTest()
     [first] = send_some(world, 1)
     world.confirm(first, 0, "not yet")
     assert send_some(world, 1) == []
@@ -144,7 +144,7 @@ def test_a_refused_message_and_its_successors_are_resent_after_a_short_pause() -
 
 
 def test_a_replica_that_answers_no_query_is_unreachable_even_if_no_message_has_left() -> None:
-    world = World()
+    world = SenderUnderTest()
     send_some(world, 1)
     world.streams.not_sent("n2", 1, world.now)
     assert numbers(world.tick(REFUSED_PAUSE_S)) == [QUERY_SEQ]
@@ -154,7 +154,7 @@ def test_a_replica_that_answers_no_query_is_unreachable_even_if_no_message_has_l
 
 
 def test_a_peer_that_goes_on_refusing_is_asked_less_and_less_often() -> None:
-    world = World()
+    world = SenderUnderTest()
     world.put(world.key_to("n2"))
     world.confirm(world.flush()[0], 0, "not yet")
     for _ in range(200):
@@ -165,7 +165,7 @@ def test_a_peer_that_goes_on_refusing_is_asked_less_and_less_often() -> None:
 
 def test_a_long_queue_that_was_refused_is_sent_to_its_end() -> None:
     """Nothing new is written meanwhile that would push the rest."""
-    world = World()
+    world = SenderUnderTest()
     count = 2 * WINDOW + 5
     first, *_ = send_some(world, count)
     world.hold(world.key_to("n2"))
@@ -184,7 +184,7 @@ def test_a_long_queue_that_was_refused_is_sent_to_its_end() -> None:
 
 
 def test_a_message_carries_the_ttl_that_is_left_when_it_is_sent() -> None:
-    world = World()
+    world = SenderUnderTest()
     name = world.key_to("n2")
     world.streams.put(slot_of(name), name, 1, 0, world.now + 10.0, b"v")
     assert world.flush()[0][1].ttls == (10.0,)
@@ -192,7 +192,7 @@ def test_a_message_carries_the_ttl_that_is_left_when_it_is_sent() -> None:
 
 
 def test_an_answer_of_another_incarnation_or_stream_confirms_nothing() -> None:
-    world = World()
+    world = SenderUnderTest()
     world.put(world.key_to("n2"))
     [(node, sent)] = world.flush()
     for confirmed in (
@@ -205,7 +205,7 @@ def test_an_answer_of_another_incarnation_or_stream_confirms_nothing() -> None:
 
 
 def test_the_stream_to_a_peer_that_lags_too_far_is_full() -> None:
-    world = World()
+    world = SenderUnderTest()
     name, other = world.key_to("n2"), world.key_to("n3")
     value = bytes(2**20)
     for _ in range(MAX_BYTES // len(value) + 1):
@@ -219,7 +219,7 @@ def test_the_stream_to_a_peer_that_lags_too_far_is_full() -> None:
 
 
 def test_a_peer_that_confirms_nothing_for_long_is_unreachable_until_it_does() -> None:
-    world = World()
+    world = SenderUnderTest()
     for node in ("n2", "n3"):
         world.streams.contact.pong_received(node, world.now)
     world.put(world.key_to("n2"))
@@ -234,7 +234,7 @@ def test_a_peer_that_confirms_nothing_for_long_is_unreachable_until_it_does() ->
 
 def test_a_write_after_a_quiet_time_makes_nobody_unreachable() -> None:
     """The write is queued and the heartbeat comes before it was sent."""
-    world = World()
+    world = SenderUnderTest()
     world.put(world.key_to("n2"))
     world.confirm(world.flush()[0])
     world.tick(60.0)
@@ -245,7 +245,7 @@ def test_a_write_after_a_quiet_time_makes_nobody_unreachable() -> None:
 
 
 def test_a_peer_that_answers_no_ping_is_unreachable_unless_this_node_stalled() -> None:
-    world = World()
+    world = SenderUnderTest()
     world.tick(0.6)
     assert world.streams.unreachable(world.now, 0.5) == {"n2", "n3"}
     world.streams.contact.pong_received("n3", world.now)
@@ -255,7 +255,7 @@ def test_a_peer_that_answers_no_ping_is_unreachable_unless_this_node_stalled() -
 
 
 def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order() -> None:
-    world = World()
+    world = SenderUnderTest()
     first, other, second = world.key_to("n2"), world.key_to("n3"), world.key_to("n2", number=1)
     keys, expiries = (first, other, second, first), (NEVER, 105.0, NEVER, 101.0)
     values = b"a", b"bb", b"ccc", b"dddd"
@@ -272,7 +272,7 @@ def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order(
 
 
 def test_a_copy_counts_as_an_unconfirmed_change_only_if_it_is_resent() -> None:
-    world = World()
+    world = SenderUnderTest()
     name = world.key_to("n2")
     world.streams.send_backfill("n2", slot_of(name), name, 1, 0, NEVER, b"v")
     inherited = Op(OpKind.PUT, slot_of(name), name, 2, 0, NEVER, b"v", NO_IDEMPOTENCY_KEY)

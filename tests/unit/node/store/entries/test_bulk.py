@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.node.shard_world import World, key
+from tests.unit.node.shard_world import ShardUnderTest, key
 from tiercluster.cluster.protocol.messages import Mode, Store, Stored
 from tiercluster.node.store.entries.verbs import KEYS_PER_ROOM_CHECK
 from tiercluster.tiermap import Tier
@@ -10,7 +10,7 @@ from tiercluster.tiermap import Tier
 Write = tuple[int, bytes, int, float | None]  # name, value, flags, TTL
 
 
-def store_all(world: World, writes: list[Write]) -> list[int]:
+def store_all(world: ShardUnderTest, writes: list[Write]) -> list[int]:
     names, values, flags, ttls = zip(*writes, strict=True)
     asked = Store(Mode.SET, tuple(map(key, names)), tuple(map(len, values)), bytes(flags), ttls)
     stored = world.ask(asked, b"".join(values))
@@ -25,7 +25,7 @@ def test_a_bulk_write_of_several_parts_equals_its_single_writes() -> None:
         for number in range(2 * KEYS_PER_ROOM_CHECK + 30)
     ]
     writes[-1] = 1000, bytes(100_000), 1, None
-    bulk, single = World(), World()
+    bulk, single = ShardUnderTest(), ShardUnderTest()
     versions = [
         single.store(name, value, flags=flags, ttl=ttl) for name, value, flags, ttl in writes
     ]
@@ -36,7 +36,7 @@ def test_a_bulk_write_of_several_parts_equals_its_single_writes() -> None:
 
 
 def test_a_bulk_write_replaces_values_below_hot() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.fail(Tier.HOT)
     store_all(world, [(name, b"old", 1, None) for name in range(3)])
     world.recover(Tier.HOT)

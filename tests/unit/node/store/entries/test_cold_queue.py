@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.shard_world import World, counter, key, noise, only
+from tests.unit.node.shard_world import ShardUnderTest, counter, key, noise, only
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.protocol.messages import Delete, Get, Incr, Status, Store, Stored
 from tiercluster.node import memory_budget
@@ -33,7 +33,7 @@ from tiercluster.tiermap import Tier
 from tiercluster.values.serialization import ENVELOPE, claim_placeholder
 
 
-def on_disk(count: int) -> World:
+def on_disk(count: int) -> ShardUnderTest:
     """Keys 0 to count - 1, each in a block of its own, and no other tier that takes anything."""
     world = only(Tier.COLD)
     for number in range(count):
@@ -41,13 +41,13 @@ def on_disk(count: int) -> World:
     return world
 
 
-def failed_reads(world: World) -> int:
+def failed_reads(world: ShardUnderTest) -> int:
     breaker = world.shard.tier_health.tiers[COLD].breaker
     # A closed breaker shows no counts.
     return breaker._count_in_window(is_write=False).failures  # noqa: SLF001
 
 
-def trips(world: World) -> list[tuple[Tier, FailureKind]]:
+def trips(world: ShardUnderTest) -> list[tuple[Tier, FailureKind]]:
     return [(trip.tier, trip.kind) for trip in world.reported(TierTripped)]
 
 
@@ -305,7 +305,7 @@ def test_a_late_commit_is_reported_as_stuck_only_if_the_disk_does_nothing_else(
 
 
 def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() -> None:
-    world = World(node_settings(cold=16 * MiB), is_alone=True)
+    world = ShardUnderTest(node_settings(cold=16 * MiB), is_alone=True)
     world.hold_cold = True
     waiting: list[int] = []
     number = 0
@@ -324,7 +324,7 @@ def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() ->
 
 
 def test_no_writer_waits_for_a_silent_disk_while_memory_can_take_its_value() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     world.hold_cold = True
     for n in range(75):
         rid = world.send(Store(0, (key(n),), (30_000,), b"\0", (None,)), noise(n)[:30_000])
@@ -334,7 +334,7 @@ def test_no_writer_waits_for_a_silent_disk_while_memory_can_take_its_value() -> 
 
 
 def test_a_writer_waits_no_longer_than_its_deadline_allows() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     world.hold_cold = True
     rids = [
         world.send(Store(0, (key(n),), (30_000,), b"\0", (None,)), noise(n)[:30_000])
@@ -345,7 +345,7 @@ def test_a_writer_waits_no_longer_than_its_deadline_allows() -> None:
     assert all(rid in world.answers for rid in rids)
 
 
-def burst(world: World, writers: int, first_key: int = 1000) -> list[int]:
+def burst(world: ShardUnderTest, writers: int, first_key: int = 1000) -> list[int]:
     """So many requests at once, each three times as large as warm."""
     rids = []
     for first in range(first_key, first_key + 100 * writers, 100):
@@ -394,7 +394,7 @@ def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
 
 
 def test_a_large_value_on_its_way_to_the_disk_holds_up_no_other_write() -> None:
-    world = World(node_settings(cold=256 * MiB))
+    world = ShardUnderTest(node_settings(cold=256 * MiB))
     world.hold_cold = True
     large = random.Random(1).randbytes(5 * MiB)
     assert (
@@ -425,7 +425,7 @@ def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(memory_budget, "MAX_DISK_QUEUE_BYTES", MiB // 2)
-    world = World()
+    world = ShardUnderTest()
     world.hold_cold = True
     burst(world, 1)
     assert MiB < world.shard.store.warm.size_bytes <= 1.5 * MiB

@@ -7,15 +7,15 @@ import sys
 
 import pytest
 
-from tests.unit.node.shard_world import MiB, World, key, settings
+from tests.unit.node.shard_world import MiB, ShardUnderTest, key, settings
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.store.entries.defrag import MIN_UNCOPIED_BYTES, defragment
 
 SIZES = 0, 1, 100, 479, 480, 3000, 50_000
 
 
-def small_world() -> World:
-    return World(is_alone=True)
+def small_world() -> ShardUnderTest:
+    return ShardUnderTest(is_alone=True)
 
 
 @pytest.mark.slow
@@ -51,7 +51,7 @@ def test_a_change_in_the_middle_of_a_slot_is_not_undone(is_deleted: bool) -> Non
 
 
 def test_no_old_object_of_an_entry_stays_behind_unless_its_value_is_large() -> None:
-    world = World(settings(hot=2 * MiB), is_alone=True)
+    world = ShardUnderTest(settings(hot=2 * MiB), is_alone=True)
     for number in range(300):  # the numbers of the first rows exist only once
         world.store(number, b"filler")
     sizes = {"small": 100, "medium": 3000, "large": MIN_UNCOPIED_BYTES}

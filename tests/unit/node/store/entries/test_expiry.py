@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.shard_world import World, fill, key, noise, only
+from tests.unit.node.shard_world import ShardUnderTest, fill, key, noise, only
 from tiercluster.cluster.protocol.messages import DeletePrefix, Touch
 from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.verbs import LAST
@@ -12,7 +12,7 @@ from tiercluster.tiermap import Tier
 
 
 def test_expired_entries_are_swept() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.store("k", b"v", ttl=1.0)
     world.now += 0.999
     assert world.get("k") == b"v"
@@ -34,7 +34,7 @@ def test_blocks_whose_entries_have_all_expired_are_never_written() -> None:
 
 
 def test_a_late_tick_catches_up_on_the_sweep_but_not_all_at_once() -> None:
-    world = World()
+    world = ShardUnderTest()
     for number in range(500):
         world.store(number, b"v", ttl=1.0)
     world.tick(2.0)
@@ -46,7 +46,7 @@ def test_a_late_tick_catches_up_on_the_sweep_but_not_all_at_once() -> None:
 
 def test_a_large_slot_is_swept_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiercluster.node.store.entries.sweep.KEYS_PER_SWEEP", 4)
-    world = World()
+    world = ShardUnderTest()
     for number in range(10):
         world.store(f"{{tag}}{number}", b"v", ttl=1.0)
     sizes = [world.shard.sweep.sweep_slot(world.now + 2) for _ in range(1100)]
@@ -54,7 +54,7 @@ def test_a_large_slot_is_swept_in_parts(monkeypatch: pytest.MonkeyPatch) -> None
     assert world.shard.sweep.swept == 10
 
 
-def touched_in_warm(later: int) -> World:
+def touched_in_warm(later: int) -> ShardUnderTest:
     """Only "kept" is alive, by a touch. ``later`` entries followed it."""
     world = only(Tier.WARM, Tier.COLD)
     world.store("kept", b"v", ttl=1.0)
@@ -83,7 +83,7 @@ def test_a_touched_entry_counts_when_its_prefix_is_deleted() -> None:
 
 
 def test_the_rest_between_two_rounds_does_not_keep_the_room_of_forgotten_slots() -> None:
-    world = World()
+    world = ShardUnderTest()
     for number in range(200):
         world.store(number, noise(number))
     packed, now = world.shard.store.packed, world.now

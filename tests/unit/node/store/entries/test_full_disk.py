@@ -10,7 +10,7 @@ import pytest
 from tests.unit.node.cold.store_calls import no_faults
 from tests.unit.node.fake_cold import FakeCold
 from tests.unit.node.maintenance.restarts import restarted, stop
-from tests.unit.node.shard_world import World, key, noise, put, settings
+from tests.unit.node.shard_world import ShardUnderTest, key, noise, put, settings
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.cold.log import BlockLog
 from tiercluster.node.common.cold_messages import (
@@ -52,9 +52,9 @@ def cold(tmp_path: Path) -> Iterator[SegmentedCold]:
     block_log.close()
 
 
-def divided(cold: FakeCold, count: int, shards: int, is_loan_over: bool = False) -> World:
+def divided(cold: FakeCold, count: int, shards: int, is_loan_over: bool = False) -> ShardUnderTest:
     """The first shard, on the disk of 128 MiB that the node had. It keeps every fourth value."""
-    world = World(settings(2 * MiB, 2 * MiB, 128 * MiB), is_alone=True)
+    world = ShardUnderTest(settings(2 * MiB, 2 * MiB, 128 * MiB), is_alone=True)
     world.cold = cold
     for number in range(count):
         world.store(number, noise(number, SIZE))
@@ -72,7 +72,7 @@ def divided(cold: FakeCold, count: int, shards: int, is_loan_over: bool = False)
     return world
 
 
-def missing(world: World, count: int) -> list[int]:
+def missing(world: ShardUnderTest, count: int) -> list[int]:
     return [number for number in range(0, count, 4) if world.get(number) is None]
 
 
@@ -104,7 +104,7 @@ def test_a_loan_that_ends_before_the_disk_is_taken_over_costs_no_live_entry(
 
 @pytest.mark.slow
 def test_writes_that_reach_the_disk_too_late_cost_no_live_entry(cold: SegmentedCold) -> None:
-    world = World(settings(MiB, MiB, 8 * MiB), is_alone=True)
+    world = ShardUnderTest(settings(MiB, MiB, 8 * MiB), is_alone=True)
     world.cold = cold
     for number in range(0, 200, 4):
         world.store(number, noise(number, SIZE))

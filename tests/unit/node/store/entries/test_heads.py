@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from tests.harness.memory_parts import PIECE, Nodes, make, three, value
-from tests.unit.node.shard_world import World, key, settings
+from tests.unit.node.shard_world import ShardUnderTest, key, settings
 from tiercluster.cluster.protocol.messages import Peek, Scan
 from tiercluster.node.cold.log import HEADER, BlockLog, path_of
 from tiercluster.node.common.blocks import (
@@ -75,7 +75,7 @@ def test_the_longest_front_fits_the_start_that_is_read() -> None:
 
 
 def test_the_pages_of_a_scan_do_not_depend_on_the_size_of_values() -> None:
-    world = World(settings(cold=64 * MiB), is_alone=True)
+    world = ShardUnderTest(settings(cold=64 * MiB), is_alone=True)
     for number in range(8):
         world.store(number, bytes(MiB))
         world.tick()
@@ -86,7 +86,7 @@ def test_the_pages_of_a_scan_do_not_depend_on_the_size_of_values() -> None:
 
 @pytest.mark.parametrize("size", [10, MiB])
 def test_a_peek_has_the_head_of_an_envelope_wherever_it_is(size: int) -> None:
-    world = World(settings(cold=64 * MiB), is_alone=True)
+    world = ShardUnderTest(settings(cold=64 * MiB), is_alone=True)
     world.store("tagged", HEAD + bytes(size), flags=ENVELOPE)
     world.store("plain", bytes(size))
     world.tick()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.shard_world import World, counter, key, noise, settings
+from tests.unit.node.shard_world import ShardUnderTest, counter, key, noise, settings
 from tiercluster.cluster.protocol.messages import Get, Inspect, Kind, Mode, Store
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.tier_index import GONE, HOT
@@ -34,19 +34,19 @@ PINNED = {
 
 
 @pytest.fixture
-def world() -> World:
-    return World(settings(cold=MiB), is_alone=True)
+def world() -> ShardUnderTest:
+    return ShardUnderTest(settings(cold=MiB), is_alone=True)
 
 
-def put(world: World, encoded_key: bytes, flags: int, value: bytes) -> None:
+def put(world: ShardUnderTest, encoded_key: bytes, flags: int, value: bytes) -> None:
     world.ask(Store(int(Mode.SET), (encoded_key,), (len(value),), bytes((flags,)), (None,)), value)
 
 
-def place(world: World, encoded_key: bytes) -> int:
+def place(world: ShardUnderTest, encoded_key: bytes) -> int:
     return world.shard.store.tier_of(encoded_key, slot_of(encoded_key), world.now)
 
 
-def flood(world: World, count: int = 130, *, is_read: bool = False) -> None:
+def flood(world: ShardUnderTest, count: int = 130, *, is_read: bool = False) -> None:
     """By default, more than all tiers hold. Only entries that are read turn all of hot over."""
     first = counter(world, "stored")
     for number in range(first, first + count):
@@ -55,13 +55,13 @@ def flood(world: World, count: int = 130, *, is_read: bool = False) -> None:
             world.get(number)
 
 
-def claim(world: World, name: str) -> int:
+def claim(world: ShardUnderTest, name: str) -> int:
     return world.store(name, CLAIM, Mode.ADD, ENVELOPE)
 
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_owner", [True, False])
-def test_a_flood_evicts_no_pinned_entry(world: World, is_owner: bool) -> None:
+def test_a_flood_evicts_no_pinned_entry(world: ShardUnderTest, is_owner: bool) -> None:
     world.shard.store.owned = bytes((is_owner,)) * SLOTS
     for entry in PINNED.values():
         put(world, *entry)
@@ -75,7 +75,7 @@ def test_a_flood_evicts_no_pinned_entry(world: World, is_owner: bool) -> None:
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize(("later", "tier"), [(80, "cold"), (50, "warm"), (0, "hot")])
 def test_an_entry_that_serves_as_a_claim_stays_until_it_is_replaced(
-    world: World, later: int, tier: str
+    world: ShardUnderTest, later: int, tier: str
 ) -> None:
     version = world.store("result", b"old")
     flood(world, later)
@@ -89,7 +89,7 @@ def test_an_entry_that_serves_as_a_claim_stays_until_it_is_replaced(
 
 
 @pytest.mark.slow
-def test_neither_a_plain_add_nor_the_claim_of_a_bulky_entry_pins_it(world: World) -> None:
+def test_neither_a_plain_add_nor_the_claim_of_a_bulky_entry_pins_it(world: ShardUnderTest) -> None:
     world.store("small", b"old")
     world.store("bulky", bytes(MiB // MAX_CLAIMED_DIVISOR + 1))
     assert not world.store("small", b"new", Mode.ADD)
@@ -103,7 +103,7 @@ def test_neither_a_plain_add_nor_the_claim_of_a_bulky_entry_pins_it(world: World
     ("many", "other"), [(CLAIM, A_MANIFEST), (A_MANIFEST, CLAIM)], ids=["claims", "manifests"]
 )
 def test_beyond_their_share_the_oldest_of_a_kind_go(
-    world: World, many: bytes, other: bytes
+    world: ShardUnderTest, many: bytes, other: bytes
 ) -> None:
     world.store("other", other, flags=ENVELOPE)
     for number in range(TOO_MANY):
@@ -119,7 +119,7 @@ def test_beyond_their_share_the_oldest_of_a_kind_go(
 @pytest.mark.parametrize("has_room", [True, False])
 @pytest.mark.parametrize("read", [Get, Inspect])
 def test_a_manifest_below_hot_returns_when_it_is_asked_for(
-    world: World, read: type[Get | Inspect], has_room: bool
+    world: ShardUnderTest, read: type[Get | Inspect], has_room: bool
 ) -> None:
     for number in range(0 if has_room else TOO_MANY):
         world.store(f"p{number}", A_MANIFEST, flags=ENVELOPE)
@@ -147,7 +147,7 @@ def test_a_drain_finds_the_pinned_entries_too() -> None:
 
 
 @pytest.mark.slow
-def test_the_claims_of_a_batch_are_pinned(world: World) -> None:
+def test_the_claims_of_a_batch_are_pinned(world: ShardUnderTest) -> None:
     world.store("old", b"old")
     world.store("bulky", bytes(MiB // MAX_CLAIMED_DIVISOR + 1))
     keys, flags = tuple(map(key, ("new", "newer", "old", "bulky"))), bytes((ENVELOPE,)) * 4

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.node.shard_world import World, fill, key
+from tests.unit.node.shard_world import ShardUnderTest, fill, key
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS
 from tiercluster.node.store.entries import reads as module
@@ -35,7 +35,7 @@ def test_each_key_of_a_read_counts_for_its_own_namespace_unless_it_is_left_out()
 
 
 def test_reads_from_all_tiers_are_counted_once() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     fill(world, 100)
     assert {world.place(number) for number in range(100)} == {"hot", "warm", "cold"}
     world.send(Get(tuple(map(key, range(110)))))

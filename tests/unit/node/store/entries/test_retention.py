@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.node.shard_world import World, counter, fill, key, noise, only, settings
+from tests.unit.node.shard_world import ShardUnderTest, counter, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import DeletePrefix, Mode, Store
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.cold_messages import ColdRead
@@ -22,12 +22,12 @@ from .pinned_values import A_MANIFEST, TOO_MANY
 ROOM = 200  # about this many values of `noise` fit into all tiers, 139 of them on disk
 
 
-def write(world: World, numbers: Iterable[int]) -> None:
+def write(world: ShardUnderTest, numbers: Iterable[int]) -> None:
     for number in numbers:
         world.store(number, noise(number))
 
 
-def read_through(world: World, numbers: Iterable[int]) -> int:
+def read_through(world: ShardUnderTest, numbers: Iterable[int]) -> int:
     """Read these, and store those that miss; return the hits."""
     hits = 0
     for number in numbers:
@@ -38,7 +38,7 @@ def read_through(world: World, numbers: Iterable[int]) -> int:
     return hits
 
 
-def selective(world: World) -> World:
+def selective(world: ShardUnderTest) -> ShardUnderTest:
     """It has learned that new keys do not return: 100 are read between scans of 200."""
     for first in range(1000, 2600, 200):
         read_through(world, [*range(100), *range(first, first + 200)])
@@ -50,14 +50,14 @@ def selective(world: World) -> World:
 
 @pytest.mark.slow
 def test_keys_that_are_missed_once_do_not_displace_others_from_a_full_disk() -> None:
-    world = selective(World())
+    world = selective(ShardUnderTest())
     read_through(world, range(5000, 5000 + 2 * ROOM))
     assert read_through(world, range(100)) > 80  # LRU has none
 
 
 @pytest.mark.slow
 def test_replicas_drop_entries_that_their_owner_does_not_admit() -> None:
-    world = selective(World())
+    world = selective(ShardUnderTest())
     read_through(world, range(5000, 5100))
     gone = {key(number) for number in range(5000, 5100) if world.place(number) is None}
     assert len(gone) > 50
@@ -66,14 +66,14 @@ def test_replicas_drop_entries_that_their_owner_does_not_admit() -> None:
 
 @pytest.mark.slow
 def test_only_an_owner_refuses_admission() -> None:
-    world = selective(World())
+    world = selective(ShardUnderTest())
     before = counter(world, "not_admitted")
     world.shard.store.set_slots(2, [1] * SLOTS, 1, bytes(SLOTS))
     read_through(world, range(5000, 5100))
     assert counter(world, "not_admitted") == before > 0
 
 
-def shrink(world: World) -> None:
+def shrink(world: ShardUnderTest) -> None:
     world.cold.failing = FailureKind.NO_SPACE
     while not counter(world, "reallocations"):
         world.tick(0.1)
@@ -83,14 +83,14 @@ def shrink(world: World) -> None:
 
 @pytest.mark.slow
 def test_an_owner_whose_disk_has_shrunk_takes_nothing_from_its_replicas() -> None:
-    shrink(world := selective(World()))
+    shrink(world := selective(ShardUnderTest()))
     read_through(world, range(5000, 5100))
     assert world.peer.rows.keys() >= set(map(key, range(5000, 5100)))
 
 
 @pytest.mark.slow
 def test_what_a_shrunk_disk_evicts_is_read_from_a_replica_and_later_copied_back() -> None:
-    write(world := World(), range(100))
+    write(world := ShardUnderTest(), range(100))
     shrink(world)
     write(world, range(100, 130))
     assert counter(world, "tier_lost") > counter(world, "evicted") == 0
@@ -103,15 +103,19 @@ def test_what_a_shrunk_disk_evicts_is_read_from_a_replica_and_later_copied_back(
 
 @pytest.mark.slow
 def test_a_bulk_load_is_admitted() -> None:
-    world = selective(World())
+    world = selective(ShardUnderTest())
     write(world, range(5000, 5080))
     assert all(world.place(number) for number in range(5000, 5080))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("use", [World.get, World.incr, lambda w, name: w.get_meta(name, True)])
-def test_an_entry_that_was_used_in_hot_is_admitted(use: Callable[[World, str], object]) -> None:
-    world = selective(World())
+@pytest.mark.parametrize(
+    "use", [ShardUnderTest.get, ShardUnderTest.incr, lambda w, name: w.get_meta(name, True)]
+)
+def test_an_entry_that_was_used_in_hot_is_admitted(
+    use: Callable[[ShardUnderTest, str], object],
+) -> None:
+    world = selective(ShardUnderTest())
     for name in ("used", "unused"):
         assert world.get(name) is None
         world.store(name, b"1")
@@ -126,7 +130,7 @@ def test_an_entry_that_was_used_in_hot_is_admitted(use: Callable[[World, str], o
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [Mode.SET, Mode.CAS])
 def test_a_costly_entry_is_admitted(mode: Mode) -> None:
-    world = selective(World())
+    world = selective(ShardUnderTest())
     for name in ("costly", "cheap"):
         assert world.get(name) is None
         versions = (world.store(name, b""),) if mode is Mode.CAS else ()
@@ -142,7 +146,7 @@ def test_a_costly_entry_is_admitted(mode: Mode) -> None:
 
 @pytest.mark.slow
 def test_a_manifest_that_hot_has_no_room_to_pin_is_admitted() -> None:
-    world = selective(World())
+    world = selective(ShardUnderTest())
     assert world.get("first") is world.get("plain") is None
     world.store("plain", b"1")
     for name in ("first", *range(6000, 6000 + TOO_MANY)):
@@ -155,13 +159,13 @@ def test_a_manifest_that_hot_has_no_room_to_pin_is_admitted() -> None:
 
 @pytest.mark.slow
 def test_a_disk_with_room_admits_everything() -> None:
-    world = selective(World(settings(cold=64 * MiB)))
+    world = selective(ShardUnderTest(settings(cold=64 * MiB)))
     assert counter(world, "not_admitted") == counter(world, "second_chances") == 0
 
 
 @pytest.mark.slow
 def test_a_disk_whose_keys_were_deleted_has_room() -> None:
-    world = selective(World())
+    world = selective(ShardUnderTest())
     for number in range(2600):
         world.delete(number)
     world.tick(0.25, times=SLOTS // 10)
@@ -171,7 +175,7 @@ def test_a_disk_whose_keys_were_deleted_has_room() -> None:
 
 @pytest.mark.slow
 def test_everything_is_admitted_again_when_new_keys_do_return() -> None:
-    world = selective(World())
+    world = selective(ShardUnderTest())
 
     def each_twice(first: int) -> int:
         return read_through(
@@ -187,7 +191,7 @@ def test_everything_is_admitted_again_when_new_keys_do_return() -> None:
 
 @pytest.mark.slow
 def test_a_read_gives_an_entry_one_more_round_on_the_disk() -> None:
-    world = World()
+    world = ShardUnderTest()
     fill(world, 100)
     assert world.get(20)
     write(world, range(100, 100 + ROOM))
@@ -198,7 +202,7 @@ def test_a_read_gives_an_entry_one_more_round_on_the_disk() -> None:
 
 @pytest.mark.slow
 def test_a_disk_on_which_all_was_read_is_not_rewritten_for_one_entry() -> None:
-    world = World()
+    world = ShardUnderTest()
     fill(world, 2 * ROOM)
     world.shard._second_chance._credit = 0  # noqa: SLF001 - as if it had been spent
     read_through(world, [n for n in range(2 * ROOM) if world.place(n) == "cold"][10:])
@@ -209,7 +213,7 @@ def test_a_disk_on_which_all_was_read_is_not_rewritten_for_one_entry() -> None:
 
 @pytest.mark.slow
 def test_a_stop_writes_the_entries_in_memory_and_gives_no_second_chances() -> None:
-    world = World()
+    world = ShardUnderTest()
     fill(world, 2 * ROOM)
     read_through(world, [n for n in range(2 * ROOM) if world.place(n) == "cold"][10:])
     world.shard.begin_stop(world.now, 5.0)
@@ -218,9 +222,9 @@ def test_a_stop_writes_the_entries_in_memory_and_gives_no_second_chances() -> No
     assert counter(world, "second_chances") == 0
 
 
-def being_read() -> World:
+def being_read() -> ShardUnderTest:
     """The disk has been asked for "last", whose block is about to go."""
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     fill(world, 20)
     world.store("last", noise(0), ttl=60)
     write(world, range(20, 100))
@@ -235,22 +239,22 @@ def being_read() -> World:
     raise AssertionError("no second chance")
 
 
-def retime(world: World) -> None:
+def retime(world: ShardUnderTest) -> None:
     """As a replica does for a touch."""
     world.shard.store.retime(key("last"), slot_of(key("last")), world.now + 1)
 
 
-def write_to_warm(world: World) -> None:
+def write_to_warm(world: ShardUnderTest) -> None:
     world.fail(Tier.HOT)
     world.store("last", b"new")
 
 
-def lose_disk(world: World) -> None:
+def lose_disk(world: ShardUnderTest) -> None:
     world.fail(Tier.COLD)
     world.recover(Tier.COLD)
 
 
-MEANWHILE: dict[str, tuple[Callable[[World], object], bytes | None]] = {
+MEANWHILE: dict[str, tuple[Callable[[ShardUnderTest], object], bytes | None]] = {
     "nothing": (lambda world: None, noise(0)),
     "a write to warm": (write_to_warm, b"new"),
     "a delete": (lambda world: world.shard.store.forget(key("last"), slot_of(key("last"))), None),
@@ -289,7 +293,7 @@ def test_second_chances_go_on_after_the_disk_has_failed_in_the_middle_of_one() -
 
 
 def test_from_a_full_disk_an_entry_moves_up_at_its_third_read_or_its_last_chance() -> None:
-    world = World()
+    world = ShardUnderTest()
     fill(world, 2 * ROOM)
     on_disk = [number for number in range(2 * ROOM) if world.place(number) == "cold"]
     assert world.get(on_disk[0])
@@ -328,7 +332,7 @@ def test_small_entries_that_stay_do_not_count_for_the_dead_large_ones_in_their_b
 
 @pytest.mark.slow
 def test_a_disk_that_is_full_of_live_entries_evicts_and_counts_them() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     fill(world, 2 * ROOM)
     gone = sum(world.place(number) is None for number in range(2 * ROOM))
     assert counter(world, "evicted") == gone > 0
@@ -337,7 +341,7 @@ def test_a_disk_that_is_full_of_live_entries_evicts_and_counts_them() -> None:
 
 def test_a_block_that_does_not_fit_beside_the_live_entries_is_written_all_the_same() -> None:
     """Compaction cannot make room for it, however often it rewrites the disk."""
-    world = World(settings(warm=32 * MiB, cold=4 * MiB), is_alone=True)
+    world = ShardUnderTest(settings(warm=32 * MiB, cold=4 * MiB), is_alone=True)
     world.fail(Tier.HOT)
     for number in range(20):
         world.store(number, noise(number, 100_000))

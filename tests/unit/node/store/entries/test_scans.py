@@ -7,7 +7,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.unit.node.shard_world import World, counter, fill, key, noise, only, put, settings
+from tests.unit.node.shard_world import (
+    ShardUnderTest,
+    counter,
+    fill,
+    key,
+    noise,
+    only,
+    put,
+    settings,
+)
 from tiercluster.cluster.protocol.messages import (
     Count,
     DeletePrefix,
@@ -29,7 +38,7 @@ from tiercluster.tiermap import TIERS, AdminState, Tier
 from tiercluster.values.keys import namespaced_key
 
 
-def all_pages(world: World, prefix: bytes, limit: int) -> list[Page]:
+def all_pages(world: ShardUnderTest, prefix: bytes, limit: int) -> list[Page]:
     pages: list[Page] = []
     cursor = 0
     while cursor >= 0:
@@ -41,7 +50,7 @@ def all_pages(world: World, prefix: bytes, limit: int) -> list[Page]:
 
 
 def test_a_scan_gives_each_key_of_its_prefix_once() -> None:
-    world = World()
+    world = ShardUnderTest()
     for number in range(500):
         world.store(number, b"v")
     other = namespaced_key(b"ns", b"1")
@@ -76,7 +85,7 @@ def crowd(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
     crowd: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = World()
+    world = ShardUnderTest()
     store, slot = world.shard.store, slot_of(key("{tag}"))
     monkeypatch.setattr(store.hashes, "hash_of", hash_of := Mock(wraps=store.hashes.hash_of))
     for name in crowd:
@@ -97,7 +106,7 @@ def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
 
 
 def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: list[str]) -> None:
-    world = World()
+    world = ShardUnderTest()
     for name in crowd:
         world.store(name, b"v")
     world.tick()
@@ -112,7 +121,7 @@ def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: li
 
 @pytest.mark.slow
 def test_a_key_that_moves_between_tiers_during_a_scan_is_listed_once() -> None:
-    world = World(settings(cold=64 * MiB), is_alone=True)
+    world = ShardUnderTest(settings(cold=64 * MiB), is_alone=True)
     fill(world, 100)
     keys, cursor = list[bytes](), 0
     while cursor >= 0:
@@ -178,7 +187,7 @@ def test_a_key_that_a_scan_could_not_list_comes_back_with_its_tier(tier: Tier) -
     ],
 )
 def test_an_impossible_cursor_is_refused(asked: Scan | DeletePrefix) -> None:
-    world = World()
+    world = ShardUnderTest()
     assert world.answers[world.send(asked)][0] is Status.BAD_REQUEST
 
 
@@ -230,7 +239,7 @@ def test_a_mark_outlasts_a_disk_that_is_out() -> None:
 
 
 @pytest.fixture
-def outage(monkeypatch: pytest.MonkeyPatch) -> World:
+def outage(monkeypatch: pytest.MonkeyPatch) -> ShardUnderTest:
     """A node with room for four marks, whose entries are on a disk that is out."""
     for module in (clears, sweep, verbs):
         monkeypatch.setattr(module, "MAX_TOMBSTONES", 4)
@@ -240,7 +249,9 @@ def outage(monkeypatch: pytest.MonkeyPatch) -> World:
     return world
 
 
-def test_a_dead_disk_whose_entries_have_copies_does_not_stop_prefix_deletes(outage: World) -> None:
+def test_a_dead_disk_whose_entries_have_copies_does_not_stop_prefix_deletes(
+    outage: ShardUnderTest,
+) -> None:
     outage.shard.store.is_redundant = True
     for number in range(10):
         outage.ask(DeletePrefix(key(f"user {number}"), 0))
@@ -248,7 +259,7 @@ def test_a_dead_disk_whose_entries_have_copies_does_not_stop_prefix_deletes(outa
 
 @pytest.mark.parametrize(("glob", "taken"), [("*", 4), ("*x", 2)])
 def test_deletes_are_refused_before_they_cost_a_last_copy(
-    outage: World, glob: str, taken: int
+    outage: ShardUnderTest, glob: str, taken: int
 ) -> None:
     selectors = [Selection(key(f"user {number}"), glob).encode() for number in range(taken + 1)]
     rids = [outage.send(DeletePrefix(selector, 0)) for selector in selectors]
@@ -257,20 +268,20 @@ def test_deletes_are_refused_before_they_cost_a_last_copy(
     assert all(outage.get(number) == noise(number) for number in range(3))
 
 
-def use_up_marks(world: World, namespace: bytes = b"") -> None:
+def use_up_marks(world: ShardUnderTest, namespace: bytes = b"") -> None:
     for number in range(4):
         world.ask(DeletePrefix(namespaced_key(namespace, b"user %d" % number), 0))
 
 
 @pytest.mark.parametrize("selector", [namespaced_key(b"other", b""), EVERYTHING])
 def test_marks_that_wait_for_a_disk_hold_up_only_their_namespace(
-    outage: World, selector: bytes
+    outage: ShardUnderTest, selector: bytes
 ) -> None:
     use_up_marks(outage)
     outage.ask(DeletePrefix(selector, 0))
 
 
-def test_the_waiting_marks_of_all_namespaces_have_a_limit(outage: World) -> None:
+def test_the_waiting_marks_of_all_namespaces_have_a_limit(outage: ShardUnderTest) -> None:
     outage.recover(Tier.COLD, keep=True)
     outage.ask(Store(0, (namespaced_key(b"other", b"k"),), (1,), b"\0", (None,)), b"v")
     outage.fail(Tier.COLD)
@@ -279,7 +290,9 @@ def test_the_waiting_marks_of_all_namespaces_have_a_limit(outage: World) -> None
     assert outage.answers[outage.send(DeletePrefix(EVERYTHING, 0))][0] is Status.RETRY
 
 
-def test_repeated_deletes_and_those_of_readable_slots_use_up_no_marks(outage: World) -> None:
+def test_repeated_deletes_and_those_of_readable_slots_use_up_no_marks(
+    outage: ShardUnderTest,
+) -> None:
     for number in range(10):
         outage.ask(DeletePrefix(key("user"), 0))
         outage.ask(DeletePrefix(key(f"{{group {number}}}"), 0))
@@ -287,7 +300,7 @@ def test_repeated_deletes_and_those_of_readable_slots_use_up_no_marks(outage: Wo
 
 
 def test_a_prefix_delete_counts_only_entries_that_could_be_read() -> None:
-    world = World()
+    world = ShardUnderTest()
     for number in range(300):
         world.store(number, b"v", ttl=1.0 if number < 100 else None)
     world.now += 2

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from tests.harness.seeds import seeds
-from tests.unit.node.shard_world import World, key, only
+from tests.unit.node.shard_world import ShardUnderTest, key, only
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.tables import packed_index
@@ -36,7 +36,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 @pytest.fixture
-def world() -> World:
+def world() -> ShardUnderTest:
     world = only(Tier.WARM)
     for number in range(100):
         world.store(f"busy:{number}", b"v")
@@ -46,7 +46,7 @@ def world() -> World:
     return world
 
 
-def scan(world: World, prefix: bytes, skipped: tuple[bytes, ...] = ()) -> list[bytes]:
+def scan(world: ShardUnderTest, prefix: bytes, skipped: tuple[bytes, ...] = ()) -> list[bytes]:
     keys: list[bytes] = []
     cursor = 0
     while cursor >= 0:
@@ -57,19 +57,23 @@ def scan(world: World, prefix: bytes, skipped: tuple[bytes, ...] = ()) -> list[b
     return sorted(keys)
 
 
-def test_a_scan_reads_no_entry_with_another_stem(world: World, reads: list[object]) -> None:
+def test_a_scan_reads_no_entry_with_another_stem(
+    world: ShardUnderTest, reads: list[object]
+) -> None:
     assert scan(world, key("rare:")) == RARE
     assert len(reads) == len(RARE)
     assert scan(world, key("ra")) == RARE
 
 
-def test_a_scan_reads_no_entry_with_a_skipped_stem(world: World, reads: list[object]) -> None:
+def test_a_scan_reads_no_entry_with_a_skipped_stem(
+    world: ShardUnderTest, reads: list[object]
+) -> None:
     keys = scan(world, key(""), skipped=(key("busy:"),))
     assert len(keys) == len(reads) == 100 + len(RARE)
 
 
 def test_a_prefix_delete_reads_no_entry_with_another_stem(
-    world: World, reads: list[object]
+    world: ShardUnderTest, reads: list[object]
 ) -> None:
     deleted_count = 0
     cursor = 0
@@ -83,7 +87,9 @@ def test_a_prefix_delete_reads_no_entry_with_another_stem(
     assert len(scan(world, key(""))) == 200
 
 
-def test_stems_are_learned_again_after_a_restart(world: World, reads: list[object]) -> None:
+def test_stems_are_learned_again_after_a_restart(
+    world: ShardUnderTest, reads: list[object]
+) -> None:
     index = world.shard.store.packed.index
     leaves = dict(index.leaves)
     index.count = 0

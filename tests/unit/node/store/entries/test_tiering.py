@@ -7,7 +7,7 @@ import pytest
 from tests.unit.node.shard_world import (
     CLIENT,
     NOISE,
-    World,
+    ShardUnderTest,
     counter,
     fill,
     handle,
@@ -30,13 +30,13 @@ from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import Tier
 
 
-def take_away(world: World, ring: int) -> None:
+def take_away(world: ShardUnderTest, ring: int) -> None:
     """Another node owned all keys for a while."""
     world.shard.store.set_slots(ring, [ring] * SLOTS, ring, bytes((1,)) * SLOTS)
 
 
 def test_demoted_entries_are_read_from_warm_and_then_from_cold() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     fill(world, 100)
     assert {world.place(number) for number in range(100)} == {"hot", "warm", "cold"}
     assert all(world.get(number) == noise(number) for number in range(100))
@@ -72,7 +72,7 @@ def test_a_second_read_promotes() -> None:
 
 @pytest.mark.parametrize("warm", [MiB, 2 * MiB], ids=["too large for warm", "fit for warm"])
 def test_without_a_disk_a_read_promotes_only_if_warm_has_room_for_the_victim(warm: int) -> None:
-    world = World(node_settings(hot=2 * MiB, warm=warm), is_alone=True)
+    world = ShardUnderTest(node_settings(hot=2 * MiB, warm=warm), is_alone=True)
     world.fail(Tier.COLD)
     world.fail(Tier.HOT)
     world.store("k", noise(99))
@@ -117,14 +117,14 @@ def test_a_read_that_a_write_overtakes_gives_the_new_value_and_never_caches_the_
 
 
 def test_a_value_too_large_for_hot_and_warm_goes_to_cold() -> None:
-    world = World(node_settings(cold=16 * MiB))
+    world = ShardUnderTest(node_settings(cold=16 * MiB))
     assert world.store("k", NOISE[:100_000])
     assert world.place("k") == "cold"
     assert world.get("k") == NOISE[:100_000]
 
 
 def test_entries_from_before_another_node_owned_the_slot_are_gone_in_every_tier() -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     fill(world, 100)
     take_away(world, 5)
     assert [world.get(number) for number in range(100)] == [None] * 100
@@ -152,7 +152,7 @@ def test_a_write_that_waits_while_another_node_owns_the_slot_does_not_come_back(
 def test_large_values_count_as_many_and_answers_of_the_disk_do_not_lengthen_a_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     world.hold_cold = True
     fill(world, 65)
     monkeypatch.setattr(tiering, "MAX_DEMOTED", 8)
@@ -184,7 +184,7 @@ def test_values_that_are_replaced_on_their_way_to_the_disk_hold_up_no_writer_aft
 def test_a_value_that_displaces_thousands_does_so_over_several_turns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world = World(is_alone=True)
+    world = ShardUnderTest(is_alone=True)
     for number in range(4000):
         world.store(number, b"v")
     monkeypatch.setattr(tiering, "MAX_DEMOTED", 50)
@@ -202,7 +202,7 @@ def test_one_request_promotes_few_entries_and_the_next_one_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(verbs, "MAX_PROMOTED", 2)
-    world, promoted = World(is_alone=True), []
+    world, promoted = ShardUnderTest(is_alone=True), []
     fill(world, 50)
     for _ in range(4):
         world.ask(Get(tuple(map(key, range(5))), False))
@@ -211,7 +211,7 @@ def test_one_request_promotes_few_entries_and_the_next_one_more(
 
 
 def test_a_long_request_leaves_its_demotions_to_the_next_tick() -> None:
-    world, has_demoted = World(is_alone=True), []
+    world, has_demoted = ShardUnderTest(is_alone=True), []
     fill(world, 50)
     for number, work_us in ((50, 40), (51, 20_000)):
         world.shard.jobs.tick(world.now)
@@ -227,7 +227,7 @@ def test_a_long_request_leaves_its_demotions_to_the_next_tick() -> None:
 
 @pytest.mark.slow
 def test_a_disk_that_was_lent_room_returns_to_its_size_and_keeps_what_is_alive() -> None:
-    world = World(node_settings(cold=4 * MiB), is_alone=True)
+    world = ShardUnderTest(node_settings(cold=4 * MiB), is_alone=True)
     budget = world.shard.store.budget
     budget.lend(16 * MiB)
     fill(world, 400)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.shard_world import World, key, only
+from tests.unit.node.shard_world import ShardUnderTest, key, only
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     MISS,
@@ -33,7 +33,7 @@ BIG = 2**63 - 1
 
 
 def test_many_keys_are_stored_and_read_in_one_request_each() -> None:
-    world = World()
+    world = ShardUnderTest()
     keys = (key("a"), key("b"), key("c"))
     stored = world.ask(Store(0, keys, (1, 0, 3), b"\1\2\3", (None, 5.0, None)), b"1333")
     assert isinstance(stored, Stored)
@@ -51,13 +51,13 @@ def test_many_keys_are_stored_and_read_in_one_request_each() -> None:
 
 
 def test_a_read_finds_the_same_values_with_and_without_meta() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.store("a", b"1", flags=7)
     assert world.get_meta("a") == (Values((1,), b"\7"), b"1")
 
 
 def test_versions_rise_with_each_write_of_any_key() -> None:
-    world = World()
+    world = ShardUnderTest()
     versions = [world.store(n % 3, b"v") for n in range(9)]
     assert versions == sorted(set(versions))
     assert versions[0] >> VERSION_SHIFT == 1
@@ -65,7 +65,7 @@ def test_versions_rise_with_each_write_of_any_key() -> None:
 
 @pytest.mark.parametrize("ttl", [0.0, -1.0, float("nan")])
 def test_a_ttl_of_zero_or_less_expires_at_once(ttl: float) -> None:
-    world = World()
+    world = ShardUnderTest()
     world.store("k", b"old")
     world.store("k", b"v", ttl=ttl)
     assert world.get("k") is None
@@ -73,7 +73,7 @@ def test_a_ttl_of_zero_or_less_expires_at_once(ttl: float) -> None:
 
 
 def test_cas_stores_only_over_the_version_it_names() -> None:
-    world = World()
+    world = ShardUnderTest()
     version = world.store("k", b"1")
     assert world.store("k", b"2", Mode.CAS, version=version - 1) == 0
     assert world.store("k", b"2", Mode.CAS, version=version)
@@ -83,7 +83,7 @@ def test_cas_stores_only_over_the_version_it_names() -> None:
 
 
 def test_a_delete_with_a_version_spares_an_entry_of_another_version() -> None:
-    world = World()
+    world = ShardUnderTest()
     version = world.store("k", b"1")
     assert world.ask(Delete((key("k"),), version + 1)) == Flags((False,))
     assert world.ask(Delete((key("k"), key("none")), version)) == Flags((True, False))
@@ -91,7 +91,7 @@ def test_a_delete_with_a_version_spares_an_entry_of_another_version() -> None:
 
 
 def test_touch_changes_the_time_left_and_nothing_else() -> None:
-    world = World()
+    world = ShardUnderTest()
     version = world.store("k", b"1", ttl=1.0)
     assert world.ask(Touch((key("k"), key("none")), 9.0)) == Flags((True, False))
     assert world.ask(Peek((key("k"), key("none")))) == Peeked((version, 0), (9.0, None), b"\0\0")
@@ -101,7 +101,7 @@ def test_touch_changes_the_time_left_and_nothing_else() -> None:
 
 
 def test_a_counter_starts_from_its_initial_value_and_counts() -> None:
-    world = World()
+    world = ShardUnderTest()
     assert world.incr("n") == Counter(False, True, 0, 0)
     assert world.incr("n", 2, initial=10).value == 12
     assert world.incr("n", -17, initial=10).value == -5
@@ -109,7 +109,7 @@ def test_a_counter_starts_from_its_initial_value_and_counts() -> None:
 
 
 def test_a_value_that_is_no_integer_is_left_alone() -> None:
-    world = World()
+    world = ShardUnderTest()
     for value, flags in ((b"x1", 0), (b"1", 1), (b"", 0), (b"1.5", 0), (b" 1", 0)):
         version = world.store("n", value, flags=flags)
         assert world.incr("n") == Counter(True, False, 0, version)
@@ -118,7 +118,7 @@ def test_a_value_that_is_no_integer_is_left_alone() -> None:
 
 @pytest.mark.parametrize(("start", "delta"), [(BIG, 1), (-BIG - 1, -1), (0, 2**64)])
 def test_a_counter_never_leaves_64_bits(start: int, delta: int) -> None:
-    world = World()
+    world = ShardUnderTest()
     world.store("n", b"%d" % start)
     rid = world.send(Incr(key("n"), delta, None, None))
     assert world.answers[rid][0] is Status.BAD_REQUEST
@@ -136,7 +136,7 @@ def test_a_counter_keeps_its_first_ttl_in_every_tier(tier: Tier) -> None:
 
 
 def test_touch_prolongs_a_counter() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.incr("n", initial=0, ttl=10.0)
     world.ask(Touch((key("n"),), 99.0))
     world.incr("n", initial=0, ttl=10.0)
@@ -212,14 +212,14 @@ def test_an_answer_never_has_a_body_above_the_limit() -> None:
 
 def test_a_read_of_a_large_value_is_a_miss_in_the_tiers_before_the_disk() -> None:
     """A node's hit ratio is all its hits over its lookups in hot, and must not exceed 100%."""
-    world = World()
+    world = ShardUnderTest()
     world.shard.store.parts.counts["hits"] += 1
     tiers = world.shard.stats(world.now).tiers
     assert [(tier.hits, tier.misses) for tier in tiers] == [(0, 1), (0, 1), (1, 0)]
 
 
 def test_hits_misses_and_writes_are_counted() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.store("k", b"v")
     world.get("k")
     world.get("none")
@@ -233,7 +233,7 @@ def test_values_that_do_not_fit_into_one_answer_are_left_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(verbs, "MAX_READ_BYTES", 50)
-    world = World()
+    world = ShardUnderTest()
     for name, size in (("a", 30), ("b", 30), ("c", 0), ("d", 20)):
         world.store(name, name.encode() * size)
     keys = tuple(map(key, ("none", "a", "b", "c", "d")))

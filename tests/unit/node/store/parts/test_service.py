@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.memory_parts import PIECE
 from tests.harness.small_parts import PART_PIECES, RELAYED_PIECES, small_parts
-from tests.unit.node.shard_world import World, counter, key, settings
+from tests.unit.node.shard_world import ShardUnderTest, counter, key, settings
 from tiercluster.cluster.large.tickets import read_ticket
 from tiercluster.cluster.protocol.messages import (
     DropValues,
@@ -39,7 +39,7 @@ DATA = Random(0).randbytes(PIECE)
 OFFER = ChannelOffer(7000, b"secret")
 
 
-class Shard(World):
+class Shard(ShardUnderTest):
     """It has each of PARTS in the state of that name. No other member answers."""
 
     def __init__(self, **more: object) -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.node.shard_world import World, fill, key, noise, only, settings
+from tests.unit.node.shard_world import ShardUnderTest, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import Delete, Store
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import MAX_ENTRIES
@@ -86,7 +86,7 @@ def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> No
 
 @pytest.mark.parametrize(("index_mib", "excess_mib"), [(0.5, 0), (1.2, 0), (2.0, 0.5)])
 def test_the_index_takes_its_room_from_the_tiers(index_mib: float, excess_mib: float) -> None:
-    world = World()  # a MiB of hot, and one of warm
+    world = ShardUnderTest()  # a MiB of hot, and one of warm
     store = world.shard.store
     store.packed.index.count = int(FREE_INDEX_BYTES + index_mib * MiB) // INDEX_ENTRY_BYTES
     world.tick()
@@ -120,7 +120,7 @@ def test_a_namespace_without_entries_takes_no_memory() -> None:
 
 @pytest.mark.slow
 def test_a_node_at_rest_leaves_its_index_alone() -> None:
-    world = World()
+    world = ShardUnderTest()
     fill(world, 300)
     world.tick(0.25, times=12)
     with patch.object(PackedIndex, "prune") as prune:

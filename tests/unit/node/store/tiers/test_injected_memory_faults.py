@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.unit.node.shard_world import World, alone, inject
+from tests.unit.node.shard_world import ShardUnderTest, alone, inject
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.protocol.messages import Fault, Status
 from tiercluster.node.common.cold_messages import ColdFault
@@ -14,14 +14,14 @@ from tiercluster.tiermap import Tier
 
 
 def test_faults_are_refused_unless_the_node_allows_them() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.shard = ShardEngine(replace(node_settings(), allow_faults=False), "boot-1")
     rid = world.send(Fault("hot", "eio", 0.0, 1.0))
     assert world.answers[rid][0] is Status.REFUSED
 
 
 def test_a_fault_of_cold_is_passed_on_and_nonsense_is_refused() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.ask(Fault("cold", "slow", 20.0, 0.5))
     assert ColdFault("slow", 20.0, 0.5) in world.cold.log
     world.ask(Fault("cold", "slow", 20.0, 0.5, 900.0))
@@ -36,7 +36,7 @@ def test_a_fault_of_cold_is_passed_on_and_nonsense_is_refused() -> None:
 
 
 def test_a_fault_in_memory_with_a_duration_ends_by_itself() -> None:
-    world = World()
+    world = ShardUnderTest()
     world.ask(Fault("hot", "eio", 0.0, 1.0, 500.0))
     hot = world.shard.store.hot.faults
     world.shard.jobs.tick(world.now + 0.4)
