@@ -1,15 +1,12 @@
 """Packs a few cache entries into one compressed block, for the warm tier and for the disk.
 
-A block with a single large entry begins with a preamble, which has only the key and metadata, so
-that these can be read without the value.
+    checksum (8 bytes) | method (1) | number of entries (1) | end of each entry (4) | the entries
 
-    checksum (8 bytes) | method (1) | number of entries (1), where each ends, the entries
+The method says whether the rest is compressed, and seeds the checksum. An entry consists of a
+header (version, flags, length of the key), the key and the value.
 
-The method says whether the rest is compressed, and seeds the checksum. An entry is its head
-(version, flags, length of the key), its key and its value.
-
-A large entry has a block of its own, which is preceded by a *preamble*: a small block of the same
-entry without its value (`head_of`). Whoever wants only keys reads and verifies only the preamble.
+A large entry has a block of its own, which begins with a *preamble*: a small block that has only
+the entry's key and metadata. A reader that needs no values verifies only the preamble.
 """
 
 from __future__ import annotations
@@ -101,8 +98,7 @@ class Packer:
     def unpack(self, block: _Data, heads: bool = False) -> _Data | bytes | Failure:
         """Verify and decompress a block of cache entries.
 
-        ``heads`` says that only keys and metadata are needed. If the block has those in a separate
-        leading section, only that section is verified and returned.
+        With ``heads``, only keys and metadata are needed, so a block's preamble is enough.
 
         Returns:
             The entries, for `record_at`; or a Failure if the block is corrupt.
@@ -170,17 +166,14 @@ def _compress_if_worthwhile(plain: bytes, compressor: zstandard.ZstdCompressor) 
 
 
 def preamble_for(record: Record) -> bytes:
-    """Encode an entry's key and metadata as a small block that can be read without the value.
-
-    This block is called the entry's preamble. The key begins at offset KEY_AT.
-    """
+    """Encode a preamble: the entry's key, at offset KEY_AT, and its metadata."""
     key, version, flags, value = record
     plain = _serialize_entries([(key, version, flags, head_of(value, flags))])
     return b"".join((xxh3_64_digest(plain, _PREAMBLE_SEED), _PREAMBLE, plain))
 
 
 def preamble_bytes(block: Buffer) -> int:
-    """Return the size of the block's leading section of key and metadata; 0 if it has none."""
+    """Return the size of the block's preamble; 0 if it has none."""
     if len(block) < _PREAMBLE_START.size:
         return 0
     method, _, entry_bytes = _PREAMBLE_START.unpack_from(block)
@@ -193,10 +186,7 @@ def read_bytes(size_bytes: int, heads: bool) -> int:
 
 
 def is_intact(block: Buffer, heads: bool = False) -> bool:
-    """Return whether the block matches its checksums.
-
-    With ``heads``, if the block has a leading section of key and metadata, only that is verified.
-    """
+    """Return whether the block matches its checksums. With ``heads``, a preamble is enough."""
     view = memoryview(block)
     preamble_end = preamble_bytes(block)
     if preamble_end == 0:
@@ -248,8 +238,8 @@ def _entry_at(plain: Buffer, ordinal: int) -> memoryview | None:
     if ordinal >= entry_count:
         return None
 
-    # Hot path: `_END_OFFSETS[n]` reads n offsets at once. An entry starts where the previous one
-    # ends.
+    # Hot path: `_END_OFFSETS[n]` is a precompiled struct that reads n offsets at once. An entry
+    # starts where the previous one ends.
     try:
         if ordinal == 0:
             start = 0

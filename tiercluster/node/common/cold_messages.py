@@ -1,9 +1,11 @@
-"""Defines the messages between a shard and the subprocess that owns its disk (the cold process).
+"""Defines the messages between a shard and its cold process, which does all of the disk I/O.
 
-The cold process stores *blocks* under numbers assigned by the node, and unpacks requested entries.
-Only the node knows which entries are still valid. The *parts* of large values are files beside the
-blocks, and so is the *ledger* of persistent entries. Commands about those two, and speed tests,
-are answered in any order; all others in the order in which they came.
+The cold process stores blocks under numbers that the shard assigns, and unpacks the requested
+entries. Only the shard knows which entries are still valid. The cold process also keeps the ledger
+and the parts.
+
+Commands about the ledger or about parts, and speed tests, are answered in any order. All others are
+answered in the order in which they came.
 """
 
 from __future__ import annotations
@@ -127,7 +129,7 @@ class ColdClose(_Numbered):
     clean-shutdown marker file.
 
     Attributes:
-        marker: The node's incarnation (join id) and the tier's generation number. If given, they
+        marker: The node's incarnation and the tier's generation number. If given, they
             are written to that file, so that a restart can trust the stored entries.
         index: The encoded index of the entries. It is saved with the marker, and returned by the
             next open.
@@ -168,10 +170,9 @@ class ColdKill(_Numbered):
 
 @dataclass(frozen=True, slots=True)
 class ColdMovePart(_Numbered):
-    """Read or write the bytes from ``start`` to ``end`` of a large value's part.
+    """Read or write the bytes from ``start`` to ``end`` of a part.
 
-    The bytes travel either in this command and its answer, or over a dedicated TCP connection,
-    which is called a channel.
+    The bytes travel either in this command and its answer, or over a channel.
 
     Attributes:
         part: From `Part.pack`.

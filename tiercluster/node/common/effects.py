@@ -1,11 +1,12 @@
-"""Defines the actions (effects) that a shard's components ask for, and the outbox for them.
+"""Defines the effects, such as messages to send, that a shard's components collect in an outbox.
 
     any component of the shard --> Outbox --the end of `ShardCore.step`--> Effect: for the shell
                                 ^                  \\--> InnerEffect: `Requests.complete`
                                 '------------------------------------------'
 
-No component calls back into the request path while it is in the middle of a change: it leaves an
-`InnerEffect`. Effects are carried out in order. They stay within one thread and are not frozen.
+No component calls back into the request path while it is in the middle of a change. It appends an
+`InnerEffect` instead. Effects are carried out in order. They stay within one thread, so they are
+not frozen.
 """
 
 from __future__ import annotations
@@ -187,7 +188,7 @@ InnerEffect = LateAnswer | Release | Remembered | SetKeys | ToItself | FromItsel
 
 
 class Outbox(list[Effect | InnerEffect]):
-    """The messages and other actions (effects) that the shard produces while handling one event.
+    """The effects that the shard produces while it handles one event.
 
     Every component of the shard appends to this one list, instead of doing I/O itself.
     """

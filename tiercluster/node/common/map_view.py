@@ -1,8 +1,4 @@
-"""Holds the current tier map (the cluster's shared state), which all parts of a shard read.
-
-The shard is the thread that serves requests. An incarnation is the id of one membership of a
-process, and grantors are the nodes that grant the leases needed to serve.
-"""
+"""Gives all components of a shard the same view of the current tier map."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ SPREAD_S = 3.0  # how long members that are short of CPU time may take to apply 
 
 
 class MapView:
-    """The current tier map (the cluster's shared state), and facts derived from it for this node.
+    """The current tier map, and what it says about this node and its peers.
 
     The view advances before any component of the shard reacts to a new map, so all of them read the
     same version.

@@ -154,8 +154,7 @@ class ShardTurn:
         sole_parts: The number of large values' parts that might be lost if this node left.
         has_ledger: This node keeps persistent entries.
         ledger_to_void: If answers are waiting for a failed disk, the map version with which to
-            propose `VoidLedger`, which declares the disk's persistent entries untrusted; otherwise
-            0.
+            propose that the ledger is invalid; otherwise 0.
         writes_to_disk: The cold tier takes new entries.
         is_read_only: Its disk has refused a write, but can be read.
         complete_in: The map version at which the store was frozen for shutdown without lacking any
@@ -376,9 +375,7 @@ class UseMap:
 
 @dataclass(frozen=True, slots=True)
 class Withhold:
-    """Tells the shard which members' pings must not be answered with a lease.
-
-    A lease is a time-limited permission to serve requests, which members renew by pinging.
+    """Tells the shard which peers' pings must not be answered with a lease.
 
     Attributes:
         nodes: The members that this node has reported as unreachable, until the withdrawal of that

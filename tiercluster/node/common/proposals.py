@@ -1,14 +1,13 @@
-"""Proposes changes of the tier map (the cluster's shared state) until each one is decided.
+"""Proposes commands that change the tier map, and resends each one until its outcome is known.
 
-Components say at every tick which proposals they want. At most one command for each subject is in
-flight, and it is resent until its outcome is known.
+At every tick, the components say which proposals they still want.
 
     WANTED --proposed--> IN FLIGHT --outcome applied--> DECIDED --a pause, still wanted--> WANTED
     IN FLIGHT --no longer wanted, or superseded--> dropped (its conditions make it harmless)
 
-Each subject has at most one command in flight. It is proposed again under the same id, so a late
-duplicate changes nothing. A report that a member is unreachable is never dropped: the member gets
-no grants until the report's outcome is known.
+Each subject has at most one command in flight. It is resent under the same id, so a late duplicate
+changes nothing. A report that a peer is unreachable is never dropped, and the peer gets no lease
+until the report's outcome is known.
 """
 
 from __future__ import annotations
@@ -31,9 +30,7 @@ PAUSE_S: dict[OutcomeCode, float] = {  # until the same command is proposed unde
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """A tier map command that a part of the control plane wants committed.
-
-    That part submits the proposal again at every timer tick, for as long as it is wanted.
+    """A command that a component wants committed. It submits this again at every tick.
 
     Attributes:
         subject: What the command is about, such as a tier. A subject has one command in flight.
@@ -108,9 +105,9 @@ class Proposer:
         return frozenset(reported_nodes)
 
     def pop_decided(self, state: MapState, now: float) -> list[DecidedProposal]:
-        """Return this node's pending commands whose outcomes appear in the new cluster state.
+        """Remove and return the commands in flight whose outcomes appear in the new state.
 
-        Each is paused for PAUSE_S, so that a refused command is not proposed again at every tick.
+        Their subjects are paused, so that a refused command is not proposed again at every tick.
         """
         subjects_by_command_id = {
             pending.command.id: subject for subject, pending in self._in_flight.items()
@@ -195,16 +192,16 @@ def _outcomes_after(outcomes: tuple[Outcome, ...], last_seen_id: str | None) -> 
 def facts_of(command: Command) -> dict[str, object]:
     """Return a command's subject and evidence, as fields for a log line."""
     # Each kind of command has only some of these attributes.
-    facts: dict[str, object] = {}
+    log_fields: dict[str, object] = {}
     for name in ("ref", "node", "generation", "incarnation", "reason", "keep"):
         value = getattr(command, name, None)
         if value is not None:
-            facts[name] = str(value)
+            log_fields[name] = str(value)
 
     further_members = getattr(command, "also", ())
     if further_members:
-        facts["also"] = ", ".join(node for node, _ in further_members)
+        log_fields["also"] = ", ".join(node for node, _ in further_members)
 
-    facts["id"] = command.id
-    facts["evidence"] = dict(getattr(command, "evidence", ()))
-    return facts
+    log_fields["id"] = command.id
+    log_fields["evidence"] = dict(getattr(command, "evidence", ()))
+    return log_fields

@@ -1,9 +1,8 @@
-"""Runs background work of several steps, written as a generator that yields what it waits for.
+"""Runs background work that is written as a generator, which yields the calls that it waits for.
 
-The generator yields a list of asynchronous calls, and is resumed with the list of their results.
-
-A task yields a list of calls, to peers or to the cold process, and is resumed with their results.
-It can also wait for a tick, which divides long work among turns.
+The generator yields a list of asynchronous calls, to peers or to the cold process, and is resumed
+with the list of their results. It can also wait for the next tick, which lets requests be served in
+the middle of long work.
 """
 
 from __future__ import annotations

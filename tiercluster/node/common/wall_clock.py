@@ -51,7 +51,7 @@ class WallClock:
     def shift_s(self, stamp: Stamp, now: float) -> float:
         """Return the seconds to add to an earlier process's monotonic times to get this one's.
 
-        The ``stamp`` holds the clock readings that the earlier process saved.
+        ``stamp`` has the clock readings that the earlier process saved.
         """
         if self.is_same_boot(stamp, now):
             return 0.0

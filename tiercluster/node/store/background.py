@@ -1,15 +1,14 @@
 """Throttles a node's background work, such as copying, so that clients come first.
 
-Work is done in small batches, each followed by a pause (a *rest*) that grows with the load from
-clients. Each kind of work has its own `Throttle`.
+Work is done in small batches. Each is followed by a pause that grows with the load from clients.
 
-    no requests          large steps, one after the other
-    a trickle of them    steps of few bytes but many entries, with short rests
-    clients wait         small steps, and rests that leave background work MIN_SHARE of the time
+    no requests          large batches, one after the other
+    a trickle of them    batches of few bytes but many entries, with short pauses
+    clients wait         small batches, with pauses that leave the work MIN_SHARE of the time
 
-As in Ceph's mClock, the cost of a step follows from its bytes and entries, and a small share is
-reserved. As with Garage's tranquility, a worker rests after each step, in proportion to that cost.
-Each kind of work has a `Throttle`, and the throttles that are in use get equal shares
+As in Ceph's mClock, the cost of a batch follows from its bytes and entries, and a small share is
+reserved. As with Garage's tranquility, a worker pauses after each batch, in proportion to that
+cost. Each kind of work has a `Throttle`, and the throttles that are in use get equal shares
 (docs/design/replication.md#the-background-budget):
 
     if throttle.allows(now):
@@ -135,15 +134,16 @@ class BackgroundBudget:
         if self._is_stop_waiting or not self.has_clients(now):
             return 1.0
 
-        # Background work rests between its steps. The rests grow with the square of the load, so
-        # the share hardly changes near BUSY_LOAD. A share that fell linearly would cause a feedback
-        # loop: background work slows a client, the client sends fewer requests, and the lower load
-        # raises the share, which slows the client further.
+        # The pauses grow with the square of the load, so the share hardly changes near BUSY_LOAD.
+        # A share that fell linearly would cause a feedback loop:
+        # 1. Background work slows a client down, so the client sends fewer requests.
+        # 2. The measured load falls, which raises the share.
+        # 3. More background work slows the client down further.
         load = max(self._load.at(now), self._lasting_load.at(now))
         relative_load = min(load / BUSY_LOAD, 1.0)
-        max_rest_per_work = 1 / MIN_SHARE - 1
-        rest_per_work = max_rest_per_work * relative_load**2
-        return 1 / (1 + rest_per_work)
+        max_pause_ratio = 1 / MIN_SHARE - 1  # seconds of pause for each second of work
+        pause_ratio = max_pause_ratio * relative_load**2
+        return 1 / (1 + pause_ratio)
 
     def rest_s(self, throttle: Throttle, work_s: float, now: float) -> float:
         """Return how long a kind of background work must pause after working for ``work_s``."""
@@ -180,8 +180,8 @@ class Throttle:
         if not self._budget.has_clients(now):
             return step_of(is_small=False)
 
-        # Each step waits for a disk, a peer and a tick. In the smallest steps, these waits would
-        # keep small values from using the time that a few clients leave.
+        # Each batch waits for a disk, a peer and a tick. With the smallest batches of small values,
+        # those waits would use up the share. So the number of entries grows with the share.
         small_step = step_of(is_small=True)
         entries = round(small_step.entries * self._budget.share(now) / MIN_SHARE)
         return small_step._replace(entries=min(entries, PORTION_ENTRIES))

@@ -33,27 +33,27 @@ MAX_MS = 2**32 - 1
 _INCR = Kind.INCR
 _IDEMPOTENCY_KEY = Struct(f">{CLIENT_ID_BYTES}sQI")
 _REQUEST_ID_BITS = 56  # the flags are above these
-_SHIFTED_COUNTED = COUNTED << _REQUEST_ID_BITS
-_SHIFTED_BY_KEY = BY_KEY << _REQUEST_ID_BITS
+_INCR_FLAG = COUNTED << _REQUEST_ID_BITS
+_PER_KEY_FLAG = BY_KEY << _REQUEST_ID_BITS
 
 
 def idempotency_key_of(origin: Origin, now: float) -> bytes:
-    """Return the idempotency key that is replicated with this write.
+    """Return the id by which a replica recognizes a retry of this write if it becomes the owner.
 
-    All attempts of a SET use the id of the first request, however the keys are split among owners.
-    Other writes get an idempotency key only if they are never split.
+    A SET of several keys may be split among owners, and differently in each attempt. So its retries
+    are recognized key by key, under the id of the first attempt. Other writes of several keys get
+    no idempotency key.
     """
     if not origin.client:
         return NO_IDEMPOTENCY_KEY
 
-    # The high bits of the id are flags: COUNTED marks an INCR, and BY_KEY a SET whose retries
-    # are recognized for each cache key separately.
-    if origin.prior:  # this is a retry, and `prior` is the id of the first attempt
-        flagged_id = origin.prior | _SHIFTED_BY_KEY
+    # The flags go into the high bits of the request id.
+    if origin.prior:  # a retry of a SET
+        flagged_id = origin.prior | _PER_KEY_FLAG
     elif len(origin.keys) == 1:
-        flagged_id = origin.rid | _SHIFTED_COUNTED if origin.kind is _INCR else origin.rid
+        flagged_id = origin.rid | _INCR_FLAG if origin.kind is _INCR else origin.rid
     elif len(origin.keys) > 1 and origin.kind is Kind.STORE:
-        flagged_id = origin.rid | _SHIFTED_BY_KEY
+        flagged_id = origin.rid | _PER_KEY_FLAG
     else:
         return NO_IDEMPOTENCY_KEY
 
@@ -66,9 +66,9 @@ def read_idempotency_key(idempotency_key: bytes) -> tuple[bytes, int, float, boo
     client, flagged_id, remaining_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
     return (
         client,
-        flagged_id & ~_SHIFTED_COUNTED,
+        flagged_id & ~_INCR_FLAG,
         remaining_ms / 1000,
-        bool(flagged_id & _SHIFTED_COUNTED),
+        bool(flagged_id & _INCR_FLAG),
     )
 
 
@@ -85,8 +85,8 @@ def sets_in(message: Replicate) -> Iterator[SetKeys]:
         end += len(list(operations))
 
         client, flagged_id, remaining_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
-        if flagged_id & _SHIFTED_BY_KEY:
-            request_id = flagged_id & ~_SHIFTED_BY_KEY  # without the flag
+        if flagged_id & _PER_KEY_FLAG:
+            request_id = flagged_id & ~_PER_KEY_FLAG  # without the flag
             keys = message.keys[start:end]
             versions = message.versions[start:end]
             yield SetKeys(client, request_id, remaining_ms / 1000, keys, versions)

@@ -1,13 +1,13 @@
-"""Frees a full disk by evicting extra copies, which this node holds only for an absent node.
+"""Frees a full disk by evicting extra copies, which this node stores only for an absent node.
 
-A copy is *extra* if this node has it only in place of a member or a disk that is away, while one of
-the slot's usual holders has it, too (`SecondCopies.extra_slots`). Such copies only borrow room:
+A copy is *extra* if this node has it in place of a node or a disk that is away, while one of the
+slot's usual holders has it too (`SecondCopies.extra_slots`). Such copies only borrow space:
 
-    taken --while two margins of `DiskBudget.extra_room` are left
-    given up --once less than one margin is left--> the other holders count it as lacking
+- They are accepted while `DiskBudget.extra_room` is at least twice `DiskBudget.margin_bytes`.
+- They are evicted once it is less than one margin. The other holders then count them as missing.
 
-So each disk keeps of its own slots what it would have kept without the fault, and the member that
-returns gets that back. See docs/design/eviction.md.
+So each disk keeps as much of its own slots as it would have kept without the fault, and the node
+that returns gets that back. See docs/design/eviction.md.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _LOWEST_BAND = 0
 
 
 class ExtraCopies:
-    """Discards the copies held for absent members or disks, when this disk is nearly full.
+    """Evicts the extra copies when this disk is nearly full.
 
     Args:
         on_parts_gone: Called with the ids of the large values whose parts were discarded.
@@ -41,13 +41,13 @@ class ExtraCopies:
         self, store: EntryStore, rule: SecondCopies, on_parts_gone: Callable[[list[bytes]], None]
     ) -> None:
         self._store = store
-        self._rule = rule
+        self._copy_rules = rule
         self._slots_to_search = deque[int]()
         self._on_parts_gone = on_parts_gone
 
     def use_map(self) -> None:
-        """Cancel planned evictions after a cluster change, as an entry may now be the last copy."""
-        self._slots_to_search = deque(sorted(self._rule.extra_slots))
+        """Cancel the planned evictions, because under a new map a row may be the last copy."""
+        self._slots_to_search = deque(sorted(self._copy_rules.extra_slots))
         self._store.ledger_index.rows_to_evict_first.clear()
 
     @property
@@ -59,12 +59,12 @@ class ExtraCopies:
 
     def includes(self, part: Part) -> bool:
         """Whether this node would hold the part only in place of an absent member or disk."""
-        return slot_of_part(part) in self._rule.extra_slots
+        return slot_of_part(part) in self._copy_rules.extra_slots
 
     def evict_to_make_room(self, needed_bytes: int = 0) -> None:
-        """Evict copies held for absent nodes, until the disk has room for ``needed_bytes`` more.
+        """Evict extra copies until the disk has room for ``needed_bytes`` more.
 
-        Parts of large values are removed at once, and small entries by the next ledger commit.
+        Parts are removed at once, and rows by the next commit.
         """
         if not self._slots_to_search or self._store.is_sealed:
             return
@@ -73,10 +73,10 @@ class ExtraCopies:
             self._choose_extra_rows(needed_bytes)
 
     def _make_bytes_to_free_function(self, needed_bytes: int) -> Callable[[int], int]:
-        """Return a function that says how many bytes to free before extra copies may stay.
+        """Return a function that maps a worth band to the bytes that must be freed for it.
 
-        Its argument is the copies' band (their worth, on a logarithmic scale). Copies of a higher
-        band may displace more other values, and so need less space freed.
+        Extra copies of that band are evicted until so many bytes are free. The number is lower for
+        a more valuable band, because its copies may take the place of more other values.
         """
         budget = self._store.budget
         ledger = self._store.ledger_index
@@ -93,7 +93,7 @@ class ExtraCopies:
         return bytes_to_free
 
     def _remove_extra_parts(self, needed_bytes: int) -> None:
-        """Remove parts held for absent nodes, until the disk has room for ``needed_bytes`` more."""
+        """Remove extra copies of parts until the disk has room for ``needed_bytes`` more."""
         table = self._store.parts
         bytes_to_free = self._make_bytes_to_free_function(needed_bytes)
         victims = []
@@ -118,7 +118,7 @@ class ExtraCopies:
         self._on_parts_gone([held_part.part.id for held_part in victims])
 
     def _choose_extra_rows(self, needed_bytes: int) -> None:
-        """Pick persistent entries held for absent nodes, for the next ledger commit to evict.
+        """Choose the extra copies of rows that the next commit evicts, to free ``needed_bytes``.
 
         The manifests of large values are skipped, because they free little space.
         """
@@ -137,9 +137,8 @@ class ExtraCopies:
 
             for row_id, worth in ledger.worths.rows_in(slot):
                 is_manifest = row_id & MANIFEST_BIT
-                is_exempt = (
-                    is_manifest or row_id in ledger.pending or row_id in ledger.rows_to_evict_first
-                )
+                is_unwritten = row_id in ledger.pending
+                is_exempt = is_manifest or is_unwritten or row_id in ledger.rows_to_evict_first
                 is_commit_full = len(ledger.rows_to_evict_first) >= MAX_ROWS_PER_COMMIT
                 if is_exempt or is_commit_full or freed_bytes >= bytes_to_free(band_in(worth)):
                     skipped_rows += 1

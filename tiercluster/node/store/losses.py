@@ -1,14 +1,15 @@
-"""Checks whether the small entries (rows) and files (parts) that a node has lost exist elsewhere.
+"""Finds out whether the rows and parts that this node has lost still exist on another node.
 
-    a row that could not be read    --its slot is backfilled, and it has not come--> lost
-    a row that was forced out       --any move is over, and its owner lacks it-----> lost
-    a part                          --no member has it, and its value is current---> lost
-    a slot whose rows are unknown   --no holder has it, nor may an absent member---> may be lost
+    an unreadable row              --a backfill of its slot has not brought it back--> lost
+    a row evicted for a repair     --no slots are moving, and its owner lacks it-----> lost
+    a part                         --no node has it, and its value is not dead-------> lost
+    a slot whose rows are unknown  --no holder has it, and no absent node may--------> may be lost
 
-While a member or a disk is away that may have a row or part, its value is only *unreachable*.
-A member that may have a slot is marked in the map (`LastCopies`), because this process may not live
-to see it return. The marked member then says itself whether it has kept its rows.
-`control/loss_reports.py` turns the losses into events. See docs/design/failover.md#losses.
+While a node or a disk that may have a row or part is away, the value is only *unreachable*. An
+absent node that may have the last copies of a slot is marked in the map (`LastCopies`), because
+this process may not live to see it return. The marked node then reports itself whether it has kept
+its rows. `control/loss_reports.py` turns the losses into events. See
+docs/design/failover.md#losses.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class Losses(Job):
         return not self._task.is_idle
 
     def tick(self, now: float) -> None:
-        """Continue the search for lost copies, or start a new pass if one is due."""
+        """Continue the current pass over the missing copies, or start a new one if it is due."""
         missing = self._missing
         if self._completeness.unaccounted:
             self._report_unaccounted_slots()
@@ -158,10 +159,10 @@ class Losses(Job):
     # --- slots ------------------------------------------------------------------------------------
 
     def _report_unaccounted_slots(self) -> None:
-        """Handle the slots whose persistent entries no running member has.
+        """Report the slots whose ledger rows no running node has.
 
-        If a disk that is away may still have such a slot, prepare a report that says so. Otherwise
-        count the slot as lost.
+        If an absent node may still have such a slot on its disk, that node is reported as having
+        the last copies. Otherwise the slot counts as lost.
         """
         ledger = self.store.ledger_index
         slots = self._completeness.unaccounted.difference(ledger.restoring)
@@ -169,7 +170,8 @@ class Losses(Job):
         if not (slots and self._may_have_rows):
             return
 
-        # These slots have moved away while this node's own disk was out of service.
+        # This node itself may have the last copies: of slots that moved to other nodes while its
+        # disk was out of service, and whose rows it has kept hidden.
         slots_on_own_disk = slots.intersection(ledger.suspended) - set(self.store.kept_slots)
         if slots_on_own_disk:
             own_id = self.view.node
@@ -186,9 +188,10 @@ class Losses(Job):
             self._missing.lost[Loss.UNACCOUNTED] += lost_slot_count
 
     def last_copies(self) -> Iterator[LastCopies]:
-        """Yield reports for the tier map about members whose disks may have the last copies.
+        """Yield this node's reports, for the tier map, on who may have the last copies of a slot.
 
-        These are about absent members, and about this one once it has returned.
+        It reports the absent nodes that may have some. If the map has marked this node in that way,
+        it also reports whether its rows have survived.
         """
         yield from self._absence_reports.values()
 
@@ -213,14 +216,14 @@ class Losses(Job):
     # --- rows -------------------------------------------------------------------------------------
 
     def _check_rows(self) -> Steps[int]:
-        """Count the persistent entries that a backfill has not brought back as lost.
+        """Count the missing rows that a backfill has not brought back as lost.
 
         Returns:
             The number of entries that are only unreachable, because an absent member may have them.
         """
         missing = self._missing
         unreachable_count = 0
-        rows_since_rest = 0
+        rows_since_pause = 0
         for slot in list(missing.slots):
             if slot not in missing.slots or not self._is_backfilled(slot):
                 continue
@@ -231,10 +234,10 @@ class Losses(Job):
             else:
                 missing.lose_rows(slot, counts_by_cause)
 
-            rows_since_rest += examined_rows
-            if rows_since_rest >= ROWS_PER_TURN:
-                yield from self._pause_after_work(work_of(checks=rows_since_rest))
-                rows_since_rest = 0
+            rows_since_pause += examined_rows
+            if rows_since_pause >= ROWS_PER_TURN:
+                yield from self._pause_after_work(work_of(checks=rows_since_pause))
+                rows_since_pause = 0
         return unreachable_count
 
     def _is_backfilled(self, slot: int) -> bool:
@@ -249,8 +252,8 @@ class Losses(Job):
         Returns:
             The keys for which no owner gave a definite answer.
         """
-        # Postpone the check while slots are moving. A copy on another member proves nothing then,
-        # because that member may give up the slot when the move ends.
+        # Postpone the check while slots are moving. A copy on a peer proves nothing then, because
+        # the peer may give up the slot when the move ends.
         tier_map = self.view.map
         is_rebalancing = bool(tier_map.old_ring)
         is_any_member_moving = any(
@@ -270,10 +273,12 @@ class Losses(Job):
     # --- parts ------------------------------------------------------------------------------------
 
     def _check_parts(self, parts: list[Part]) -> Steps[set[bytes]]:
-        """Ask the members for parts that this node has lost, and count the values now lost.
+        """Ask the other nodes for parts that this node has lost, and count the values now lost.
 
-        The result has the ids of the large values whose fate is still unknown. A member that
-        wrongly reports a copy runs this check itself, once it finds that copy missing.
+        A node may report a copy that later turns out to be missing. It then runs this check itself.
+
+        Returns:
+            The ids of the large values for which the answer is still unknown.
         """
         missing_parts = self._missing.parts
         collector = self.parts.collector
@@ -310,7 +315,7 @@ class Losses(Job):
         That is so if its large value was overwritten or deleted, or is already known to be gone.
         """
         if self._missing.parts[part] is Loss.EVICTED:
-            return False  # the eviction itself is what ends the value
+            return False  # the value is dead only because of this eviction
 
         manifest = manifest_in(entry.value, entry.flags) if entry else None
         was_replaced_or_deleted = manifest is None or manifest.id != part.id

@@ -1,7 +1,7 @@
-"""Health probes, which test a storage tier by writing an entry and reading it back.
+"""Probes the health of a storage tier, by writing a test entry and reading it back.
 
-`Probes` decide whether a tier that is out may return, `RoutineProbes` whether one in use has
-failed, and `ReadOnlyProber` whether a disk that took no writes takes them again.
+`Probes` decides whether a tier that is out of service may return. `RoutineProbes` decides whether a
+tier in use has failed, and `ReadOnlyProber` whether a read-only disk takes writes again.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Probes:
                   --half-open, one is under way--> the result of that one is the answer
                   --open, or a drain is closing the tier--> ProbeDenied: not now
 
-    ``before_probe`` and ``found_empty``: see `Startup`.
+    ``before_probe`` and ``found_empty`` are callbacks of `Startup`, which documents them.
     """
 
     store: EntryStore
@@ -81,12 +81,14 @@ class Probes:
     def probe(self, tier: Tier, now: float) -> None:
         """Probe a tier if its circuit breaker allows that now, or else report when to ask again."""
         tier_index = TierIndex(TIERS.index(tier))
-        health = self.store.tier_health.tiers[tier_index]
-        if health.is_closing:  # a probe would open the tier's files again, and might hang there
+        tier_health = self.store.tier_health.tiers[tier_index]
+        if (
+            tier_health.is_closing
+        ):  # a probe would open the tier's files again, and might hang there
             self.outbox.control(ProbeDenied(tier, CLOSING_S))
             return
 
-        breaker = health.breaker
+        breaker = tier_health.breaker
         if breaker.is_probing(now):  # the result of that probe will answer this request too
             return
 
@@ -136,11 +138,11 @@ class Probes:
         return _STILL_SLOW if is_out and self.slow_disk.must_stay_out else None
 
     def _forget_lost_data(self, is_empty: bool, has_ledger: bool) -> bool:
-        """Forget the data that a probe found missing after a disk swap or a disk process restart.
+        """Forget the data that a probe has found missing, because the disk was replaced or wiped.
 
         Args:
-            is_empty: The probe found no log of ordinary entries on the disk.
-            has_ledger: It found the database of persistent entries that this node expects.
+            is_empty: The probe found no blocks in the log.
+            has_ledger: It found the ledger that this node expects.
 
         Returns:
             Whether all of the tier's data is gone.
@@ -149,7 +151,7 @@ class Probes:
         had_ledger = any(self.ledger_writer.commits_on_disk)
         has_lost_index = is_empty and self.found_empty(has_ledger)
 
-        if has_ledger:  # the persistent entries have survived
+        if has_ledger:
             if has_lost_log:
                 self.store.abandon_log()
             return False
@@ -176,8 +178,9 @@ class Probes:
             has_succeeded = failure is None
             health.breaker.probe_result(probe_id, has_succeeded, now)
 
-        if tier_index == COLD and health.drained_generation is not None:
-            # The probe has opened the store of a drained tier, whose disk may be removed.
+        is_drained = health.drained_generation is not None
+        if tier_index == COLD and is_drained:
+            # The probe has opened the tier's files. Close them, so that the disk can be removed.
             self.cold_queue.close_store(now)
 
         self.outbox.control(Probed(TIERS[tier_index], failure, took_s, is_emptied))

@@ -9,10 +9,8 @@ class Progress:
     """Counts real progress in copying data between nodes.
 
     A step counts only if it leaves less of its task to do than any step since the tier map last
-    changed.
-
-    Work that is done again does not count, so a full member that keeps taking and evicting copies
-    cannot hold up a handover for ever.
+    changed. Work that is done again does not count, so a full node that keeps accepting and
+    evicting copies cannot hold up a handover forever.
 
     Attributes:
         steps: That count. It never falls, and each heartbeat carries it (`control/handovers.py`).

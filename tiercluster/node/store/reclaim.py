@@ -1,8 +1,7 @@
 """Gives the disk space of deleted entries back to the file system, when a client asks for that.
 
-One complete cleanup is called a *round*, and the client polls until its round has ended.
-
-Unasked, a node frees space slowly, or only when it needs the room. A round does all of it:
+Normally a node frees space slowly, or only when it needs the room. A *round* does all of it at
+once:
 
     prefix deletes are purged --> dead large values are unlinked --> the log is compacted
                                                                  --> the ledger shrinks
@@ -102,11 +101,11 @@ class Reclaimer(Job):
         dead_values = set(store.parts.dead_values)
         yield from wait_until(lambda: self.parts.are_removed(dead_values))
 
-        # Shrink the log of ordinary entries.
+        # Shrink the log, once the entries of deleted namespaces have been marked as dead.
         yield from wait_until(lambda: not store.packed.leaves_to_release)
         yield from self._compact_log()
 
-        # Shrink the ledger, which has the persistent entries.
+        # Shrink the ledger.
         self.ledger_writer.shrink()
         yield from wait_until(lambda: not self.ledger_writer.is_shrinking)
         self._last_ended_round = number

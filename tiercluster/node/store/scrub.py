@@ -1,14 +1,14 @@
-"""Background checks (scrubs) for corrupt files (parts) and persistent entries (rows) on the disk.
+"""Scrubs the disk in the background, to find corrupt or missing parts and ledger rows.
 
-As in Ceph there are two kinds, and each goes round the disk in *laps*:
+As in Ceph there are two kinds of scrub, and each goes over the whole disk in *passes*:
 
     light   is each part's file there, with its size?       a page every second
-    deep    does each part and row match its checksums?     a lap in one to three days
+    deep    does each part and row match its checksums?     a pass in one to three days
 
-Damage seldom comes alone, so a scrub *hurries* after any was found, by itself or by a read. It
-gives up a damaged copy as a read does, and the usual repair follows. Unlike a read it does not tell
-the breaker: a disk that is taken out for a few rotted rows would lose all its intact ones.
-See docs/design/failover.md#the-scrub.
+Damage seldom comes alone, so after a scrub or a read has found any, the scrub *hurries*: it goes on
+without its usual pauses. It discards a damaged copy as a read does, and the usual repair follows.
+Unlike a read, it does not tell the circuit breaker, because a disk that is taken out for a few
+corrupt rows would lose all its intact ones. See docs/design/failover.md#the-scrub.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import compress
 from math import ceil, inf
+from typing import NamedTuple
 
 import cbor2
 
@@ -50,16 +51,23 @@ PAGE_S = 1.0  # between two pages of the light scrub, and after a command that h
 DAY_S = 86_400.0
 FIRST_LAP_S = 60.0  # after the start of the process
 LAP_S = 3 * DAY_S  # for a large disk
-MIN_BYTES_PER_S = 2**20  # a small disk is done sooner, and has one lap a day
+MIN_BYTES_PER_S = 2**20  # a small disk is done sooner, and has one pass a day
 # The period in which a new process's starting slot cycles through all slots; not whole days.
 ROTATION_S = 6.5 * DAY_S
 HURRIED_BYTES = 2**30  # are read without pauses after the last damage
 
 
-class _Scrub(Job):
-    """The base class of the background disk checks, which pause while the disk is unreadable.
+class _Row(NamedTuple):
+    """Where a row is in the ledger's index."""
 
-    A scrub counts as busy only while it hurries, that is, goes on without its usual pauses.
+    key_hash: int
+    address: int
+
+
+class _Scrub(Job):
+    """The base class of the scrubs, which pause while the disk is unreadable.
+
+    A scrub counts as busy only while it hurries.
     """
 
     def __init__(
@@ -108,22 +116,22 @@ class _Scrub(Job):
 class LightScrub(_Scrub):
     """Finds the parts whose files were removed or truncated."""
 
-    _is_lap_hurried = False
+    _is_pass_hurried = False
 
     @property
     def is_busy(self) -> bool:
         """Whether to check files without pauses, because some are suspected to be missing."""
-        return (self._is_lap_hurried or self._files.needs_check) and self._may_read
+        return (self._is_pass_hurried or self._files.needs_check) and self._may_read
 
     def tick(self, now: float) -> None:
         if not self._task.is_idle:
             self._task.tick(now)
         elif self._files.needs_check or (self._parts.held_parts and now >= self._next_command_at):
-            self._task.start(self._run_lap(), now)
+            self._task.start(self._run_pass(), now)
 
-    def _run_lap(self) -> Steps[None]:
+    def _run_pass(self) -> Steps[None]:
         """Check once that the file of every part exists, a page of parts at a time."""
-        self._is_lap_hurried = self._files.take_needs_check()
+        self._is_pass_hurried = self._files.take_needs_check()
         parts = list(self._parts.held_parts.values())
         page_count = ceil(len(parts) / PAGE_PARTS)
 
@@ -134,7 +142,7 @@ class LightScrub(_Scrub):
             yield from self._check_files(parts[page_number::page_count])
             self._next_command_at = self._task.now + PAGE_S
 
-        self._is_lap_hurried = False
+        self._is_pass_hurried = False
 
     def _check_files(self, page: list[HeldPart]) -> Steps[None]:
         """Have the disk process check these parts, and drop those with a missing or short file."""
@@ -149,7 +157,7 @@ class LightScrub(_Scrub):
 
 
 class DeepScrub(_Scrub):
-    """Verifies the checksums of all large values and persistent entries on this node's disk.
+    """Verifies the checksums of all parts and rows on this node's disk.
 
     Args:
         is_trusted: Whether the routine probes have no doubt about the disk. A bad cable makes
@@ -170,7 +178,7 @@ class DeepScrub(_Scrub):
         self._wall = wall
         self._is_trusted = is_trusted
         self._tier = store.tier_health.tiers[COLD]
-        self._next_lap_at = now + FIRST_LAP_S
+        self._next_pass_at = now + FIRST_LAP_S
         self._first_slot: int | None = None
         self._damaged_count = 0  # the copies that were found damaged, as of the last tick
         self._hurry_until_read_bytes = 0
@@ -189,26 +197,26 @@ class DeepScrub(_Scrub):
         return is_ready and super()._is_due()
 
     def tick(self, now: float) -> None:
-        """Continue or start a lap over the disk. After new damage, read on without pauses."""
+        """Continue or start a pass over the disk. After new damage, read on without pauses."""
         lost_parts = self._parts.counts["parts_lost"]
         damaged_rows = self._store.ledger_index.counts["rows_damaged"]
         if lost_parts + damaged_rows > self._damaged_count:
             self._damaged_count = lost_parts + damaged_rows
             self._hurry_until_read_bytes = self.read_bytes + HURRIED_BYTES
-            self._next_lap_at = now
+            self._next_pass_at = now
 
         if not self._task.is_idle:
             self._task.tick(now)
-        elif now >= self._next_lap_at:
-            self._next_lap_at = now + DAY_S
-            self._task.start(self._run_lap(now), now)
+        elif now >= self._next_pass_at:
+            self._next_pass_at = now + DAY_S
+            self._task.start(self._run_pass(now), now)
         else:
             self._hurry_until_read_bytes = 0
 
-    def _run_lap(self, now: float) -> Steps[None]:
-        """Verify every part and every persistent entry on the disk once, slot by slot."""
-        # No position is saved across restarts, so the wall clock picks the first slot. That choice
-        # advances more slowly than a lap, so a node that restarts every day skips no slots.
+    def _run_pass(self, now: float) -> Steps[None]:
+        """Verify every part and every row on the disk once, slot by slot."""
+        # The position is not saved across restarts, so the wall clock picks the first slot. That
+        # slot advances more slowly than a pass does, so a node that restarts daily skips none.
         if self._first_slot is None:
             wall_time = self._wall.stamp(now).wall
             self._first_slot = int(wall_time / ROTATION_S * SLOTS) % SLOTS
@@ -277,20 +285,20 @@ class DeepScrub(_Scrub):
         """Verify the first page of rows in a range of key hashes. Return the rest of the range."""
         yield from self._task.until(self._is_due)
         ledger = self._store.ledger_index
-        lifetime_at_start = ledger.lifetime  # changes if the ledger is discarded meanwhile
+        lifetime_at_start = ledger.lifetime
         page, remaining_hashes = self._choose_page(slot, key_hashes)
 
-        # Each row is read as a block of its own, in which it is entry 0.
+        # A row is read like a block that has a single entry.
         read = partial(ColdRead, numbers=tuple(page), ordinals=(0,) * len(page))
 
-        # The ledger stores a row's head (its key and version) apart from the rest, so read both.
-        for only_heads in (True, False):
-            outcome = yield from self._run_command(partial(read, heads=only_heads))
+        # The ledger stores a row's key and version apart from its value, so read both.
+        for only_metadata in (True, False):
+            outcome = yield from self._run_command(partial(read, heads=only_metadata))
             if not (isinstance(outcome, ColdBlocks) and self._may_read):
                 break
 
             size_bytes = sum(len(block) for block in outcome.blocks if block)
-            counted_bytes = 0 if only_heads else size_bytes
+            counted_bytes = 0 if only_metadata else size_bytes
             self._count_read(counted_bytes, work_of(size_bytes, len(page)))
 
             if outcome.damaged:
@@ -298,23 +306,22 @@ class DeepScrub(_Scrub):
             elif ledger.is_evicting:
                 continue  # absent rows may just have been evicted, which the commit will report
 
-            for (key_hash, address), block in zip(page.values(), outcome.blocks, strict=True):
+            for row, block in zip(page.values(), outcome.blocks, strict=True):
                 is_unreadable = block is None
                 if is_unreadable and ledger.lifetime == lifetime_at_start:
-                    self._store.discard_damaged(slot, address, range(key_hash, key_hash + 1))
+                    search_range = range(row.key_hash, row.key_hash + 1)
+                    self._store.discard_damaged(slot, row.address, search_range)
         return remaining_hashes
 
-    def _choose_page(
-        self, slot: int, key_hashes: range
-    ) -> tuple[dict[int, tuple[int, int]], range]:
-        """Choose the next live rows to verify.
+    def _choose_page(self, slot: int, key_hashes: range) -> tuple[dict[int, _Row], range]:
+        """Choose the next unexpired rows to verify.
 
         Returns:
-            The key hash and address of each, by block number; and the range of hashes after them.
+            The rows, by the block number under which each is read; and the key hashes after them.
         """
         ledger = self._store.ledger_index
         limits = step_of(is_small=True)  # keep it small, as the reads of clients queue behind it
-        page: dict[int, tuple[int, int]] = {}
+        page: dict[int, _Row] = {}
         page_bytes = 0
 
         rows = ledger.rows(slot, key_hashes, with_copied=True)
@@ -327,6 +334,6 @@ class DeepScrub(_Scrub):
             _, block_number, size_bytes = ledger.locate(address)
             is_on_disk = block_number != 0
             if is_on_disk and expires > self._task.now:
-                page[block_number] = key_hash, address
+                page[block_number] = _Row(key_hash, address)
                 page_bytes += size_bytes
         return page, range(0)

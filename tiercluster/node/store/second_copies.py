@@ -1,17 +1,19 @@
-"""Decides how valuable the values may be that a full disk evicts to store a replica.
+"""Decides which values a full disk may evict in order to store a copy from another node.
 
-| The copy | may evict |
-| --- | --- |
-| moves the value: its member returns, or no present holder stays | as a write |
-| does so, but its member fills up before another holder | as a second copy |
-| stands in for a member that has been away for less than SHORT_OUTAGE_S | nothing |
-| is any other second copy | what is worth much less; if it is valuable, anything cheap |
-| is of a value that a stopping member keeps on its disk | never a valuable one |
-| is for a member that is about to hand the slot back | never a valuable one |
-| is extra: it stands in, beside a usual holder | no precious one; see `extra_copies.py` |
+If a second copy could evict a value of equal worth, the loss of one node would turn into a loss of
+values. So what a copy may evict depends on why it is made:
 
-If a second copy evicted its equals, the loss of a node would become a loss of values. See
-docs/design/eviction.md.
+- A copy that *moves* its value evicts as a write does. That applies if the receiver is returning,
+  or if none of the slot's present holders will keep the slot. But if the receiver's disk fills up
+  before that of another holder, the copy counts as a second copy.
+- A copy that stands in for a node that has been away for less than SHORT_OUTAGE_S evicts nothing.
+- Any other second copy evicts values that are worth much less. If it is valuable, it also evicts
+  any value that is not.
+- A copy never evicts a valuable value if a stopping node will bring it back on its disk, or if the
+  receiver is about to hand the slot back.
+- An extra copy never evicts a very costly value; see `extra_copies.py`.
+
+See docs/design/eviction.md.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ MIN_OVERLOAD_RATIO = 1.2
 
 
 class SecondCopies:
-    """Decides what a full disk may evict to store a replica; see the module's table."""
+    """Decides what a full disk may evict to store a copy, by the module's rules."""
 
     def __init__(self, view: MapView) -> None:
         self._view = view
@@ -48,7 +50,7 @@ class SecondCopies:
         self.extra_slots: set[int] = set()  # the slots in which copies on this node are extra
         self._slots_to_hand_back: set[tuple[str, int]] = set()
         self._ring = Ring(())
-        self._filling_first: dict[str, set[int]] = {}
+        self._slots_filling_first: dict[str, set[int]] = {}
         self._is_degraded = False  # some member counts as no copy, or is still arriving
 
     def use_map(self, now: float) -> None:
@@ -68,9 +70,9 @@ class SecondCopies:
         )
 
         self._ring = ring_of(tier_map)
-        self._filling_first = _find_slots_filling_first(tier_map)
+        self._slots_filling_first = _find_slots_filling_first(tier_map)
         self.extra_slots = self._find_extra_slots()  # uses the two results above
-        self.parked_slots = _find_parked_slots(tier_map)
+        self.parked_slots = _find_slots_of_stopping_nodes(tier_map)
         self._slots_to_hand_back = _find_slots_to_hand_back(tier_map)
         self._moving_slots = self._find_moving_slots()
 
@@ -93,9 +95,8 @@ class SecondCopies:
     def _find_extra_slots(self) -> set[int]:
         """Return the slots that this node would store only in place of an unavailable node.
 
-        Such a slot has one usual holder that is unavailable and one that is healthy, and this node
-        is neither. The usual holders are those after all faults and restarts have ended. Drains do
-        not end.
+        A slot's *usual* holders are those that it has without any faults or restarts. In the
+        returned slots, one of them is unavailable, another is healthy, and this node is neither.
         """
         tier_map = self._view.map
         me = self._view.me
@@ -104,7 +105,8 @@ class SecondCopies:
         if me is None or tier_map.copies == 1 or len(healthy) == len(members):
             return set()
 
-        # The holders of each slot without any faults, before and after a running rebalance.
+        # Find the usual holders of each slot, before and after a running rebalance. A drain is not
+        # a fault, so drained disks are left out.
         member_ids = {member.id for member in members}
         drained_ids = {
             member.id for member in members if member.tier(Tier.COLD).admin is not AdminState.IN
@@ -136,12 +138,12 @@ class SecondCopies:
         return {node for node, since in self._away_since.items() if now < since + SHORT_OUTAGE_S}
 
     def kept_by_larger_disk(self, node: str) -> set[int]:
-        """Return the slots in which this node's disk fills up before a larger replica's does.
+        """Return the slots in which the disk of ``node`` fills up before a larger holder's does.
 
         Weighting the ring cannot prevent that: beside one large disk, the small disks get all
         second copies.
         """
-        return self._filling_first.get(node, set())
+        return self._slots_filling_first.get(node, set())
 
     def is_repair(self, evicts: int) -> bool:
         """Return whether an incoming copy is due to a rebalance or a fault, given its `Evicts`.
@@ -159,7 +161,7 @@ class SecondCopies:
             node: The receiver.
             slot: The value's slot.
             now: The monotonic time.
-            is_volatile: No returning member would bring the value back.
+            is_volatile: The value is not persistent, so no returning node would bring it back.
         """
         usual_limit = self._usually_evicts(node, slot, now)
 
@@ -170,20 +172,20 @@ class SecondCopies:
         return usual_limit
 
     def _usually_evicts(self, node: str, slot: int, now: float) -> Evicts:
-        """Return what a copy may evict on ``node``, if no returning member has the value too."""
+        """Return what a copy may evict on ``node``, if no returning node has the value too."""
         member = self._view.members.get(node)
         is_backfilling = member is not None and member.is_backfilling
         is_returning = is_backfilling and not is_new(self._view, node)
 
-        # A copy that moves the value, instead of duplicating it, evicts as a write would.
+        # A copy that moves the value, instead of duplicating it, may evict as a write does.
         is_move = is_returning or self._view.map.copies == 1 or slot in self._moving_slots
         if is_move:
             return Evicts.LESSER if slot in self.kept_by_larger_disk(node) else Evicts.ALWAYS
         if is_backfilling:
             return Evicts.LESSER
 
-        # A node evicts nothing if it only stands in for a member that will soon be back, that is,
-        # if the ring prefers such a member for this slot.
+        # If the ring prefers a node that is expected back soon, the receiver only stands in for
+        # that node, and evicts nothing.
         expected_members = self.members_expected_back(now)
         if expected_members:
             for preferred_node in self._ring.preference(slot):
@@ -207,7 +209,7 @@ def is_new(view: MapView, node: str) -> bool:
     return member is not None and is_newcomer(view.map, member)
 
 
-def _find_parked_slots(tier_map: TierMap) -> set[int]:
+def _find_slots_of_stopping_nodes(tier_map: TierMap) -> set[int]:
     """Return the slots of the members that are stopping, and will return with their disks."""
     stopping = {member.id for member in tier_map.members if stops_with_disk(member)}
     if not stopping:
@@ -216,7 +218,7 @@ def _find_parked_slots(tier_map: TierMap) -> set[int]:
 
 
 def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
-    """Return the (node, slot) pairs in which a node substitutes for a returning member."""
+    """Return the (node, slot) pairs in which a node holds a slot only until a peer is back."""
     ring = ring_of(tier_map)
     returning = {
         member.id

@@ -35,8 +35,8 @@ def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
 def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
     """Estimate the bytes of keys and values in these slots that are only in the hot tier.
 
-    Memory overhead is not counted, nor are entries that are also in the ledger. The first key of
-    each slot is taken as representative of the slot.
+    Memory overhead is not counted, nor are entries that are also in the ledger. To be quick, this
+    looks only at the first key of each slot to tell whether the slot's entries are.
     """
     entry_count = 0
     for slot in slots:

@@ -1,4 +1,4 @@
-"""The states in which a slot (a share of the keys) can be on one node, and which of them are legal.
+"""Lists the legal states of a slot on one node, and checks that every slot is in one of them.
 
 A node asks three independent questions about each slot, and each has an enum here. The store does
 not keep the answers by slot. It keeps collections of slots, because most changes concern a thousand

@@ -5,7 +5,7 @@
                              '--> FAR_SLOWER, and slow for MIN_SLOW_PERIOD_S: the disk is taken out
     taken out --> the investigation goes on --> NORMAL: probes bring the disk back, with its data
 
-Real work raises the suspicion (`failover/disk_speed.py`), but cannot settle it. Clients soon avoid
+Real work raises the suspicion (`failover/disk_speed.py`), but cannot prove it. Clients soon avoid
 a slow disk, which then has no work to be judged by, and its peers may be idle too. So during an
 *investigation* the node runs a speed test about once a second, and asks a few peers to run the same
 test. Writing and reading are compared separately, because a disk may be slow in only one of them.

@@ -1,4 +1,4 @@
-"""The messages with which a node writes and loads its ledger, its database of persistent entries.
+"""Defines the messages with which a shard writes and loads its ledger.
 
 A batch may have thousands of rows, so it is one string of CBOR inside its message. A row's *id* is
 ``slot << ROW_BITS | number``, and no number is used twice. Times are on the ledger's own clock,
@@ -45,13 +45,13 @@ def rows_in(pages: PartPages) -> Iterable[PartRow]:
 
 
 class Put(NamedTuple):
-    """A persistent entry to insert into the ledger.
+    """A row to insert into the ledger.
 
     Attributes:
         key_hash: The hash by which the index sorts the key (`key_hashes.py`).
         check: Further bits of the key's hash.
         size: The size class (`packed_index.py`).
-        worth: The packed size, cost and hits (`worths.py`).
+        worth: See `worths.py`.
         stamp: With ``priority``, the row's eviction rank (`ranking.py`).
     """
 
@@ -72,21 +72,19 @@ class Put(NamedTuple):
 class Commit(NamedTuple):
     """A batch of changes to the ledger, for one transaction.
 
-    It may repeat the changes of an earlier commit whose outcome is unknown. A row is one entry, and
-    a part is one file of a large value.
+    It may repeat the changes of an earlier commit whose outcome is unknown.
 
     Attributes:
         number: Higher than that of any earlier commit.
         is_new: Replace whatever ledger the disk has.
         header: What the next process needs to adopt the rows; empty to keep the last header.
         process: The token of the node's process.
-        gaps: The slots in which the node may have missed writes. Their existing rows become
-            unchecked: hidden as possibly outdated.
-        expiries: By id, a new expiry, which also ends the unchecked state; None deletes the row.
+        gaps: The slots in which the node may have missed writes. Their existing rows become hidden.
+        expiries: By id, a new expiry, which also unhides the row; None deletes the row.
         parts: By file name, the part and whether its file is synced; None if it has gone.
         read: By id, the new usage statistics (`worths.py`) and eviction priority of each row that
             was read since the last commit.
-        spared: Slots whose unchecked rows must stay.
+        spared: Slots whose hidden rows must stay.
         expired_before: Rows that expired by then may be removed.
         max_bytes: Rows are evicted to stay within this size.
         evicts_below: Only rows below this `Rank` are evicted. It is the rank of the next part to
@@ -98,7 +96,7 @@ class Commit(NamedTuple):
         max_rows: The most rows to change in each way in one transaction, beyond those added.
         is_retry: The last commit was not answered, so the result must name its removals, too.
         shrinks: Afterwards, give all free pages and the write-ahead log back to the file system.
-        max_swept_bytes: The most bytes of unchecked rows to remove; None for as many as a commit
+        max_swept_bytes: The most bytes of hidden rows to remove; None for as many as a commit
             can.
         yielding: The ids of rows to evict whatever their ranks, before any others.
         removals: The most rows and bytes to evict or sweep, beyond those added (`pace.py`).
@@ -147,8 +145,8 @@ class Committed(NamedTuple):
     One commit removes only a limited number of rows.
 
     Attributes:
-        swept: The rows that were removed as expired or possibly outdated.
-        gaps: The slots that may still have rows hidden as possibly outdated.
+        swept: The rows that were removed as expired or hidden.
+        gaps: The slots that may still have hidden rows.
         earliest: The first expiry of any row.
         lowest: The `Rank` of the next row to evict.
         clock: The clock of the `Ranking` after the evictions.

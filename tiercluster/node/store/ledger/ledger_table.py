@@ -1,20 +1,17 @@
-"""The in-memory index of the ledger, a database with one row for each persistent entry.
-
-Each entry is one *row*, whose id combines its slot (its share of the keys) with a row number.
-Changes are queued here until a numbered *commit* writes them to the disk. A row that may be
-outdated is hidden by giving it the expiry UNCHECKED.
+"""Indexes the rows of the ledger in memory, and queues their changes for the next commit.
 
     new --> pending, in memory --a commit--> on disk --changed, expired or evicted--> gone
 
-The ledger is the home of a persistent entry, and part of the cold tier. Hot may have a *copy*,
-which is dropped instead of being demoted. While the ledger takes nothing, persistent entries move
-through the tiers like others, and their keys are *displaced* until `LedgerWriter` adds their rows.
+A persistent entry lives in the ledger, which is part of the cold tier. The hot tier may have a *hot
+copy*, which is dropped instead of being demoted. While the ledger takes no rows, persistent entries
+move through the tiers like others, and are unpersisted until their rows are added.
 
 Invariant I8: no answer shows a change while a valid ledger still has the value before it. So a row
-leaves the index only after the disk has removed it, or by a change that makes its key *dirty*
-until the next commit. Answers about dirty keys are held (`ledger/writer.py`).
+leaves the index only after the disk has removed it, or by a change that makes its key dirty until
+the next commit. Answers about dirty keys are held back (`writer.py`).
 
-A new process reads the index back a few slots at a time. Changes to the other slots are *deferred*.
+A new process loads the index a few slots at a time. Changes to the slots that are still *unloaded*
+are *deferred*.
 
 A slot in ``wanted`` or ``deferred`` is always in ``unloaded``, and one in ``restoring`` is always
 in ``suspended``. See docs/internals/protocol.md#the-state-of-a-slot.
@@ -83,13 +80,13 @@ def _row_number(id_or_location: int) -> int:
     return id_or_location & ROW_MASK
 
 
-def _max_bytes(row_id: int) -> int:
+def _max_row_bytes(row_id: int) -> int:
     """Return the most bytes that a row can have, according to the size class in its id."""
     return 1 << (_SMALLEST_BITS + 2 * (row_id & _SIZE_MASK))
 
 
 def address_of(id: int) -> int:
-    """Convert a persistent entry's row id to the address by which reads locate entries.
+    """Convert a row id to the address by which reads locate entries.
 
     The address is negative, which tells it from that of an entry in a compressed block.
     """
@@ -140,9 +137,7 @@ class Rows:
 
 
 class LedgerTable:
-    """The in-memory index of the persistent entries, and their changes that are not on disk yet.
-
-    The ledger is the SQLite database of these entries, and a row is one entry in it.
+    """The in-memory index of the ledger, and the changes that are not on disk yet.
 
     Times are in monotonic seconds, except in `Put` and ``expiries``, which use the ledger's clock.
 
@@ -150,30 +145,30 @@ class LedgerTable:
         is_used: Whether this node has had a ledger or a persistent entry. If not, skip all calls.
         is_open: Whether new entries are taken; the writer decides.
         is_evicting: Whether a commit is under way that may remove live rows.
-        has_kept_rows: Whether rows were set aside for an absence, and none were given up since.
+        has_kept_rows: Whether rows were suspended, and none have been discarded since.
         commit: The number of the next commit. The next five attributes store, for each item, the
             number of the commit that makes it durable.
         dirty: The keys whose older values the disk may have.
         cleared: The selectors of the deletes under which the disk may still have values.
         expiries: By id, the new expiry of a row, or None to delete it.
-        gaps: The slots whose rows are to be marked on disk as possibly outdated.
-        rows_to_evict_first: The ids of the rows held for absent nodes that are to be evicted first.
+        gaps: The slots whose rows are to be hidden on the disk.
+        rows_to_evict_first: The ids of the extra copies that are to be evicted.
         durable_commit: The number of the last commit that the disk is known to have.
         awaited_commit: The last commit for which another node is delaying its answers.
-        suspended: By slot, the rows that are hidden, but may be restored.
+        suspended: By slot, the suspended rows.
         restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
         last_hiding_commit: The last commit that invalidates rows which were discarded without
             knowing their keys.
         last_unsuspend_commit: The first commit that records the latest end of a suspension.
         pending: By id, the rows that the disk may lack.
-        read: By id, the new usage statistics and eviction priority of the rows that were read.
+        read: By id, the new worth and eviction priority of the rows that were read.
         deferred: The changes to slots whose index is not loaded yet: by slot and key, a new expiry,
             or None for a write or delete.
         wanted: The unloaded slots for which requests wait.
         too_large: The keys, with their slots, that were too large to persist, until the other
             holders are told.
-        discarded_rows: The rows that a discarded ledger may still have on disk, until the cluster
-            has recorded that it must not be trusted.
+        discarded_rows: The rows that a discarded ledger may still have on disk, until the map has
+            invalidated that ledger.
         pace: How many rows the next commit may remove in the background.
         missing: The valuable rows and parts that may have been lost.
         lifetime: Counts how often the ledger was discarded.
@@ -184,7 +179,7 @@ class LedgerTable:
     """
 
     def __init__(self, budget: DiskBudget, hashes: KeyHashes) -> None:
-        """Start without a ledger. The class docstring describes the public attributes."""
+        """Start without a ledger."""
         self._budget = budget
         self._hashes = hashes
 
@@ -220,19 +215,21 @@ class LedgerTable:
         self._reset()
 
     def _reset(self) -> None:
-        """Start with an empty index and no queued changes. The class documents the attributes."""
+        """Start with an empty index and no queued changes."""
         self._rows = Rows(PackedIndex(_make_full_range_counter(), self._hashes))
         self.index = self._rows.index
         self.worths = RowWorths(self._budget.ranking)
-        self._copies = defaultdict[int, dict[int, bytes]](dict)  # keys in hot, by slot and row id
-        self._copy_count = 0
+        self._hot_copies = defaultdict[int, dict[int, bytes]](
+            dict
+        )  # keys in hot, by slot and row id
+        self._hot_copy_count = 0
 
         # Changes that wait for the next commit.
         self.pending: dict[int, Put] = {}  # new rows, by id
         self.expiries: dict[int, tuple[int, float | None]] = {}  # row id -> (commit, new expiry)
-        self.gaps: dict[int, int] = {}  # slot to mark as possibly outdated -> commit
+        self.gaps: dict[int, int] = {}  # slot to hide -> commit
         self.rows_to_evict_first: dict[int, int] = {}  # row id -> commit
-        self.read: dict[int, tuple[int, float]] = {}  # row id -> (usage, eviction priority)
+        self.read: dict[int, tuple[int, float]] = {}  # row id -> (worth, eviction priority)
 
         # The progress of loading the index after a restart.
         self.unloaded = self._rows.unloaded
@@ -303,7 +300,7 @@ class LedgerTable:
         """Queue the changes that an earlier process could not commit, and saved in a file.
 
         Args:
-            gaps: The slots whose rows are to be marked as possibly outdated.
+            gaps: The slots whose rows are to be hidden.
             expiries: By row id, a new expiry, or None to delete the row.
             deferred: The same by key, for slots whose index was not loaded.
         """
@@ -324,8 +321,8 @@ class LedgerTable:
         if not self.is_used:
             return
 
-        # Entries that are also in the hot tier survive, and will be written to the next ledger.
-        for copies in self._copies.values():
+        # Entries that are also in the hot tier survive, and are queued for the next ledger.
+        for copies in self._hot_copies.values():
             for row_id, key in copies.items():
                 self.displace(key)
                 self.worths.remove(row_id)
@@ -333,7 +330,7 @@ class LedgerTable:
         self.has_kept_rows = False
         self.missing.note_given_up(self.index, self.worths)
 
-        # The disk may still have the old rows, so remember them until the cluster distrusts them.
+        # The disk may still have the old rows, so remember them until the map invalidates them.
         self._rows.leftover_bytes = self._budget.ledger_bytes
         if self.discarded_rows is None:
             self.discarded_rows = self._rows
@@ -348,7 +345,7 @@ class LedgerTable:
         self.last_row = self.last_sent = 0
 
     def note_void(self) -> None:
-        """Stop waiting for the disk to remove old values, as no restart would trust them now."""
+        """Stop waiting for the disk to remove old values, because the ledger is now invalid."""
         self.discarded_rows = None
         self.dirty = {}
         self.cleared = {}
@@ -360,10 +357,10 @@ class LedgerTable:
 
     @property
     def max_rows(self) -> int:
-        """The most rows that one commit may add, rank anew, or remove.
+        """The most rows that one commit may add, rerank or remove.
 
         However small a row is, it takes whole pages of SQLite's write-ahead log. A commit for which
-        the file system has no room would be repeated, and fail for ever.
+        the file system has no room would be repeated, and fail forever.
         """
         if not self._budget.is_short:
             return ROW_MASK
@@ -380,12 +377,12 @@ class LedgerTable:
     @property
     def count(self) -> int:
         """The number of persistent entries that are not also cached in the hot tier."""
-        return self.row_count - self._copy_count if self.is_used else 0
+        return self.row_count - self._hot_copy_count if self.is_used else 0
 
     @property
     def size_bytes(self) -> int:
         """The memory that this table uses, not counting the pending rows."""
-        keys = self._copy_count + len(self.displaced)
+        keys = self._hot_copy_count + len(self.displaced)
         return self.index.size_bytes + self.worths.count * ROW_BYTES + keys * KEY_BYTES
 
     # --- reading ----------------------------------------------------------------------------------
@@ -427,22 +424,22 @@ class LedgerTable:
             yield Picked(picked.first_hash, picked.searched, rows)
 
     def is_copied(self, id: int) -> bool:
-        """Return whether the persistent entry with this row id is also cached in the hot tier."""
-        return id in self._copies.get(id >> ROW_BITS, ())
+        """Return whether the row has a copy in the hot tier."""
+        return id in self._hot_copies.get(id >> ROW_BITS, ())
 
     def key_of_copy(self, id: int) -> bytes | None:
         """Return the key of a row that has a copy in hot; None for any other row."""
-        copies = self._copies.get(id >> ROW_BITS)
+        copies = self._hot_copies.get(id >> ROW_BITS)
         return copies.get(id) if copies else None
 
     def locate(self, address: int) -> tuple[TierIndex, int, int]:
-        """Return a row's tier, its serial for a disk read (0 if in memory), and its maximum size.
+        """Return a row's tier, its block number for a read (0 if pending), and its maximum size.
 
         Unlike `PackedEntries.locate`, this never returns GONE: only a read can tell that.
         """
         row_id = id_at(address)
-        serial = 0 if row_id in self.pending else -row_id
-        return COLD, serial, _max_bytes(row_id)
+        block_number = 0 if row_id in self.pending else -row_id
+        return COLD, block_number, _max_row_bytes(row_id)
 
     def pending_record(self, address: int) -> Record:
         """Return the entry at this address, which must be waiting in memory for its commit."""
@@ -450,10 +447,7 @@ class LedgerTable:
         return Record(put.key, put.version, put.flags, put.value)
 
     def worth(self, key: bytes, slot: int) -> int:
-        """Return a persistent entry's size, computing cost and hits, packed in 16 bits; 0 if none.
-
-        Entries that are hidden as possibly outdated count too.
-        """
+        """Return the worth of the key's row, even if that is hidden; 0 if it has none."""
         row = self.find(key, slot)
         return self.worths.get(row[0]) if row else 0
 
@@ -468,14 +462,15 @@ class LedgerTable:
         """
         row = self.find(key, slot)
         row_id = row[0] if row else 0  # no row has the id 0
-        old_worth = self.worths.get(row_id)  # packs size, cost and hits; 0 if there is no row
+        old_worth = self.worths.get(row_id)  # 0 if there is no row
         known_hits = hits_in(old_worth) if old_worth else self.displaced.get(key, 0)
         if is_read:
             known_hits += 1
         new_worth = with_hits(old_worth, max(hits, known_hits))
 
+        # An entry that still waits for its row keeps the count until it gets one.
         if not old_worth:
-            if key in self.displaced:  # keep the count until the entry gets its row
+            if key in self.displaced:
                 self.displaced[key] = hits_in(new_worth)
             return
         if new_worth == old_worth and not is_read:
@@ -504,8 +499,8 @@ class LedgerTable:
     def persist(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
         """Queue a persistent entry for writing to the ledger, unless it is already there.
 
-        If the ledger cannot take the entry now, its key is remembered (displaced) for a later
-        attempt. ``is_in_hot`` says that the in-memory hot tier has a copy of the entry.
+        If the ledger cannot take the entry now, its key is remembered for a later attempt.
+        ``is_in_hot`` says that the hot tier has a copy of the entry.
 
         Returns:
             Whether the entry can be read from the ledger. If not, a tier must hold it.
@@ -518,7 +513,7 @@ class LedgerTable:
             return False
 
         row_id, row_expiry = self.find(record.key, slot) or (None, UNCHECKED)
-        if row_expiry == UNCHECKED:  # the key has no row, or only a possibly outdated one
+        if row_expiry == UNCHECKED:  # the key has no row, or only a hidden, outdated one
             accepts_rows = self.is_open and slot not in self.unloaded
             has_room = self.pending_bytes < MAX_PENDING_BYTES
             if row_id is not None:
@@ -527,9 +522,9 @@ class LedgerTable:
 
         # Remember which rows have a copy in the hot tier.
         if row_id is not None and is_in_hot:
-            if row_id not in self._copies[slot]:
-                self._copy_count += 1
-            self._copies[slot][row_id] = record.key
+            if row_id not in self._hot_copies[slot]:
+                self._hot_copy_count += 1
+            self._hot_copies[slot][row_id] = record.key
             return True
 
         if row_id is None or not self.is_open:
@@ -542,8 +537,8 @@ class LedgerTable:
         key, version, flags, value = record
         size_bytes = len(key) + len(value)
 
-        # A row's number consists of a serial number, followed by a bit that marks the manifest of a
-        # large value, and then a size class (at most 512 B, 2 KiB, 8 KiB, and so on).
+        # A row's number has three bit fields: a serial number, a bit that marks a manifest, and a
+        # size class (at most 512 B, 2 KiB, 8 KiB, and so on).
         size_class = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
         manifest_bit = MANIFEST_BIT if is_manifest(value, flags) else 0
         next_serial = (self.last_row | MANIFEST_BIT | _SIZE_MASK) + 1
@@ -554,7 +549,7 @@ class LedgerTable:
         worth = worth_of(record)
         self.index.put(key, slot, number, expires, size_bytes)
         self.worths.add(row_id, worth, version)
-        if self.missing.slots:  # a displaced entry may have outlived its old row
+        if self.missing.slots:  # the key's old row may have been recorded as lost
             self.missing.note_changed(key, slot)
 
         # Rank the row for eviction.
@@ -590,7 +585,7 @@ class LedgerTable:
         return keys
 
     def displace(self, key: bytes) -> None:
-        """Remember that a persistent entry is not in the ledger yet, so it is written later."""
+        """Remember that a persistent entry has no row yet, so that it is written later."""
         if len(self.displaced) < MAX_DISPLACED:
             self.displaced.setdefault(key, 0)
         elif key not in self.displaced:
@@ -601,18 +596,18 @@ class LedgerTable:
         row = self.find(key, slot)
         if row is not None:
             row_id, _ = row
-            self._drop_copy(row_id)
+            self._drop_hot_copy(row_id)
 
     def forget_copies(self, slots: Iterable[int]) -> None:
         """Forget which rows of these slots have copies in hot, as the copies are now unreadable."""
-        for slot in self._copies.keys() & slots:
-            self._copy_count -= len(self._copies.pop(slot))
+        for slot in self._hot_copies.keys() & slots:
+            self._hot_copy_count -= len(self._hot_copies.pop(slot))
 
-    def _drop_copy(self, row_id: int) -> bytes:
+    def _drop_hot_copy(self, row_id: int) -> bytes:
         """Forget that a row has a copy in hot. Return its key, or empty bytes if it had no copy."""
-        key = self._copies[row_id >> ROW_BITS].pop(row_id, b"")
+        key = self._hot_copies[row_id >> ROW_BITS].pop(row_id, b"")
         if key:
-            self._copy_count -= 1
+            self._hot_copy_count -= 1
         return key
 
     # --- changes ----------------------------------------------------------------------------------
@@ -643,19 +638,20 @@ class LedgerTable:
 
         number = self.index.remove(key, slot)
         if number:
-            may_be_on_disk = self._release_row(slot << ROW_BITS | number)
+            may_be_on_disk = self._queue_deletion(slot << ROW_BITS | number)
             if may_be_on_disk:
                 self._make_dirty(key)
 
     def _make_dirty(self, key: bytes) -> None:
         """Make answers about the key wait for the next commit."""
-        # Bookkeeping keys are exempt, or merely reporting a hit could void the ledger.
+        # Locks, leases and catalog entries are exempt, as their old values do no harm. Otherwise,
+        # counting a hit while the disk is failing would be enough to invalidate the ledger.
         if not is_bookkeeping(key):
             self.dirty[key] = self.commit
 
-    def _release_row(self, row_id: int) -> bool:
+    def _queue_deletion(self, row_id: int) -> bool:
         """Queue the deletion of a row that has left the index. Return whether it may be on disk."""
-        self._drop_copy(row_id)
+        self._drop_hot_copy(row_id)
         self._drop_pending(row_id)
         self.worths.remove(row_id)
 
@@ -671,10 +667,9 @@ class LedgerTable:
             self._budget.add_pending(-(len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES))
 
     def set_expiry(self, key: bytes, slot: int, expires: float) -> None:
-        """Give the key's row a new expiry. A row hidden as possibly outdated stays hidden.
+        """Give the key's row a new expiry. A hidden row stays hidden.
 
-        If the disk may have the old expiry, the key becomes dirty: answers about it wait for the
-        next commit.
+        If the disk may have the old expiry, answers about the key wait for the next commit.
         """
         if self.unloaded or self.discarded_rows:
             self._note_unindexed_change(key, slot, expires)
@@ -764,8 +759,8 @@ class LedgerTable:
         if not is_whole:
             return []
 
-        # Cut the namespace out of each slot's index, in whole sections (leaves). All work for
-        # single rows is left to `release`, because this runs in one turn.
+        # Cut the namespace out of each slot's index, in whole leaves, which is quick. The work for
+        # each single row is left to `release`, which the caller spreads over several turns.
         return [
             Cut(slot, leaf)
             for slot in self.index.leaves.keys() & slots
@@ -793,15 +788,15 @@ class LedgerTable:
 
             if not self.is_copied(row_id) and expires + self.index.shift_s > now:
                 live_count += 1
-            if self._release_row(row_id):
-                self.pace.note_queued(_max_bytes(row_id))
+            if self._queue_deletion(row_id):
+                self.pace.note_queued(_max_row_bytes(row_id))
         return live_count
 
     def forget_paced(self, key: bytes, slot: int) -> None:
         """Like `forget`, for background work, which must wait while `has_enough_deletes`."""
         row = self.find(key, slot)
         if row is not None:
-            self.pace.note_queued(_max_bytes(row[0]))
+            self.pace.note_queued(_max_row_bytes(row[0]))
         self.forget(key, slot)
 
     def discard(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
@@ -821,7 +816,7 @@ class LedgerTable:
         self.last_hiding_commit = self.commit
         self.worths.forget_version(row_id)
 
-        key_in_hot = self._drop_copy(row_id)
+        key_in_hot = self._drop_hot_copy(row_id)
         if key_in_hot:
             self.displace(key_in_hot)  # the copy in hot will get a new row
             return False
@@ -829,7 +824,7 @@ class LedgerTable:
 
     def discard_paced(self, slot: int, address: int, key_hashes: range) -> bool:
         """Like `discard`, for background work, which must wait while `has_enough_deletes`."""
-        self.pace.note_queued(_max_bytes(id_at(address)))
+        self.pace.note_queued(_max_row_bytes(id_at(address)))
         return self.discard(slot, address, key_hashes)
 
     def discard_damaged(self, slot: int, address: int, key_hashes: range) -> bool:
@@ -852,10 +847,9 @@ class LedgerTable:
     def _note_missing(
         self, slot: int, leaf: Leaf, position: int, expires: float, cause: Loss
     ) -> None:
-        """Record a discarded entry as a possible data loss, to be checked against other nodes.
+        """Record a discarded row as a possible loss, to be checked against other nodes.
 
-        The entry is at ``position`` in ``leaf``, a section of the index. ``expires`` is on the
-        ledger's own clock.
+        The row is at ``position`` in a ``leaf`` of the index. ``expires`` is on the ledger's clock.
         """
         row_id = _row_id(slot, leaf.locations[position])
         worth = self.worths.get(row_id)
@@ -865,8 +859,10 @@ class LedgerTable:
     def hide_as_unchecked(self, slots: Iterable[int]) -> set[int]:
         """Hide all rows of these slots as possibly outdated, until their owners confirm them.
 
-        Any plan to restore the rows from a log of changes is dropped. The result has those of the
-        slots that may have rows.
+        Any plan to restore the rows from a log of changed keys is dropped.
+
+        Returns:
+            Those of the slots that may have rows.
         """
         slots_with_rows = self.index.leaves.keys() | self.unloaded | self.suspended.keys()
         hidden_slots = slots_with_rows & set(slots)
@@ -895,7 +891,7 @@ class LedgerTable:
             slot = row_id >> ROW_BITS
             if slot in slots:
                 self.forget(put.key, slot)
-                self._release_row(row_id)  # in case a prefix delete has cut it from the index
+                self._queue_deletion(row_id)  # in case a prefix delete has cut it from the index
 
         for row_id, (_, expires) in list(self.expiries.items()):
             is_deletion = expires is None
@@ -973,13 +969,13 @@ class LedgerTable:
         deleted_addresses: Iterable[int],
         unverifiable_addresses: Iterable[int] = (),
     ) -> None:
-        """Unhide a slot's persistent entries whose keys have not changed; delete the rest.
+        """Unhide a slot's rows whose keys have not changed, and delete its other hidden rows.
 
         Args:
             slot: A slot in ``restoring``.
-            deleted_addresses: The entries that a prefix delete has removed.
-            unverifiable_addresses: The entries that may have been deleted. They are not restored,
-                and count as lost unless another node has them.
+            deleted_addresses: The rows that a prefix delete has removed.
+            unverifiable_addresses: The rows that may have been deleted. They are not restored, and
+                count as lost unless another node has them.
         """
         suspension = self.suspended[slot]
         leaves = self.index.leaves.get(slot, ())
@@ -995,10 +991,10 @@ class LedgerTable:
                 leaf.expiries[position] = expires  # a real expiry makes the row visible again
 
         del self.restoring[slot]
-        self._delete_unchecked(slot)
+        self._delete_hidden_rows(slot)
 
     def delete_suspended_rows(self, slots: Iterable[int]) -> None:
-        """Delete these slots' hidden entries that were kept in the hope of restoring them.
+        """Delete these slots' hidden rows, which were kept in the hope of restoring them.
 
         Slots whose restoration is already scheduled are left alone.
         """
@@ -1017,10 +1013,10 @@ class LedgerTable:
                 for leaf, position, expires in suspension.unchanged_rows(leaves):
                     self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
                     self.has_kept_rows = False
-            self._delete_unchecked(slot)
+            self._delete_hidden_rows(slot)
 
-    def _delete_unchecked(self, slot: int) -> None:
-        """Delete a slot's entries that are still hidden, and stop waiting to restore them.
+    def _delete_hidden_rows(self, slot: int) -> None:
+        """Delete a slot's rows that are still hidden, and end the slot's suspension.
 
         Both changes reach the disk in the same commit.
         """
@@ -1031,12 +1027,14 @@ class LedgerTable:
             return
         self.last_hiding_commit = self.commit
 
-        # A node that has missed a large clear would delete all of its rows in one commit. It hides
-        # them on the disk instead, which sweeps them at its own pace, if that changes fewer rows.
+        # A node that has missed a large prefix delete would delete most rows in one huge commit.
+        # Instead, it hides the slot on the disk, which then removes the rows at its own pace.
         row_count = sum(len(leaf.locations) for leaf in self.index.leaves[slot])
-        if self.has_enough_deletes and 2 * len(hidden_rows) > row_count:
+        are_most_rows_hidden = 2 * len(hidden_rows) > row_count
+        if self.has_enough_deletes and are_most_rows_hidden:
             self._hide_on_disk(slot)
-            # The commit that hides the slot would count a row that it changes as current.
+            # Rows with a queued change must still be deleted one by one. The disk would apply
+            # that change after it has hidden the slot, and so make the row visible again.
             hidden_rows = [
                 (key_hash, number)
                 for key_hash, number in hidden_rows
@@ -1046,8 +1044,8 @@ class LedgerTable:
         for key_hash, number in hidden_rows:
             row_id = _row_id(slot, number)
             self.index.pop(slot, key_hash, number)
-            if self._release_row(row_id):
-                self.pace.note_queued(_max_bytes(row_id))
+            if self._queue_deletion(row_id):
+                self.pace.note_queued(_max_row_bytes(row_id))
 
     def _has_queued_change(self, row_id: int) -> bool:
         return row_id in self.pending or row_id in self.expiries
@@ -1074,9 +1072,9 @@ class LedgerTable:
         self.index.load(slot, rows.columns)
         self.worths.load(slot, rows.worths, rows.versions)
         for row_id in rows.replaced:  # their keys have newer rows
-            self._release_row(row_id)
+            self._queue_deletion(row_id)
 
-        # The slot may have been hidden as possibly outdated before it was loaded.
+        # The slot may have been hidden before it was loaded.
         if slot in self.gaps:
             self.index.hide_until_checked(slot)
         if slot in self.suspended:
@@ -1107,7 +1105,7 @@ class LedgerTable:
         ]
 
     def _serialize_index(self, slot: int) -> list[bytes]:
-        """Return a slot's index as one byte string for each column, joined across all leaves."""
+        """Return a slot's index as one byte string for each column, joined across its leaves."""
         leaves = [
             replace(leaf, expiries=leaf.expiries[:]) for leaf in self.index.leaves.get(slot, ())
         ]
@@ -1187,7 +1185,7 @@ class LedgerTable:
         """
         self.worths.remove(id)
         expires = self.index.pop(id >> ROW_BITS, key_hash, id & ROW_MASK)
-        key_in_hot = self._drop_copy(id)
+        key_in_hot = self._drop_hot_copy(id)
         if expires == UNCHECKED:
             return UNCHECKED, b""  # If a clear has cut the row out, its key may have a newer value.
         return expires, key_in_hot

@@ -1,8 +1,8 @@
 """Limits how many rows one commit of the ledger removes in the background.
 
-A change of a persistent key is answered after the commit under way and the next one. Clears, expiry
-and eviction share those commits, so they get only as many rows as the disk removes in a moment.
-That number is measured, because it differs a hundredfold between disks.
+A change of a persistent key is answered only after the running commit and the next one. Prefix
+deletes, expiry and eviction share those commits, so they get only as many rows as the disk removes
+in TARGET_S. That number is measured, because it differs a hundredfold between disks.
 """
 
 from __future__ import annotations

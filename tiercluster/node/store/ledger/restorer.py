@@ -1,7 +1,7 @@
-"""Unhides a node's persistent entries (rows) once it knows which writes it has missed.
+"""Unhides the ledger rows whose keys have not changed while this node was missing writes.
 
-After a node has missed writes, for example while it was down, its rows are hidden because they
-might be outdated. Those whose keys have not changed are restored, one slot at a time.
+After a node has missed writes, for example while it was down, its rows are suspended. Once it has
+the log of the changed keys, it restores the other rows, one slot at a time.
 
 The index can tell which rows belong to changed keys, but not which lie under a deleted prefix. So
 the keys of such a prefix's namespace are read from the disk first. Requests for the rows wait.
@@ -27,7 +27,7 @@ _NO_SLOT = -1
 
 
 class Restorer(Job):
-    """Unhides the persistent entries that are still current after this node has missed writes.
+    """Restores the suspended rows that are still current.
 
     It works through the slots in `LedgerTable.restoring`, first those for which requests wait.
     """
@@ -68,7 +68,7 @@ class Restorer(Job):
             self._restore(suspension)
 
     def _select_slot(self) -> Suspension | None:
-        """Choose the slot to restore, and return its hidden rows; None if no such slot is loaded.
+        """Choose the slot to restore, and return its suspension; None if no such slot is loaded.
 
         The current slot is kept until it is done, so that the keys read for it are not wasted.
         """

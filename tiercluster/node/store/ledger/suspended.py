@@ -1,12 +1,12 @@
-"""Tracks the persistent entries (rows) that a node has hidden because it has missed writes.
+"""Tracks the ledger rows that are hidden because this node may have missed writes to them.
 
 Such rows are *suspended*: they are restored if their keys turn out to be unchanged, and deleted
-otherwise. A hidden row has the expiry UNCHECKED in the index.
+otherwise.
 
     visible --a gap--> suspended --the owner's log covers the gap--> visible, or deleted if changed
                            '--the slot is backfilled, or is not to be held--> deleted
 
-A suspended row is unchecked in memory only. The disk keeps it as it is, and each header names the
+A suspended row is hidden in memory only. The disk keeps it as it is, and each header names the
 suspended slots, so that a further crash loses nothing. See `replication/peering.py`.
 """
 
@@ -151,7 +151,7 @@ def _common_prefix_length(first: bytes, second: bytes) -> int:
 
 
 class Baseline(NamedTuple):
-    """The point in a slot's history up to which this node's persistent entries are current.
+    """The point in a slot's history up to which this node's rows are current.
 
     Attributes:
         version: A map version in which this node held the slot. The rows reflect every change that
@@ -166,9 +166,7 @@ class Baseline(NamedTuple):
 
 @dataclass(slots=True)
 class Suspension:
-    """A slot's persistent entries (rows) that are hidden because writes may have been missed.
-
-    They are restored once it is known which keys have changed meanwhile.
+    """The suspended rows of one slot, and the keys that are known to have changed.
 
     Attributes:
         baseline: The point up to which the oldest of these rows are up to date.
@@ -218,7 +216,7 @@ class Suspension:
         """Yield the leaf, position and former expiry of each hidden row whose key is unchanged.
 
         Args:
-            leaves: The sections of the slot's index.
+            leaves: The leaves of the slot's index.
             deleted_numbers: The rows under a deleted prefix. Their expiry stays UNCHECKED.
         """
         # The low bits of a location are the row's number.

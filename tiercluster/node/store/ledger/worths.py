@@ -1,11 +1,12 @@
-"""Packs each persistent entry's (row's) size, computing cost and hits into a number, its worth.
+"""Keeps each ledger row's size, compute time and hit count, packed into one number: its worth.
 
-The entry's eviction priority is derived from these, and is stored only on the disk.
+A row's eviction priority is derived from its worth, and is stored only on the disk. In memory, each
+row is one integer:
 
     number of the row (40 bits) | lacks a copy (1) | size (8) | class of its cost (3) | hits (5)
 
-The last 16 bits are the row's *worth*. They mean the same on every node. Each row's version is kept
-beside that number, so that a backfill can compare rows without reading them.
+The last 16 bits are the *worth*, which means the same on every node. Each row's version is kept in
+a parallel array, so that a backfill can compare rows without reading them.
 """
 
 from __future__ import annotations
@@ -70,10 +71,7 @@ def bytes_in(worth: int) -> int:
 
 @cache
 def band_in(worth: int) -> int:
-    """Return an entry's band, by the computing time that each of its bytes saves.
-
-    The argument is the entry's packed size, cost and hits (`worth_of`).
-    """
+    """Return the band of a row with this worth."""
     return band_of(_cost_in(worth), hits_in(worth))
 
 
@@ -81,7 +79,7 @@ def gain_in(worth: int, key_hash: int) -> float:
     """Return the eviction priority that an entry gets on each use, above the current baseline.
 
     Args:
-        worth: The row's packed size, cost and hits.
+        worth: The row's worth.
         key_hash: The hash of its key, which serves as the random draw.
     """
     return gain_of(_cost_in(worth), hits_in(worth), (key_hash & _DRAW_MASK) / _DRAW_MASK)
@@ -99,7 +97,7 @@ def _seconds_in(worth: int) -> float:
 
 
 class SlotTally:
-    """Counts a set of persistent entries and their bytes, by slot."""
+    """Counts a set of rows and their bytes, by slot."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -127,10 +125,7 @@ class SlotTally:
 
 
 class RowWorths:
-    """Stores each persistent entry's size, computing cost and hits, which decide its eviction.
-
-    These three are packed into one integer, the entry's worth. Their totals are kept in the
-    `Ranking`.
+    """Stores the worth and the version of each row, and keeps their totals in the `Ranking`.
 
     Attributes:
         count: The number of rows.
@@ -148,7 +143,7 @@ class RowWorths:
         self.lacking = SlotTally()
 
     def get(self, id: int) -> int:
-        """Return the packed size, cost and hits of the entry with this id; 0 if it is absent."""
+        """Return a row's worth; 0 if the row is absent."""
         rows, position = self._search(id)
         return rows[position] & MAX_WORTH if position >= 0 else 0
 
@@ -158,7 +153,7 @@ class RowWorths:
         return self._versions[id >> ROW_BITS][position] if position >= 0 else 0
 
     def rows_in(self, slot: int) -> Iterator[tuple[int, int]]:
-        """Yield the id and the packed size, cost and hits of a slot's entries, the oldest first."""
+        """Yield the id and the worth of each row in a slot, the oldest first."""
         for row in self._slots.get(slot, _NO_ROWS):
             yield slot << ROW_BITS | row >> WORTH_BITS, row & MAX_WORTH
 
@@ -212,7 +207,7 @@ class RowWorths:
         self._versions[id >> ROW_BITS][position] = 0
 
     def change(self, id: int, worth: int) -> None:
-        """Replace the packed size, cost and hits of an existing row."""
+        """Replace the worth of an existing row."""
         rows, position = self._search(id)
         self._update_totals(id >> ROW_BITS, rows[position], -1)
         rows[position] = rows[position] & ~MAX_WORTH | worth
@@ -229,13 +224,13 @@ class RowWorths:
         """Add ``count`` rows like this packed one to all totals; a negative count removes them."""
         self.count += count
         worth = packed_row & MAX_WORTH
-        band = band_in(worth)  # the computing time saved per byte, on a logarithmic scale
+        band = band_in(worth)
         self._by_band.add(band, count * bytes_in(worth))
 
         # A manifest does not count, because the files of its large value are counted instead.
         if is_valuable(band) and not packed_row & _IS_MANIFEST:
             self.valuable.add(slot, worth, count)
-            if _seconds_in(worth) >= PRECIOUS_S:  # it took especially long to compute
+            if _seconds_in(worth) >= PRECIOUS_S:
                 self._by_band.precious[band] += count
 
         if packed_row & _LACKS_COPY:
@@ -244,7 +239,7 @@ class RowWorths:
     # --- copies -----------------------------------------------------------------------------------
 
     def note_copies(self, id: int, is_lacking: bool) -> None:
-        """Record whether another replica may lack this entry, if it is costly or often read."""
+        """Record whether another holder may lack this row, if the row is valuable."""
         rows, position = self._search(id)
         if position < 0:
             return
@@ -255,7 +250,7 @@ class RowWorths:
             self.lacking.add(id >> ROW_BITS, rows[position] & MAX_WORTH, -1)
 
     def mark_slot_lacking(self, slot: int) -> None:
-        """Mark a slot's costly or often-read entries as possibly missing on another replica."""
+        """Mark a slot's valuable rows as possibly missing on another holder."""
         rows = self._slots.get(slot, _NO_ROWS)
         for position in range(len(rows)):
             self._mark_lacking(slot, rows, position)
@@ -267,9 +262,9 @@ class RowWorths:
             self.lacking.add(slot, rows[position] & MAX_WORTH, 1)
 
     def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
-        """Return the id and band of a slot's entries that another replica may lack.
+        """Return the id and band of each row in the slot that another holder may lack.
 
-        The second result is the number of entries examined, by which the caller paces its work.
+        The second result is the number of rows examined, by which the caller paces its work.
         """
         if not self.lacking.has_any(slot):
             return [], 0

@@ -1,22 +1,21 @@
-"""Writes persistent entries (rows) to the node's database (ledger) in batches, called commits.
+"""Commits changes to the ledger in batches, and holds back the answers that depend on a commit.
 
-An answer that reveals a change is held back until that change is committed. If the disk fails, the
-cluster can *void* the ledger: no restart will trust it, so answers need not wait for it any more.
+An answer that reveals a change is held back until that change is committed. One command is under
+way at a time, so the changes that arrive meanwhile share the next fsync. A commit begins at once if
+an answer waits for it, and otherwise after at most COMMIT_INTERVAL_S.
 
-One command is under way at a time, so the changes that come meanwhile share the next fsync. A
-commit begins at once if an answer waits for it, and otherwise after at most COMMIT_INTERVAL_S.
-
-Each commit has a *header* with the map under which the ledger is complete. The next process trusts
-the ledger unless its own map *voids* that header (`TierMap.releases_ledger`). That is how the
-node carries on without a failing disk:
+Each commit's header has the map under which the ledger is complete. The next process trusts the
+ledger unless its own map *invalidates* that header (`TierMap.releases_ledger`). That is how a node
+carries on without a failing disk: no restart will trust its ledger, so answers need not wait for
+it.
 
     VALID <--the disk fails, or works again--> FAILING
-      ^                                           | an answer waits, so VoidLedger is applied
+      ^                                           | an answer waits, so the map invalidates it
       | a commit with a new header is sent        v
     CAUGHT_UP <--a commit succeeds-- BEHIND <--the disk works again-- VOID
 
-A map may also void the header of a disk that works, and a new ledger has none: both are CAUGHT_UP.
-`RULES` says what each `LedgerState` allows. See docs/design/persistence.md#the-ledger.
+A map may also invalidate the header of a disk that works, and a new ledger has no header. Both are
+CAUGHT_UP. `RULES` says what each `LedgerState` allows. See docs/design/persistence.md#the-ledger.
 
 A ledger with last copies stays FAILING for as long as the map shows its disk in service. Answers
 that depend on it wait or fail meanwhile.
@@ -107,7 +106,7 @@ class LedgerState(Enum):
 
 
 class WriterRules(NamedTuple):
-    """How the writer of persistent entries behaves in one `LedgerState`.
+    """How the writer behaves in one `LedgerState`.
 
     Attributes:
         is_trusted: A restart would trust the ledger, so an answer that reveals a change must wait
@@ -115,9 +114,9 @@ class WriterRules(NamedTuple):
         takes_rows: New persistent entries are written to the ledger, and their clients may be
             slowed down for that.
         writes_header: Each commit includes a header, which declares the ledger up to date. Answers
-            must wait from the moment that a header may be on the disk. If each attempt on a faulty
-            disk had one, they would wait for each to fail, and for the cluster to invalidate it
-            again.
+            must wait from the moment that a header may be on the disk. So attempts on a faulty disk
+            have none. Otherwise answers would wait for each attempt to fail, and for the map to
+            invalidate the ledger again.
     """
 
     is_trusted: bool
@@ -176,7 +175,7 @@ class LedgerWriter(Job):
         header: Makes a commit's header, given the time; None if this node has held no slots yet.
         is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
         on_evicted: Called with the keys of the live entries that a commit has evicted.
-        on_settled: Called when changes are committed, or need not be as the ledger is void.
+        on_settled: Called when changes are committed, or need not be as the ledger is invalid.
         before_commit: Called before each commit. It may free room, so that none has to be evicted.
 
     Attributes:
@@ -248,18 +247,20 @@ class LedgerWriter(Job):
         """
         self._found_commits = found.commit, found.commit + 1
 
-    def adopt(self, found: FoundLedger, claim: TierMap | None, count: int, shift_s: float) -> None:
+    def adopt(
+        self, found_ledger: FoundLedger, header_map: TierMap | None, row_count: int, shift_s: float
+    ) -> None:
         """Take over the ledger that an earlier process has left.
 
         Args:
-            found: What the cold store has found on the disk.
-            claim: The map in the ledger's header.
-            count: The approximate number of rows.
+            found_ledger: What the cold process has found on the disk.
+            header_map: The map in the ledger's header.
+            row_count: The approximate number of rows.
             shift_s: Added to the ledger's times, it gives this process's monotonic times.
         """
-        self._table.adopt(found, count, shift_s)
+        self._table.adopt(found_ledger, row_count, shift_s)
         self._found_commits = 0, 0
-        self._header_map = claim
+        self._header_map = header_map
         self._committed_lifetime = self._table.lifetime
         self.store.parts.resume_records()
 
@@ -336,10 +337,9 @@ class LedgerWriter(Job):
 
     @property
     def version_to_void(self) -> int:
-        """The map version with which to propose `VoidLedger`, or 0 if there is no need.
+        """The map version with which to propose that the ledger is invalid; 0 if there is no need.
 
-        That command tells the cluster not to trust this node's persistent entries after a restart.
-        It is needed when answers are waiting for a failing disk, or the entries were discarded.
+        That is needed if answers are waiting for a failing disk, or if the rows were discarded.
         """
         if self._header_map is None or self.state is not LedgerState.FAILING:
             return 0
@@ -347,7 +347,7 @@ class LedgerWriter(Job):
         were_rows_discarded = self._table.discarded_rows is not None
         if were_rows_discarded:
             return self._header_map.version
-        if self._has_last_copies_in_service:  # voiding could lose the only copies of values
+        if self._has_last_copies_in_service:  # invalidating it could lose the only copies of values
             return 0
 
         are_own_answers_waiting = any(
@@ -360,11 +360,12 @@ class LedgerWriter(Job):
     def _has_last_copies_in_service(self) -> bool:
         """Whether the disk may have last copies, and the map knows of no failure of it.
 
-        Voiding its ledger would risk all of those values to let one change through.
+        Invalidating its ledger would risk all of those values to let one change through.
         """
-        # Go by the tier map's record of the disk, not by this node's own view. Raft's log may be on
-        # the same hung disk, and a proposal to void the ledger would then take effect only once the
-        # disk has recovered. All its values would be lost for nothing.
+        # Go by the tier map's record of the disk, not by this node's own view. Otherwise:
+        # 1. The disk hangs, and so does Raft's log, which is on the same disk.
+        # 2. This node proposes to invalidate the ledger, but the proposal cannot be committed.
+        # 3. The disk recovers. Now the proposal takes effect, and all values are lost for nothing.
         record = self.store.tier_health.tiers[COLD].record
         if record is None or not self.cold_queue.disk.has_last_copies:
             return False
@@ -469,12 +470,14 @@ class LedgerWriter(Job):
 
     def _needed_commit(self, origin: Origin) -> int:
         """Return the commit that makes the changes of the request's keys durable; 0 if they are."""
-        # Reads must wait too. Otherwise a client could see a key as deleted before the delete is
-        # durable, and read the old value again after a power failure.
+        # Reads must wait too. Otherwise:
+        # 1. A client reads a key, and sees that it was deleted.
+        # 2. The power fails before the delete is durable.
+        # 3. The client reads the old value again.
         table = self._table
         if origin.kind not in _REQUESTS_ABOUT_ALL_KEYS:
             return table.commit_needed_for(origin.keys)
-        # These answers also show the absence of rows that were discarded without their keys.
+        # A scan or a prefix delete may reveal any change, so it waits for all of them.
         return table.last_needed_commit
 
     def _must_slow_down(self, origin: Origin, now: float) -> bool:
@@ -534,9 +537,11 @@ class LedgerWriter(Job):
             self.outbox.answer(origin, held_answer.answer)
             return
 
+        # Keep the real result, which a retry of the request may still get.
         _, fields, _ = held_answer.answer
         origin.withheld = fields
-        status = Status.UNKNOWN_OUTCOME if origin.client else Status.RETRY
+        is_write = bool(origin.client)
+        status = Status.UNKNOWN_OUTCOME if is_write else Status.RETRY
         self.outbox.answer(origin, (status, _NOT_COMMITTED_IN_TIME, b""))
 
     # --- commands ---------------------------------------------------------------------------------
@@ -557,7 +562,7 @@ class LedgerWriter(Job):
         if not table.is_used:
             return
 
-        # Displaced entries are persistent entries that the ledger could not take at first.
+        # Retry the persistent entries that the ledger could not take at first.
         if table.displaced and not self._is_fetching and now >= self._fetch_at:
             if table.is_open:
                 self._fetch_displaced(now)
@@ -580,8 +585,8 @@ class LedgerWriter(Job):
 
         # A disk that is out of service because it is full must evict in order to return.
         must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
-        # While a change waits for its slot's index to load, a commit's header would wrongly declare
-        # the old row to be current.
+        # Changes to unloaded slots cannot be committed yet. A commit without them would have a
+        # header that wrongly declares their old rows to be current.
         may_commit = (COLD in health.writable or must_evict) and not table.deferred
         may_load = bool(table.unloaded) and health.tiers[COLD].is_readable
 
@@ -593,7 +598,7 @@ class LedgerWriter(Job):
 
     @property
     def _should_load_first(self) -> bool:
-        """Whether reading the index back goes before the next commit.
+        """Whether loading the index goes before the next commit.
 
         Any key of an unloaded slot may have a row. So if a returning replica made its ledger valid
         at once, all writes of its owners would wait for the index.
@@ -667,12 +672,11 @@ class LedgerWriter(Job):
         # Until the restoration of hidden rows is committed, a crash would hide them again.
         if table.last_unsuspend_commit > table.durable_commit:
             return True
-        # New rows, prefix deletes, or changed keys. The latter may lack a row in the index, if they
-        # changed before their slot was loaded.
+        # A key can be dirty without any row in the index, if it changed before its slot was loaded.
         if table.pending or table.cleared or table.dirty:
             return True
 
-        # The ledger also lists the files (parts) of large values.
+        # The ledger also lists the parts of large values.
         has_changed_parts = bool(self.store.parts.unrecorded)
         return self._is_header_provisional or has_changed_parts or self.has_stale_rows
 
@@ -688,10 +692,10 @@ class LedgerWriter(Job):
         return clock_jump_s > CLOCK_STEP_S
 
     def _size_limit(self, is_growing: bool) -> int:
-        """Return the size limit of the ledger, given the space for large values and the log.
+        """Return the size limit of the ledger, given the space for the parts and the log.
 
-        ``is_growing`` says that entries are being added. Then, or while a large value waits for
-        space, the limit for new writes applies instead of the limit for keeping existing data.
+        ``is_growing`` says that rows are being added. Then, or while a part waits for space, the
+        limit for new writes applies instead of the limit for keeping existing data.
         """
         budget = self._budget
         if is_growing or budget.wanted_bytes:
@@ -783,9 +787,9 @@ class LedgerWriter(Job):
         )
 
     def _allot_sweep_bytes(self, now: float) -> int | None:
-        """Return how many bytes of discarded entries the next commit may delete; None for any.
+        """Return how many bytes of hidden rows the next commit may delete; None for no limit.
 
-        Deleting entries costs as much as storing them did, so it is throttled while clients are
+        Deleting rows costs as much as storing them did, so it is throttled while clients are
         active. It is not throttled if the space is needed, since live values would be evicted
         instead.
         """
@@ -928,7 +932,7 @@ class LedgerWriter(Job):
         self._handle_swept_rows(result.swept, now)
 
     def _handle_swept_rows(self, swept_rows: Removed, now: float) -> None:
-        """Drop from the index the rows that the disk has deleted as expired or possibly outdated.
+        """Drop from the index the rows that the disk has deleted as expired or hidden.
 
         The slot's owner may have confirmed such a row while the commit was under way. A live entry
         is then lost, and its slot must be copied again.
@@ -944,8 +948,8 @@ class LedgerWriter(Job):
     ) -> bool:
         """Remove a row that the disk has evicted from the index, and usually from the hot tier.
 
-        ``key`` was read from the disk, and may be damaged. An extra copy was held only in place of
-        an absent node, so its eviction is not a loss.
+        ``key`` was read from the disk, and may be damaged. The eviction of an extra copy, which
+        this node has stored only for an absent node, does not count as a loss.
 
         Returns:
             Whether a live entry is gone and its key is intact, so that the eviction can be
@@ -957,16 +961,16 @@ class LedgerWriter(Job):
         expires, key_in_hot = self._table.note_removed_by_disk(row_id, key_hash)
         is_live = expires > now
 
-        # The copy in hot stays if the disk is short of space, or if the copy was read recently.
-        hot_position = store.directory.positions[slot].get(key_in_hot)
-        if hot_position and self._budget.is_short:
+        # A copy in the hot tier stays if the disk is short of space, or if it was read recently.
+        position_in_hot = store.directory.positions[slot].get(key_in_hot)
+        if position_in_hot and self._budget.is_short:
             self._table.counts["not_persisted"] += 1
             return False
-        if hot_position and store.hot.policy.read_counts[hot_position] and not is_extra_copy:
-            store.hot.policy.read_counts[hot_position] = 0
+        if position_in_hot and store.hot.policy.read_counts[position_in_hot] and not is_extra_copy:
+            store.hot.policy.read_counts[position_in_hot] = 0
             self._table.displace(key_in_hot)  # it will be written to the ledger again
             return False
-        if not (is_live or hot_position):  # the row was already dead, so nothing is lost
+        if not (is_live or position_in_hot):  # the row was already dead, so nothing is lost
             return False
 
         store.directory.remove(key_in_hot, slot)
@@ -981,13 +985,12 @@ class LedgerWriter(Job):
             store.missing.note_evicted(key, worth, expires, now)
         return True
 
-    # --- displaced entries ------------------------------------------------------------------------
+    # --- unpersisted entries ----------------------------------------------------------------------
 
     def _fetch_displaced(self, now: float) -> None:
-        """Read a batch of displaced entries, in order to add them to the ledger.
+        """Read a batch of persistent entries that have no row yet, to add them to the ledger.
 
-        These are persistent entries that went to other tiers because the ledger could not take
-        them.
+        They went to other tiers because the ledger could not take them when they were written.
         """
         table = self._table
         if table.pending_bytes > MAX_LAG_BYTES:

@@ -1,23 +1,21 @@
-"""Garbage-collects the files (parts) of large values that were deleted, replaced or lost.
+"""Garbage-collects the files of large values that were deleted, replaced or lost.
 
-A large value is stored as files called *parts*, and its key holds a small *manifest* that lists
-them. While a value is being uploaded and has no manifest yet, its writer's *lease* protects it.
-Each collection is called a *round*.
+Nobody is told when a manifest is removed. Instead, each node keeps asking about the values of which
+it has parts, a few in each *round*. It removes its own parts once a value is dead. For each value,
+it checks in this order:
 
-Nobody is told when a manifest goes. Instead each node asks about the values of which it holds
-parts, a few at a time and for ever, and removes its own parts if nobody can read them any more:
-
-    the writer's lease, with the parts or in an entry --still runs--> kept
-      '--> the manifest --is gone, or another--> ended
-             '--> the tokens of its tags --one has changed--> ended
-                    '--> some of its other parts --no member has one--> lost
+1. If the upload lease still runs, the value is kept. That lease came with the parts, or is stored
+   in an entry.
+2. If the key has no manifest of this value, the value is dead.
+3. If the token of one of its tags has changed, the value is dead.
+4. If no node has one of its other parts, the value is lost, and therefore dead.
 
 A round checks the values that are new, or known to be deleted or overwritten, and a sample of all
 others. As in the active expiry of Redis, rounds follow faster while the samples have much garbage.
 
-Only sure answers end a value, and each of these is final. So a node may ask late, or be away for
-any time. No answer is sure while a member or a disk is away that may have what is missing.
-The reasons are in docs/design/large-values.md.
+Only a definite answer makes a value dead, and a dead value never returns. So a node may ask late,
+or be away for any time. No answer is definite while a node or a disk is away that may have what is
+missing. The reasons are in docs/design/large-values.md.
 """
 
 from __future__ import annotations
@@ -59,9 +57,7 @@ MAX_CLEAN_CHANGES = 512  # parts that may come or go before another sample is du
 BUSY_PAUSE_S = 1.0  # between two rounds, for BUSY_PERIOD_S after a change
 QUIET_PAUSE_S = 10.0  # between two rounds otherwise
 BUSY_PERIOD_S = 60.0  # after a part has come or gone
-READER_GRACE_S = (
-    5.0  # for which a value stays after a read, so that an overwrite does not cut it short
-)
+READER_GRACE_S = 5.0  # a dead value stays this long after a read, so that the reader can finish
 SPOT_CHECKED_PARTS = 2  # parts of a value that are looked for in a round
 
 
@@ -255,9 +251,10 @@ class Collector:
         A value is garbage if its upload is over and its key has no manifest of it, or if one of its
         tags has been invalidated. The result has the manifest of each live value.
         """
-        # Check the upload leases first, and the manifests second. In the other order, a writer
-        # could store its manifest and release its lease between the two checks. Neither would be
-        # found, and a value that was just acknowledged would be removed.
+        # Check the upload leases first, and the manifests second. In the other order:
+        # 1. We find no manifest, because the upload is still running.
+        # 2. The writer stores the manifest, releases its lease, and is acknowledged.
+        # 3. We find no lease either, and remove a live value.
         finished_uploads = yield from self._find_finished_uploads(values)
         entries = yield from self.inspect(value.key for value in values)
 
@@ -318,7 +315,7 @@ class Collector:
         )
         for part in lost_parts:
             value = self.table.values.get(part.id)
-            if value is None:  # its local parts have gone meanwhile, which `Losses` investigates
+            if value is None:  # its local parts have gone meanwhile, and `Losses` looks into that
                 continue
 
             is_expected = value.was_evicted or value in self.table.dead_values
@@ -355,24 +352,24 @@ class Collector:
         down.
         """
         placement = self.files.placement
-        # Any member may have stood in for a holder, and would come back with its parts.
-        is_any_member_down = any(member.state is NodeState.DOWN for member in placement.map.members)
-        if placement.map.is_stopped or is_any_member_down or not placement.up:
+        # Any absent node may have stood in for a holder, and would come back with its parts.
+        is_any_node_down = any(member.state is NodeState.DOWN for member in placement.map.members)
+        if placement.map.is_stopped or is_any_node_down or not placement.up:
             return []
 
-        # In each round, ask the next member about each part that has not been found yet.
-        members_to_ask = {part: placement.search_order(part) for part in parts}
-        while any(members_to_ask.values()):
-            questions = [(members.pop(0), part) for part, members in members_to_ask.items()]
+        # In each pass, ask the next node about each part that has not been found yet.
+        nodes_to_ask = {part: placement.search_order(part) for part in parts}
+        while any(nodes_to_ask.values()):
+            questions = [(nodes.pop(0), part) for part, nodes in nodes_to_ask.items()]
             states = yield from self.replicator.find(questions, placement)
             for node, part in questions:
                 may_have_part = states.get((node, part)) not in absent_states
                 if may_have_part:
-                    del members_to_ask[part]
-        return list(members_to_ask)
+                    del nodes_to_ask[part]
+        return list(nodes_to_ask)
 
     def end(self, id: bytes, counter: str) -> None:
-        """Mark a value as garbage, and add it to this counter unless it was marked before."""
+        """Mark a value as dead, and add it to this counter unless it was dead before."""
         if not self.table.has_ended(id):
             self.table.counts[counter] += 1
         self.table.end(id)
@@ -463,7 +460,7 @@ def _decode_manifest(value: LargeValue, entry: Entry) -> _DecodedManifest | None
     namespace_length = value.key[0]
     namespace = value.key[1 : 1 + namespace_length]
 
-    # A tag's token changes when the tag is invalidated. The value has those of its write.
+    # The manifest has the token that each tag had at the write. Invalidating a tag changes it.
     tag_prefix = Space(namespace).tags().prefix
     tag_tokens = {tag_prefix + tag: token for tag, token in envelope.metadata.tokens}
     return _DecodedManifest(manifest, tag_tokens)

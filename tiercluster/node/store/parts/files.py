@@ -1,4 +1,4 @@
-"""Has the disk process read, write, sync and delete parts, the files of large values.
+"""Has the cold process read, write, sync and delete parts, the files of large values.
 
 Each result counts toward the health of the cold tier, except a failure of the network.
 """
@@ -39,9 +39,7 @@ from tiercluster.tiermap import Loss
 from .part_table import HeldPart
 
 LONG_QUEUE_S = 1.0  # a result that is cheap to compute again does not join a longer queue
-DIRECTORY_TIMEOUT_S = (
-    30.0  # how long a command waits for a silent disk, unless a request waits for it
-)
+DIRECTORY_TIMEOUT_S = 30.0  # how long a command waits for a silent disk, if no request needs it
 LISTING_INTERVAL_S = 5.0
 NAMES_PER_TURN = 1024  # compared with the table in one turn
 PARTS_PER_SYNC = 16  # by one command
@@ -225,7 +223,7 @@ class PartFiles:
 
         if is_write:
             held_part.begin_write()
-        if command.ticket:  # the bytes go over a direct connection, not through this process
+        if command.ticket:  # the bytes go over a channel, not through this process
             self._has_channels = True
 
         patience_s = TRANSFER_S if command.ticket else SILENT_S
@@ -254,12 +252,12 @@ class PartFiles:
         self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
 
         end = command.end
-        if is_write and outcome.data:  # the writer has ended the part early
+        if is_write and outcome.data:  # the part is shorter than its writer had announced
             end = read_part(bytes(outcome.data)).size_bytes
             self._table.shorten(held_part, end)
 
-        used_direct_connection = bool(command.ticket)
-        counter = "part_bytes_direct" if used_direct_connection else "part_bytes_relayed"
+        used_channel = bool(command.ticket)
+        counter = "part_bytes_direct" if used_channel else "part_bytes_relayed"
         self._table.counts[counter] += end - command.start
         if is_write:
             self._table.note_written(held_part, end)
@@ -288,7 +286,7 @@ class PartFiles:
             return
 
         for held_part in lost_parts:
-            band = self._table.values[held_part.part.id].band  # how valuable it is
+            band = self._table.values[held_part.part.id].band
             self.store.missing.note_parts([held_part.part], band, Loss.DAMAGED)
             self._table.remove(held_part)
 

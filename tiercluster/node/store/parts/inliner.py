@@ -1,6 +1,6 @@
-"""Answers a GET with a large value itself, instead of the list of its files (its manifest).
+"""Answers a GET with a large value itself, instead of the manifest that lists its files.
 
-Replacing the manifest saves the client two round trips. Each of the files is called a part.
+That saves the client two round trips.
 
 A value's first part belongs to its key's slot, so the key's owner usually has the file of a value
 of one part. If not, or if its disk is slow or busy, the manifest stays in the answer, and the
@@ -29,9 +29,7 @@ from tiercluster.values.serialization import COMPRESSED, envelope_head, unseal
 from .files import PartFiles
 from .part_table import HeldPart, PartTable, disk_bytes_of
 
-MAX_FILE_WAIT_S = (
-    0.1  # the longest wait for one file; a little later, the client would repeat its request
-)
+MAX_FILE_WAIT_S = 0.1  # for one file; a little later, the client would repeat its request
 MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files, and the cache
 
 

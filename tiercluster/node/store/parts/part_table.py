@@ -1,11 +1,12 @@
-"""The in-memory table of this node's parts (the files of large values), and their eviction order.
+"""Keeps the in-memory table of this node's parts, the files of large values.
 
     reserved --its file is created--> being written --all bytes are there--> stored --> removed
 
-The table alone says which files count. Their space is accounted for from the reservation on, and is
-free at the removal; the cold process unlinks files before it creates later ones.
+The table alone says which files count. Their space is charged from the reservation on. It is free
+at the removal, because the cold process unlinks files before it creates later ones.
 
-Live values are ranked together with the rows of the ledger (`operations/ranking.py`).
+The table also keeps the order in which large values are evicted. They are ranked together with the
+rows of the ledger (`operations/ranking.py`).
 """
 
 from __future__ import annotations
@@ -44,11 +45,9 @@ from tiercluster.values.limits import MAX_COST_S
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.
 MIN_SIZE_DIVISOR = 8
-UPLOAD_GRACE_S = (
-    5.0  # for which an unfinished value is safe from eviction after a sign of its writer
-)
+UPLOAD_GRACE_S = 5.0  # an unfinished value is not evicted for this long after its last write
 MAX_TOMBSTONES = 4096
-SORT_BATCH_VALUES = 2048  # at once, by `held_by_worth`
+SORT_BATCH_VALUES = 2048  # at once, by `parts_by_priority`
 SORTED_VALUES_PER_PAUSE = 4
 
 _NEVER = -inf  # one object for all parts
@@ -120,7 +119,7 @@ class LargeValue:
         )
 
     def note_use(self, now: float) -> None:
-        """Record that a reader is at work, so that the files stay for a while if the value ends."""
+        """Record that a reader is at work, so that the files stay for a while if the value dies."""
         self.read_at = now
 
     def note_writer(self, application: int) -> None:
@@ -245,20 +244,17 @@ class PartTotals:
 
     @contextmanager
     def changing(self, value: LargeValue) -> Iterator[None]:
-        """Keep the totals right while the block changes the value's sizes or hits, or ends it."""
+        """Keep the totals right while the block changes the value's sizes or hits, or kills it."""
         self._count_value(value, -1)
         yield
         self._count_value(value, 1)
 
     def _count_value(self, value: LargeValue, count: int) -> None:
-        """Add a value to the totals if ``count`` is 1, or take it out of them if it is -1.
-
-        Live values that are costly or frequently read are also counted in totals of their own.
-        """
+        """Add a value to the totals if ``count`` is 1, or take it out of them if it is -1."""
         if not value.size_bytes:
             return
 
-        band = value.band  # the computing time saved per byte, on a logarithmic scale
+        band = value.band
         self.by_band.add(band, count * value.size_bytes)
 
         if is_valuable(band) and value not in self.ended:
@@ -354,13 +350,13 @@ class PartTable:
         values: By id.
         arriving: The parts that are not stored yet.
         unverified: The stored parts whose other copies the replicator has yet to look for.
-        extra_copies: The parts that are or were held for an absent node, in the order of eviction.
+        extra_copies: The parts that are or were extra copies, in the order of eviction.
         unfinished_uploads: The values whose writers may still be at work.
         with_stored_manifest: The unfinished values whose manifests have passed this node under the
             current ring.
         deleted: The values whose keys were deleted here since the collector last checked them.
-        dead_values: The deleted, replaced or lost values, whose files stay until their last readers
-            finish or the space is needed.
+        dead_values: The dead values, whose files stay until their last readers finish or the space
+            is needed.
         files_to_unlink: The names of the files that the cold process has yet to be told to remove.
         unrecorded: The parts whose changes the ledger lacks, each with the number of the commit
             that writes the change, or 0. Empty if there is no ledger.
@@ -377,7 +373,7 @@ class PartTable:
         self.change_count = 0
         self.are_reads_failing = False
         self.counts = Counter[str]()
-        self._ended_ids = OrderedDict[bytes, None]()
+        self._dead_ids = OrderedDict[bytes, None]()
         self._on_removal: Callable[[HeldPart], None] = lambda held_part: None
         self.held_parts: dict[Part, HeldPart] = {}
         self.clear()
@@ -395,7 +391,7 @@ class PartTable:
         self.needs_listing = self.change_count > 0
 
     def _adopt(self, saved: SavedParts) -> None:
-        """Replace the table's contents with saved parts. The class documents the attributes."""
+        """Replace the table's contents with saved parts."""
         self.values = saved.values
         self.held_parts = saved.held_parts
         self._newest_id_by_key = saved.newest
@@ -466,7 +462,7 @@ class PartTable:
 
     def has_ended(self, id: bytes) -> bool:
         """Return whether the value with this id is known to be deleted, replaced or lost."""
-        return id in self._ended_ids
+        return id in self._dead_ids
 
     def is_unreadable(self, key: bytes) -> bool:
         """Return whether the key has a file here, which the disk cannot deliver at present."""
@@ -516,7 +512,7 @@ class PartTable:
         self._newcomers[value] = None
 
     def shorten(self, held_part: HeldPart, size_bytes: int) -> None:
-        """Give an arriving part the size at which its writer has ended it, and free the rest."""
+        """Shrink an arriving part that has turned out shorter than announced, and free the rest."""
         reserved = held_part.part
         held_part.part = reserved._replace(size_bytes=size_bytes)
         del self.held_parts[reserved]
@@ -527,7 +523,8 @@ class PartTable:
         self._change_size(value, change_bytes)
         self._make_newest(value, change_bytes)
 
-        # Such a first part is the whole value, so fewer bytes share the time that it took.
+        # A short first part is the whole value. Its compute time is the same, but is spread over
+        # fewer bytes, so the cost per byte rises.
         if reserved.number == 0:
             with self._totals.changing(value):
                 value.cost = min(value.cost * reserved.size_bytes / size_bytes, MAX_COST_S)
@@ -608,10 +605,10 @@ class PartTable:
                 value.short_bytes -= disk_bytes_of(held_part.part)
 
     def end(self, id: bytes) -> None:
-        """Mark a value as deleted or replaced, so that its parts are refused from now on."""
-        self._ended_ids[id] = None
-        if len(self._ended_ids) > MAX_TOMBSTONES:
-            self._ended_ids.popitem(last=False)  # forget the oldest
+        """Mark a value as dead, so that its parts are refused from now on."""
+        self._dead_ids[id] = None
+        if len(self._dead_ids) > MAX_TOMBSTONES:
+            self._dead_ids.popitem(last=False)  # forget the oldest
 
         value = self.values.get(id)
         if value is not None:
@@ -894,10 +891,10 @@ class PartTable:
         """Replace the table's content with the parts that an earlier process left.
 
         Parts never change, so it does not matter what this node has missed meanwhile: the collector
-        removes those whose values have ended.
+        removes those whose values are dead.
         """
         self._adopt(saved)
-        self._ended_ids.clear()
+        self._dead_ids.clear()
         self.needs_listing = saved.had_parts
         self.change_count = len(saved.held_parts) + 1 if saved.had_parts else 0
         self._ranking.resume(saved.clock, saved.written)

@@ -1,21 +1,17 @@
-"""Frees disk space for a new part (one file of a large value), by evicting other values.
+"""Frees disk space for a new part of a large value, by evicting other values.
 
-Deleted values go first, and then live ones in the order of their eviction rank. Large values share
-the disk with the *ledger* (the database of small persistent entries) and the *log* (of ordinary
-entries).
+The space comes from these sources, in this order:
 
-It takes the space from these sources, in this order:
-
-1. values that have ended: those known as such, then those that the collector finds at once
-2. the log's dead bytes, and what it has beyond its share (`DiskBudget.log_share`)
-3. extra copies, unless lesser values can go (`extra_copies.py`)
-4. live values and rows of the ledger, by their ranks. The other members are told of the values, and
-   drop them too, unless they have better to give up (`DiskBudget.should_also_evict`).
+1. Dead values: first those that are known, and then those that the collector finds at once.
+2. The log's dead bytes, and what the log has beyond its share (`DiskBudget.log_share`).
+3. Extra copies, unless values of lower worth can go (`extra_copies.py`).
+4. Live values and ledger rows, by their ranks. The other nodes are told of the evicted values, and
+   drop them too, unless they have cheaper ones to give up (`DiskBudget.should_also_evict`).
 
 A value that is being written is spared, unless there is no other way and its writer has reserved
-more than the one that asks (`node/access/shares.py`).
+more space than the one that asks (`node/access/shares.py`).
 
-Before that, a namespace with a quota makes room within its share, from its own values.
+Before all that, a namespace with a quota makes room within its share, from its own values.
 """
 
 from __future__ import annotations
@@ -42,7 +38,7 @@ from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import is_new
-from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, highest_evicted
+from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, ReportedLimit, highest_evicted
 from tiercluster.operations.parts import Part
 from tiercluster.operations.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank
 from tiercluster.tiermap import Loss
@@ -119,7 +115,7 @@ class Room:
         if value.size_bytes > room_bytes - min_ledger_bytes:
             return PartState.NO_ROOM  # the value would not fit even if it were the only one
 
-        # A discarded ledger stays on the disk until the cluster has recorded that it is invalid.
+        # A discarded ledger stays on the disk until the map has invalidated it.
         old_ledger = self.store.ledger_index.discarded_rows
         if (
             old_ledger
@@ -154,8 +150,8 @@ class Room:
     ) -> PartState | None:
         """Try to shrink the existing parts to ``max_total_bytes``, to make room for a new part.
 
-        Deleted values go first, then copies held for absent nodes, and only then live values.
-        ``eviction_limit`` is an `Evicts`, which says how valuable those live values may be.
+        Dead values go first, then extra copies, and only then live values. ``eviction_limit`` is an
+        `Evicts`, which says how valuable those live values may be.
 
         Returns:
             Why the part has to wait or is refused, or None if neither is the case.
@@ -178,8 +174,8 @@ class Room:
     def tick(self, now: float) -> None:
         """Evict large values if their files now take more disk space than is left for them.
 
-        That happens when the log of ordinary entries grows into its reserved space, persistent
-        entries with a higher priority arrive, or the disk's limit falls.
+        That happens when the block log grows into its reserved space, ledger rows with a higher
+        priority arrive, or the disk's limit falls.
         """
         budget = self._budget
         self._used_bytes_at_last_tick = budget.used_bytes
@@ -197,7 +193,7 @@ class Room:
             if not is_collection_over:
                 return
 
-        # Copies held for absent nodes go before this node's own values.
+        # Extra copies, which are stored for absent nodes, go before this node's own values.
         self.extras.evict_to_make_room()
         if self.extras.has_pending_evictions or budget.file_bytes <= max_file_bytes:
             return
@@ -207,9 +203,9 @@ class Room:
 
     @property
     def _lowest_row_rank(self) -> Rank:
-        """The eviction rank of the next small persistent entry to evict; LAST if none may go.
+        """The rank of the next ledger row to evict; LAST if none may go.
 
-        A disk that is out of service evicts such entries only if its file system is full.
+        A disk that is out of service evicts rows only if its file system is full.
         """
         may_evict = self.store.ledger_index.is_open or self._budget.excess_bytes > 0
         return self._budget.lowest_row if may_evict else LAST
@@ -252,8 +248,8 @@ class Room:
         """Start or continue a wait for the garbage collector, and return whether it is over.
 
         Live values may be evicted only after that wait, which ends when the collector finds no more
-        garbage or takes too long. ``part`` is the one that needs space; None if the disk is simply
-        too full.
+        garbage or takes too long. ``part`` needs the space; it is None if the disk is simply too
+        full.
         """
         first_asked_at, last_asked_at = self._requests_for_room.pop(part, (now, now))
         if now >= last_asked_at + POLL_S:  # the earlier request was abandoned, so start again
@@ -269,8 +265,9 @@ class Room:
 
         waiting_since = first_asked_at
         if part is None:
-            # If a silent member holds up the collection, a disk that is already too full waits for
-            # it only once. Otherwise it would outgrow its limit again after each eviction.
+            # A silent peer can hold up the collection. A disk that is already too full then waits
+            # only once for each collection, or it would outgrow its limit again after each
+            # eviction.
             waiting_since = min(waiting_since, now - self.collector.urgent_round_duration_s(now))
 
         # Time spent waiting for the ledger to load does not count, up to MAX_LOADING_WAIT_S.
@@ -285,8 +282,8 @@ class Room:
     ) -> PartState | None:
         """Evict live large values to make room for a new part of ``value``.
 
-        Eviction stops where a small persistent entry ranks lower than the next large value. The
-        ledger then frees the rest.
+        Eviction stops where a ledger row ranks lower than the next large value. The ledger then
+        frees the rest by evicting rows.
 
         Args:
             value: The large value that is being written.
@@ -329,8 +326,8 @@ class Room:
     ) -> float:
         """Return the highest eviction priority of anything that would go to free these bytes.
 
-        If the large values in ``victims`` free too little, the next small persistent entry, whose
-        rank is ``row_rank``, counts too.
+        If the large values in ``victims`` free too little, the next ledger row, whose rank is
+        ``row_rank``, counts too.
         """
         priorities = [victim.priority for victim in victims if not victim.is_being_written(now)]
         if _size_of(victims) < excess_bytes:
@@ -402,8 +399,8 @@ class Room:
             if may_be_a_loss:
                 self.store.note_missing(victim, Loss.EVICTED)
 
-        # This node may hold some values only in place of an absent node. The other members must
-        # keep those, so their eviction is not announced like that of this node's own values.
+        # The peers must keep the values of which this node had only extra copies. So they are asked
+        # to send those again, instead of being told to evict them too.
         own_ids = [victim.id for victim in victims if not self._is_extra(victim)]
         extra_ids = [victim.id for victim in victims if self._is_extra(victim)]
         self.request_new_copies(extra_ids)
@@ -425,7 +422,7 @@ class Room:
             self._table.remove_value(victim)
 
     def _drop_everywhere(self, ids: list[bytes]) -> None:
-        """Mark these values as garbage on all members.
+        """Mark these values as dead on all nodes.
 
         A member that misses the message learns it when it next looks for a part of the value.
         """
@@ -437,16 +434,15 @@ class Room:
         """Tell the other members that this node lacks these values' files, so they resend them."""
         self._announce_drop(ids, NOT_TO_FOLLOW, is_final=False)
 
-    def _announce_drop(self, ids: list[bytes], standing: tuple[int, bool], is_final: bool) -> None:
-        """Tell the other members that this node has dropped its parts of these values.
+    def _announce_drop(self, ids: list[bytes], disk_limit: ReportedLimit, is_final: bool) -> None:
+        """Tell the peers that this node has dropped its parts of these values.
 
         Args:
             ids: The values' ids.
-            standing: This disk's limit, and whether it is short of space. From that, each member
-                decides whether to drop the values too.
-            is_final: All members must drop them.
+            disk_limit: From this, each peer decides whether to drop the values too.
+            is_final: All peers must drop them.
         """
-        limit_bytes, is_short = standing
+        limit_bytes, is_short = disk_limit
         for start in range(0, len(ids), MAX_FOUND_PARTS):
             batch = tuple(ids[start : start + MAX_FOUND_PARTS])
             message = DropValues(batch, is_final, limit_bytes, is_short)
@@ -519,7 +515,6 @@ class Room:
             old_parts = [
                 held_part.part for held_part in value.parts if held_part.written_at <= exempt_until
             ]
-            # EPOCH_NOT_KEPT marks the slots that this node does not hold.
             leaving_parts = [
                 part for part in old_parts if min_epochs[slot_of_part(part)] == EPOCH_NOT_KEPT
             ]
@@ -554,7 +549,7 @@ class Room:
                 account.note_over(over_since)
                 return total_bytes - excess_bytes
 
-        account.note_over(inf)  # the namespace is about to be within its quota
+        account.note_over(inf)  # no longer over its quota, once the excess is evicted
         freed_bytes = self._evict_from_namespace(
             account, charged_bytes, excess_bytes, new_priority=inf
         )

@@ -1,8 +1,5 @@
 """Serves requests to find, read, write and drop parts, the files of large values.
 
-A part's bytes travel either inside requests and answers (a *relay*), or over a direct TCP
-connection to the disk process (a *channel*). A *ticket* authorizes one transfer over a channel.
-
 The shard decides on each request, and the cold process moves the bytes.
 
     MovePart --a write of a new part--> room is made; the first bytes will create its file --.
@@ -127,7 +124,7 @@ class PartService(Job):
         self._store = store
         self._files = files
         self._outbox = outbox
-        self._rule = rule
+        self._copy_rules = rule
         self._background = background
 
         self.replicator = Replicator(
@@ -169,7 +166,7 @@ class PartService(Job):
             note_hit=self._note_hit,
         )
 
-        # Transfers over direct connections (channels), each of which needs a ticket.
+        # Transfers over channels, each of which needs a ticket.
         self._channel_settings = ChannelOffer()
         self._issued_count = 0
         self._unused_tickets: dict[bytes, _Ticket] = {}  # by number; the oldest first
@@ -287,8 +284,8 @@ class PartService(Job):
                 self._table.end(value_id)  # so that its parts are refused from now on
             return
 
-        # A member that has only lost its copy, or is still joining, wants to get the value again.
-        # It says so by sending NOT_TO_FOLLOW in place of its disk's size and state.
+        # A peer that has only lost its copy, or is still joining, wants to get the value again. It
+        # says so by sending a special value in place of its disk's limit.
         wants_new_copy = (drop.limit_bytes, drop.is_short) == NOT_TO_FOLLOW
         if not wants_new_copy:
             value.note_evicted_elsewhere()
@@ -381,19 +378,22 @@ class PartService(Job):
                 f"one part of a large value can have at most {bytes_of(PART_PIECES)} bytes"
             )
 
+        # A new part must not have the id of another key's value, or the number of another part.
+        # But a part that is still arriving may turn out shorter than its writer has announced.
         value = self._table.values.get(part.id)
         is_new_part = args.is_write and part not in self._table.held_parts
-        namesake = self._find_namesake(part)
-        # Only a part that is still arriving may turn out shorter than its writer has announced.
-        is_taken = namesake and (namesake.is_stored or namesake.part.size_bytes <= part.size_bytes)
-        is_conflicting = value and (value.key != part.key or is_taken)
+        existing = self._find_namesake(part)
+        is_number_taken = existing and (
+            existing.is_stored or existing.part.size_bytes <= part.size_bytes
+        )
+        is_conflicting = value and (value.key != part.key or is_number_taken)
         if is_new_part and is_conflicting:
             raise SerializationError(
                 "this part of a large value conflicts with a part that the node already has"
             )
         return part
 
-    def _find_namesake(self, part: Part) -> HeldPart | None:
+    def _find_part_of_any_size(self, part: Part) -> HeldPart | None:
         """Return the part of the same value and number that this node has, whatever its size."""
         value = self._table.values.get(part.id)
         return None if value is None else value.find_part(part.number)
@@ -405,7 +405,7 @@ class PartService(Job):
         # If this is a retry of a transfer that has already begun, repeat the first answer. A
         # refusal would deadlock: the client would wait for that transfer, which waits for it.
         if args.channel and args in self._tickets_in_use:
-            return _ticket_answer(self._tickets_in_use[args])
+            return _answer_with_ticket(self._tickets_in_use[args])
 
         is_from_client = not args.is_copy  # as opposed to a member that replicates the part
         if is_from_client:
@@ -413,12 +413,13 @@ class PartService(Job):
 
         held_part = self._table.held_parts.get(request.part)  # None if this node lacks the part
         if args.is_write and held_part is None:
-            # The part may have begun to arrive before its size was known. A member must wait for
-            # that write. If the client itself asks again, the write has failed.
-            growing_part = self._find_namesake(request.part)
+            # The same part may be arriving under a larger size, because its real size was not known
+            # at first. A peer must wait for that write. If the client itself asks again, that write
+            # has failed.
+            growing_part = self._find_part_of_any_size(request.part)
             if growing_part is not None:
                 if args.is_copy and growing_part.is_active(now, WRITER_HEAD_START_S):
-                    return _state_answer(PartState.BUSY)
+                    return _answer_with_state(PartState.BUSY)
                 self._table.remove(growing_part)
 
         if args.is_write:
@@ -428,7 +429,7 @@ class PartService(Job):
             state = self._state_for_reader(request.part, request.origin, now)
             can_transfer = state == PartState.STORED
         if not can_transfer:
-            return _state_answer(state, held_part)
+            return _answer_with_state(state, held_part)
 
         if not self._may_start_transfer(request.sender, now):
             return self._defer_transfer(now)
@@ -442,7 +443,9 @@ class PartService(Job):
         The answer is QUEUED if the disk itself has a backlog of work, and BUSY otherwise.
         """
         self._table.counts["transfers_deferred"] += 1
-        return _state_answer(PartState.QUEUED if self._files.is_disk_busy(now) else PartState.BUSY)
+        return _answer_with_state(
+            PartState.QUEUED if self._files.is_disk_busy(now) else PartState.BUSY
+        )
 
     def _state_for_writer(
         self, args: MovePart, part: Part, origin: Origin, now: float
@@ -487,20 +490,20 @@ class PartService(Job):
         value = self._table.value_for(part, args.cost, args.hits, args.lease_s)
         value.note_writer(request.sender.application)
 
-        # An extra copy is held only in place of an absent node, and may use only spare room.
+        # An extra copy is stored only in place of an absent node, and may use only spare room.
         is_last_copy = args.is_copy and args.evicts > Evicts.LESSER
         is_extra_copy = self.extras.includes(part) and not is_last_copy
         refusal = self._check_admission(request, value, is_extra_copy=is_extra_copy)
         if refusal is not None:
-            return _state_answer(refusal)
+            return _answer_with_state(refusal)
 
         evictions_before = self._table.counts["large_values_evicted"]
-        if args.is_copy and self._rule.is_repair(args.evicts):
+        if args.is_copy and self._copy_rules.is_repair(args.evicts):
             self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
         state = self.room.make_room(value, part, args.evicts, now)
         evicted_count = self._table.counts["large_values_evicted"] - evictions_before
         if state is not PartState.READY:
-            return _add_evictions_and_pause(_state_answer(state), evicted_count)
+            return _add_evictions_and_pause(_answer_with_state(state), evicted_count)
 
         held_part = self._table.reserve(value, part, now)
         if is_extra_copy:
@@ -543,7 +546,7 @@ class PartService(Job):
 
         # For an empty range, or one beyond the file's end, only say where to continue.
         if args.start == args.end or args.start > held_part.written:
-            return _progress_answer(args, held_part)
+            return _answer_with_progress(args, held_part)
 
         command = ColdMovePart(
             request_id=0,
@@ -555,16 +558,20 @@ class PartService(Job):
         )
         if args.via == Via.CHANNEL:
             command = replace(command, channel=args.channel, is_patient=args.is_patient)
-            return _ticket_answer(self._issue_ticket(args, held_part, command, request.sender, now))
+            return _answer_with_ticket(
+                self._issue_ticket(args, held_part, command, request.sender, now)
+            )
 
         def on_done(outcome: ColdPartDone | None, now: float) -> None:
             if outcome:
-                self._answer_late(request.origin, _progress_answer(args, held_part, outcome.data))
+                self._answer_late(
+                    request.origin, _answer_with_progress(args, held_part, outcome.data)
+                )
             else:
-                self._answer_late(request.origin, _state_answer(PartState.FAILED))
+                self._answer_late(request.origin, _answer_with_state(PartState.FAILED))
 
         has_begun = self._files.start_transfer(held_part, command, on_done, now, request.sender)
-        return None if has_begun else _state_answer(PartState.FAILED)
+        return None if has_begun else _answer_with_state(PartState.FAILED)
 
     def _answer_late(self, origin: Origin, answer: Answer) -> None:
         """Send the answer to a request that has waited for the disk, without awaiting replicas.
@@ -604,9 +611,9 @@ class PartService(Job):
     def _issue_ticket(
         self, args: MovePart, held_part: HeldPart, command: ColdMovePart, sender: Sender, now: float
     ) -> bytes:
-        """Authorize a transfer over a direct connection, and return the ticket for the requester.
+        """Authorize one transfer over a direct TCP connection (a channel), and return its ticket.
 
-        The result is empty if this node offers no direct connections.
+        The result is empty if this node offers no channels.
         """
         settings = self._channel_settings
         self._issued_count += 1
@@ -648,16 +655,18 @@ class PartService(Job):
         )
 
 
-def _ticket_answer(ticket: bytes) -> Answer:
-    """Build the answer that allows a transfer over a direct connection."""
+def _answer_with_ticket(ticket: bytes) -> Answer:
+    """Build the answer that allows a transfer over a channel."""
     return Status.OK, PartMoved(PartState.READY, written=0, ticket=ticket), b""
 
 
-def _progress_answer(args: MovePart, held_part: HeldPart, data: bytes | memoryview = b"") -> Answer:
+def _answer_with_progress(
+    args: MovePart, held_part: HeldPart, data: bytes | memoryview = b""
+) -> Answer:
     """Build the answer to a successful read or write, with the ``data`` that was read."""
     is_write_complete = args.is_write and held_part.is_stored
     state = PartState.STORED if is_write_complete else PartState.READY
-    return _state_answer(state, held_part, bytes(data))
+    return _answer_with_state(state, held_part, bytes(data))
 
 
 def _add_evictions_and_pause(answer: Answer, evicted: int, rest_ms: int = 0) -> Answer:
@@ -667,6 +676,8 @@ def _add_evictions_and_pause(answer: Answer, evicted: int, rest_ms: int = 0) -> 
     return status, replace(fields, evicted=evicted, rest_ms=rest_ms), body
 
 
-def _state_answer(state: PartState, held_part: HeldPart | None = None, data: bytes = b"") -> Answer:
+def _answer_with_state(
+    state: PartState, held_part: HeldPart | None = None, data: bytes = b""
+) -> Answer:
     """Build the answer to a `MovePart`, which says how many bytes of the part are written."""
     return Status.OK, PartMoved(state, held_part.written if held_part else 0), data

@@ -1,17 +1,9 @@
-"""Divides the cold tier's disk space among ordinary entries, persistent entries and large values.
+"""Divides the disk's space among the block log, the ledger and the parts of large values.
 
-Ordinary entries are in the *log*, persistent entries are *rows* of the ledger, and large values are
-stored as *parts*. A value's *band* ranks how much computing time it saves per byte, and low bands
-are evicted first.
+All three count against one `limit`. Rows and parts are *ranked* together for eviction
+(`operations/ranking.py`). Either they or the log may fill the tier. The log can claim half of the
+space that valuable rows and parts leave, and at least a fifth of the tier.
 
-All three count against one `limit`. Rows and parts are ranked together for eviction (`ranking.py`).
-Either they or the log may fill the tier. The log can claim half of the space that valuable rows and
-parts leave, and at least a fifth of the tier.
-
-Terms:
-
-- A *band* is a class of values that save about the same computing time per byte. Values in higher
-  bands are worth more.
 - A *newcomer* is a recently written value, which eviction spares.
 - A *loan* lets the tier exceed its configured capacity for a while.
 - The *clock hand* runs ahead of the log's eviction, and rewrites the entries that are to stay.
@@ -20,6 +12,7 @@ Terms:
 from __future__ import annotations
 
 import sys
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import Evicts
 from tiercluster.operations.ranking import (
@@ -44,15 +37,29 @@ MIN_RESERVE_DIVISOR = 16
 NEAR_SHARE = 0.75  # the tier is nearly full above this share of its limit
 MARGIN_DIVISOR = 64  # see `margin_bytes`
 SPARE_DIVISOR = 4  # see `should_also_evict`
-# Sent in place of `DiskBudget.standing`, so that other nodes keep the value and resend it.
-NOT_TO_FOLLOW = 0, True
+
+
+class ReportedLimit(NamedTuple):
+    """What a node says about its disk when it announces evictions; see `should_also_evict`.
+
+    Attributes:
+        limit_bytes: The disk's size limit; 0 while the tier is shrunk after a failed write.
+        is_short: That limit is below the configured size.
+    """
+
+    limit_bytes: int
+    is_short: bool
+
+
+# Reported in place of the real limit, so that the other nodes keep the value and resend it.
+NOT_TO_FOLLOW = ReportedLimit(0, is_short=True)
 
 
 def highest_evicted(band: int, evicts: int) -> int:
-    """Return the highest band of values that may be evicted for an incoming replica.
+    """Return the highest band of values that may be evicted for an incoming copy.
 
     Args:
-        band: The band of the incoming replica.
+        band: The band of the incoming copy.
         evicts: `Evicts.CHEAP` or `Evicts.LESSER`.
     """
     if evicts == Evicts.CHEAP:
@@ -61,12 +68,9 @@ def highest_evicted(band: int, evicts: int) -> int:
 
 
 class DiskBudget:
-    """Divides the disk tier's space among its three stores.
+    """Divides the cold tier's space among the log, the ledger and the parts.
 
-    The log holds ordinary entries, the ledger holds persistent entries (rows), and parts hold large
-    values.
-
-    Each of these three stores reports its own sizes here. All sizes are in bytes.
+    Each of these reports its own sizes here. All sizes are in bytes.
 
     Attributes:
         capacity: The tier's current size limit. `lend` can raise it, and a full disk lowers it.
@@ -86,7 +90,7 @@ class DiskBudget:
     """
 
     def __init__(self, capacity_bytes: int) -> None:
-        """Start with an empty disk. The class docstring describes the public attributes."""
+        """Start with an empty disk."""
         self.capacity = capacity_bytes
         self.largest = capacity_bytes // LARGEST_SHARE
         self.headroom_bytes = MAX_HEADROOM_BYTES
@@ -233,7 +237,7 @@ class DiskBudget:
 
     @property
     def is_shared(self) -> bool:
-        """Whether large values or persistent entries use, or wait for, some of the disk's space."""
+        """Whether parts or rows use, or wait for, some of the disk's space."""
         return bool(self.file_bytes or self.wanted_bytes or self.ledger_bytes)
 
     def want(self, size_bytes: int, value_bytes: int) -> None:
@@ -247,7 +251,7 @@ class DiskBudget:
         self._waiting_value_bytes = value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
-        """Return the disk space that is reserved for the log of ordinary, non-persistent entries.
+        """Return the disk space that is reserved for the block log.
 
         Args:
             value_bytes: The size of a large value that is being written. A single large value may
@@ -301,14 +305,14 @@ class DiskBudget:
         return max(self.log_target, min(self.log_bytes, self.limit))
 
     def ranked_room(self, value_bytes: int = 0) -> int:
-        """Return the disk space that persistent entries and large values may use together.
+        """Return the disk space that rows and parts may use together.
 
         A large value of ``value_bytes`` that is being written may take space from the log's share.
         """
         return self.limit - self.log_share(value_bytes)
 
     def kept_room(self) -> int:
-        """Return the disk space that persistent entries and large values may keep between writes.
+        """Return the disk space that rows and parts may keep between writes.
 
         A failed write alone is no reason to evict, but a file system that other programs have
         filled is.
@@ -325,10 +329,9 @@ class DiskBudget:
 
     @property
     def lowest_row(self) -> Rank:
-        """The eviction rank of the next persistent entry that may be evicted for a large value.
+        """The rank of the next row that may be evicted to make room for a part.
 
-        It is LAST (none) if the ledger is down to its minimum size, which it needs for the
-        manifests of large values.
+        It is LAST if the ledger is down to its minimum size, which it needs for manifests.
         """
         return self.ranking.lowest_row if self.ledger_bytes > self.min_reserve_bytes else LAST
 
@@ -338,12 +341,12 @@ class DiskBudget:
 
     @property
     def valuable_bytes(self) -> int:
-        """The disk space taken by costly or often-read persistent entries and large values."""
+        """The disk space that valuable rows and parts take."""
         return self.ranking.parts.valuable + self.room_of_rows(self.ranking.rows.valuable)
 
     @property
     def spare_bytes(self) -> int:
-        """The disk space available without evicting any costly or often-read value."""
+        """The disk space that is available without evicting any valuable value."""
         return max(self.ranked_room() - self.valuable_bytes, 0)
 
     def _bytes_up_to(self, highest: int) -> int:
@@ -358,11 +361,11 @@ class DiskBudget:
         return row_bytes * (self.ledger_bytes + self.pending_bytes) // self.ranking.rows.total
 
     def admits(self, size_bytes: int, band: int, evicts: int) -> bool:
-        """Return whether the disk accepts a replica of a persistent entry or of a part.
+        """Return whether the disk accepts a copy of a row or of a part from another node.
 
         Args:
             size_bytes: The disk space that the copy needs.
-            band: The value's band; see `operations/ranking.py`.
+            band: The value's worth band.
             evicts: Which stored values may be evicted to make room for it, as an `Evicts`.
         """
         if self.crowds_newcomers(size_bytes, band, evicts):
@@ -375,11 +378,11 @@ class DiskBudget:
         return evicts != Evicts.NEVER and size_bytes <= self._room_up_to(highest_band)
 
     def crowds_newcomers(self, size_bytes: int, band: int, evicts: int) -> bool:
-        """Return whether an incoming replica would use up the space reserved for new writes.
+        """Return whether an incoming copy would use up the space that is reserved for new writes.
 
-        This applies only if its ``band`` is that of a costly or often-read value, and it is safe on
-        another disk (``evicts`` is CHEAP). Recent writes are protected from eviction, so without
-        that reserve even cheap ones would displace costly values.
+        This applies only to a valuable value that is safe on another disk (``evicts`` is CHEAP).
+        Newcomers are protected from eviction, so without that reserve even cheap ones would push
+        out valuable values.
         """
         if evicts != Evicts.CHEAP or not is_valuable(band):
             return False
@@ -407,8 +410,9 @@ class DiskBudget:
         row_bytes = self.ranking.rows.up_to(highest_band)
         part_bytes = self.ranking.parts.up_to(highest_band)
 
-        # Recently written values are not evicted, and may all be in these bands. They may take more
-        # than their nominal share of the disk if they are rows, or if one of them is very large.
+        # Recently written values are not evicted. Assume the worst case, that all of them are in
+        # these bands. They normally take a fixed share of the disk, but can take more if they are
+        # rows, which have overhead, or if one of them is very large.
         recent_bytes = self.limit // NEWCOMERS_SHARE
         recent_row_bytes = min(row_bytes, recent_bytes)
         recent_disk_bytes = self.room_of_rows(recent_row_bytes) + recent_bytes - recent_row_bytes
@@ -419,10 +423,10 @@ class DiskBudget:
         return self._free_bytes + max(self._bytes_up_to(highest_band) - protected_bytes, 0)
 
     def extra_room(self, band: int) -> int:
-        """Return the bytes that can be written before copies held for absent nodes must go.
+        """Return the bytes that can be written before the extra copies of this band must go.
 
-        The result applies to such copies in this ``band`` (`extra_copies.py`). They never displace
-        a very costly value, and a costly one only if its priority is much lower.
+        An extra copy never takes the place of a very costly value. It takes that of a valuable one
+        only if that is worth much less.
         """
         precious_bands = self.ranking.rows.precious + self.ranking.parts.precious
         lowest_protected_band = min([max(band, MUCH_LESS), *precious_bands])
@@ -430,7 +434,7 @@ class DiskBudget:
 
     @property
     def margin_bytes(self) -> int:
-        """The space that copies held for absent nodes leave free, as sizes are only estimates."""
+        """The space that extra copies leave free, because sizes are only estimates."""
         return self.limit // MARGIN_DIVISOR
 
     def admits_extra(self, size_bytes: int, band: int) -> bool:
@@ -448,13 +452,13 @@ class DiskBudget:
 
         - Values of much lower priority take at least 1 / SPARE_DIVISOR of it. Its free space counts
           toward that if it is the larger disk.
-        - It is the larger disk, the value is costly or often read, and there is still room for such
+        - It is the larger disk, the value is valuable, and there is still room for such
           values.
         - It is the larger disk, and the other has less space than configured. A faulty disk must
           not empty a healthy one.
 
         Args:
-            band: The value's band; see `operations/ranking.py`.
+            band: The value's worth band.
             their_limit: The other disk's size limit.
             is_short: Whether that limit is below the other disk's configured size.
         """
@@ -468,15 +472,10 @@ class DiskBudget:
         return free_bytes + low_priority_bytes < self.limit // SPARE_DIVISOR
 
     @property
-    def standing(self) -> tuple[int, bool]:
-        """This disk's size limit, and whether that is below the configured size.
-
-        Both are sent with eviction notices, so that other nodes can decide whether to evict the
-        same values (`should_also_evict`). The limit is given as 0 while the tier is shrunk after a
-        failed write.
-        """
-        reported_limit = 0 if self.is_shrunk else self.limit
-        return reported_limit, self.is_short
+    def standing(self) -> ReportedLimit:
+        """This disk's limit, as it is reported with each notice of an eviction."""
+        limit_bytes = 0 if self.is_shrunk else self.limit
+        return ReportedLimit(limit_bytes, self.is_short)
 
 
 class WholeDisk:

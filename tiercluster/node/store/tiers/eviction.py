@@ -1,9 +1,8 @@
 """Chooses which entry the hot tier evicts next, using the S3-FIFO algorithm.
 
-Ordinary and *bulky* entries are the two size classes, and each has its own pair of queues.
-
-S3-FIFO keeps new entries in a small queue, and those that were read in a main queue. *Ghosts* are
-the hashes of recently evicted keys.
+S3-FIFO keeps new entries in a *small* queue, and those that were read in a *main* queue. *Ghosts*
+are the hashes of recently evicted keys. Ordinary and *bulky* entries are two size classes, each
+with its own pair of queues.
 """
 
 from __future__ import annotations
@@ -75,7 +74,6 @@ class Ghosts:
     def remember(self, key: bytes, max_keys: float) -> None:
         """Remember an evicted key, keeping about ``max_keys`` keys in total.
 
-        Each key is stored as a *ghost*: 32 bits of its hash, and the eviction count as a timestamp.
         The table is first doubled or halved if its size does not suit ``max_keys``.
         """
         self._max_age = int(min(max_keys, MAX_GHOSTS))
@@ -88,7 +86,8 @@ class Ghosts:
 
         self._eviction_count += 1
         key_hash = xxh3_64_intdigest(key) >> 32
-        self._insert((key_hash << 32) | (self._eviction_count & _TIME_MASK))
+        timestamp = self._eviction_count & _TIME_MASK
+        self._insert((key_hash << 32) | timestamp)
         self.count = min(self.count + 1, self._max_age)
 
     def _insert(self, ghost: int) -> None:
@@ -261,7 +260,7 @@ class S3Fifo:
         self._age_clock_bytes += max(more_bytes, 0)
 
     def replace(self, key: bytes, position: int) -> None:
-        """Swap the entry's key and position for equal objects, to defragment memory."""
+        """Swap the entry's key and position for equal, newer objects, to defragment memory."""
         self.keys[position] = key
         self._newer[self._older[position]] = position
         self._older[self._newer[position]] = position
@@ -304,11 +303,12 @@ class S3Fifo:
     def _next_queue(self) -> int:
         """Return the queue that must give up an entry. It is empty only if all queues are."""
         sizes = self._queue_bytes
+        # Pinned entries are evicted only while they take more than their share of the tier.
         for queue in _PINNED:
             if sizes[queue] * PINNED_LIMIT_DIVISOR > self.size_bytes:
                 return queue
 
-        # Choose a size class, which is identified by its small queue.
+        # Choose between ordinary and bulky entries. Each class is identified by its small queue.
         has_bulky = sizes[_BULKY + _SMALL] or sizes[_BULKY + _MAIN]
         if has_bulky:
             small_queue = max(_BULKY + _SMALL, _SMALL, key=self._size_adjusted_age)

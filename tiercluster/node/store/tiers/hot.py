@@ -1,9 +1,9 @@
-"""The hot tier, which keeps each entry uncompressed in memory, at one position of a few arrays.
+"""The hot tier, which keeps each entry uncompressed in memory, in a few parallel arrays.
+
+An entry is one *position* in those arrays, not an object. That saves 60 to 90 bytes each, and
+leaves the garbage collector nothing to track. `Directory` finds the position of a key.
 
 A slot with very many keys is *crowded*: scans divide its keys into *buckets* by hash.
-
-An entry is one position in a few arrays, not an object. That saves 60 to 90 bytes each, and leaves
-the garbage collector nothing to track. `Directory` finds the position of a key.
 """
 
 from __future__ import annotations
@@ -116,11 +116,7 @@ class HotTier:
         return self.faults.on_write() if self.faults.is_on else None
 
     def stamp(self, epoch: int, generation: int) -> Stamp:
-        """Return the (epoch, generation) tuple for new entries, reusing the last one if equal.
-
-        The epoch rises when this node may have missed writes, and the generation when the tier is
-        reset. They tell later whether an entry is still valid.
-        """
+        """Return the (epoch, generation) tuple for new entries, reusing the last one if equal."""
         if (epoch, generation) != self._stamp:
             self._stamp = epoch, generation
         return self._stamp
@@ -139,8 +135,8 @@ class HotTier:
         """Store an entry at this position, or at a new one if it is 0. Return the position.
 
         ``stamp`` has the current epoch and generation, by which outdated entries are recognized.
-        ``skips_probation`` says that a new entry was read often enough in a lower tier to go
-        straight to the eviction policy's main queue.
+        ``skips_probation`` puts a new entry straight into the eviction policy's main queue, because
+        it was often read in a lower tier.
         """
         values = self.values
         if not position:

@@ -136,7 +136,7 @@ class Blocks:
         return number * MAX_ENTRIES + ordinal
 
     def seal(self) -> None:
-        """Compress the block that is being filled. Deleted entries become empty placeholders."""
+        """Compress the block that is being filled. Deleted entries become empty records."""
         if self._open_records:
             block = self.by_number[self._open_number]
             records = [
@@ -154,7 +154,7 @@ class Blocks:
         block.version = records[0].version
         self.size_bytes += _memory_bytes_of(block)
 
-        # The disk's table uses this to estimate how many of a block's bytes are still alive.
+        # The log uses this to estimate how many of a block's bytes are still alive.
         sizes = [len(key) + len(value) for key, _, _, value in records]
         total_bytes = sum(sizes)
         threshold_bytes = LARGE_ENTRY_FACTOR * total_bytes / len(sizes)
@@ -184,7 +184,7 @@ class Blocks:
         if isinstance(content, Failure):
             return content
 
-        # Cache the content, unless only a large block's preamble (its metadata) was unpacked.
+        # Cache the content, unless only the key and metadata of a large entry were unpacked.
         is_only_preamble = metadata_only and preamble_bytes(data)
         if not is_only_preamble:
             self._cached_number = number
