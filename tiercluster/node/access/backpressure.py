@@ -1,7 +1,7 @@
 """Limits how much of this node's memory and event loop time a client may use.
 
-An application is the group of clients that share a credential. Clients that do not read their
-answers, or hold too much memory, are disconnected.
+Clients that do not read their answers, or that hold too much memory, are disconnected. In the
+ZeroMQ port, a *receipt* is a message tracker, which tells when an answer has left the send queue.
 
 Pure: the ports in `node/workers` report sizes and times, and hang up on the connections that they
 are told to.
@@ -338,8 +338,6 @@ class _TrackedAnswers(NamedTuple):
 class _Answers:
     """The answers that ZeroMQ has queued for one connection.
 
-    A receipt is a ZeroMQ message tracker, which tells when an answer has left the send queue.
-
     Attributes:
         progress_at: When a receipt was last found done.
         application: The application that the connection belongs to.
@@ -356,9 +354,8 @@ class _Answers:
 class UnreadAnswers:
     """Tracks and limits the bytes of answers that wait in ZeroMQ's send queues.
 
-    A ZeroMQ message tracker (a receipt) tells when an answer has left the queue. Tracking costs as
-    much as serving a request, so only one answer is tracked for every RECEIPT_BYTES sent. Once it
-    has left, so have the connection's earlier answers.
+    Tracking an answer costs as much as serving a request, so only one answer gets a receipt for
+    every RECEIPT_BYTES sent. Once it has left, so have the connection's earlier answers.
 
     The answers on the direct port count towards the same budget; see `add`.
 
@@ -544,13 +541,13 @@ class UnreadRequests:
         self._hang_up = hang_up
         self._queues: dict[int, _Requests] = {}
         self._uncounted_in_round: list[int] = []  # yet to be counted
-        self._read = defaultdict[int, int](int)  # bytes since the last count
-        self._growing: list[int] = []  # those whose unread bytes grew at the last count
+        self._read_bytes = defaultdict[int, int](int)  # bytes since the last count
+        self._growing_descriptors: list[int] = []  # those whose unread bytes grew at the last count
         self.dropped: set[bytes] = set()
 
     def read(self, descriptor: int, frames: list[bytes]) -> None:
         """Record that a request has been taken from a connection's receive queue."""
-        self._read[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
+        self._read_bytes[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
 
     def recount(self, now: float) -> list[bytes]:
         """Re-estimate the unread request bytes of the next few connections, and of growing ones.
@@ -566,21 +563,21 @@ class UnreadRequests:
 
         next_batch = self._uncounted_in_round[-RECOUNT_BATCH_SIZE:]
         del self._uncounted_in_round[-RECOUNT_BATCH_SIZE:]
-        due_descriptors = {*next_batch, *self._growing[:RECOUNT_BATCH_SIZE]}
+        due_descriptors = {*next_batch, *self._growing_descriptors[:RECOUNT_BATCH_SIZE]}
         still_open = self._queues.keys() & due_descriptors
 
-        self._growing = []
+        self._growing_descriptors = []
         for descriptor in still_open:
             is_growing = self._update_estimate(descriptor, now)
             if is_growing:
-                self._growing.append(descriptor)
+                self._growing_descriptors.append(descriptor)
 
         if not self._uncounted_in_round:
             self._enforce_limit()
 
         return [
             self._identities[descriptor]
-            for descriptor in self._growing
+            for descriptor in self._growing_descriptors
             if descriptor in self._identities
         ]
 
@@ -614,7 +611,7 @@ class UnreadRequests:
 
         heartbeat_bytes = int(HEARTBEAT_BYTES_PER_S * (now - queue.counted_at))
         arrived_bytes = total_received - queue.received - heartbeat_bytes
-        read_bytes = self._read.pop(descriptor, 0)
+        read_bytes = self._read_bytes.pop(descriptor, 0)
 
         queue.size_bytes = max(0, queue.size_bytes + arrived_bytes - read_bytes)
         queue.received = total_received

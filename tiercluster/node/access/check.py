@@ -1,7 +1,5 @@
 """Checks each request against the role and the rights of its sender's credential.
 
-The role is client, node or operator. The rights say which namespaces a client may read and write.
-
     the role --> the right to the namespace of each key --> audit log --> bound to the credential
 
 It precedes everything else that a node does with a request, even the search for a saved answer.
@@ -78,9 +76,9 @@ def _need_to_move(request: MovePart) -> Need:
     if not request.is_write:
         return _READ, (part.key,)
 
-    # Nodes know a large value by its id alone, so the id must be derived from the key. Otherwise a
-    # writer could store a part under its own key, with the id of a value that it may only read.
-    # Evicting that part would make all nodes drop the other value.
+    # Nodes know a large value by its id alone, so the id must be derived from the key. Otherwise:
+    # 1. A writer stores a part under its own key, with the id of a value that it may only read.
+    # 2. That part is evicted, and the node tells all others to drop the value with this id.
     expected_id = value_id(part.key, random=part.id)  # reuses the id's random half
     if part.id != expected_id:
         raise SerializationError("this part of a large value has an id that does not match its key")
@@ -303,7 +301,8 @@ def bind(sender: Credential, request: Request) -> Request:
 def without_denied_claims(sender: Credential, request: Request) -> Request:
     """Remove from a GET the claims on keys that its sender may not write.
 
-    A claim stores a placeholder on a miss, and so is a write. The GET still reads those keys.
+    A claim makes the node store an entry on a miss, so it is a write. The GET still reads those
+    keys.
     """
     fields = request.fields
     if type(fields) is not Get or not fields.claims:

@@ -1,7 +1,7 @@
 """Loads the key pairs with which nodes and clients authenticate, and issues tokens for them.
 
-Clients are grouped into applications, each with a folder of its own. During a key rotation, several
-generations of a key are accepted.
+Each application has a folder of its own. During a key rotation, several generations of a key are
+accepted.
 
 The directory of keys, which `tiercluster keygen` makes:
 

@@ -6,7 +6,7 @@
 The first is the dynamic threshold, and the second the pushout, of A. K. Choudhury and E. L. Hahne:
 Dynamic Queue Length Thresholds for Shared-Memory Packet Switches. IEEE/ACM ToN 6(2), 1998.
 
-``held`` has the amount of each application, by `Sender.application`. Without credentials there is
+``usage`` has the amount of each application, by `Sender.application`. Without credentials there is
 only TRUSTED, and both rules come down to the plain limit. See docs/design/connections.md#shares.
 """
 
@@ -19,14 +19,14 @@ from tiercluster.cluster.protocol.messages import TRUSTED
 MAX_USED_TO_FREE_RATIO = 8  # so one application alone gets 8/9 of a limit
 
 
-def may_take(held: Mapping[int, int], application: int, limit: int, amount: int = 1) -> bool:
+def may_take(usage: Mapping[int, int], application: int, limit: int, amount: int = 1) -> bool:
     """Return whether an application may take more of a limited resource.
 
     An application may hold at most MAX_USED_TO_FREE_RATIO times what would still be free. TRUSTED
     may take all that is free.
 
     Args:
-        held: The amount that each application holds.
+        usage: The amount that each application holds.
         application: The application that asks.
         limit: The total amount of the resource.
         amount: How much more the application wants.
@@ -36,22 +36,22 @@ def may_take(held: Mapping[int, int], application: int, limit: int, amount: int 
     # counting all of that would leave nothing for anybody else.
     largest_share = (MAX_USED_TO_FREE_RATIO * limit + 1) // (MAX_USED_TO_FREE_RATIO + 1)
     free_afterwards = limit - amount
-    for holder, held_amount in held.items():
-        if holder in (application, TRUSTED):
-            free_afterwards -= held_amount
+    for other, used_amount in usage.items():
+        if other in (application, TRUSTED):
+            free_afterwards -= used_amount
         else:
-            free_afterwards -= min(held_amount, largest_share)
+            free_afterwards -= min(used_amount, largest_share)
 
     if application == TRUSTED:
         return free_afterwards >= 0
-    return held.get(application, 0) <= MAX_USED_TO_FREE_RATIO * free_afterwards
+    return usage.get(application, 0) <= MAX_USED_TO_FREE_RATIO * free_afterwards
 
 
-def holding_more(held: Mapping[int, int], application: int, amount: int = 1) -> list[int]:
+def holding_more(usage: Mapping[int, int], application: int, amount: int = 1) -> list[int]:
     """Return the applications that use more of a resource than this one would with ``amount`` more.
 
-    The largest holder comes first.
+    The one that uses most comes first.
     """
-    wanted_total = held.get(application, 0) + amount
-    larger_holders = [holder for holder, held_amount in held.items() if held_amount > wanted_total]
-    return sorted(larger_holders, key=lambda holder: held[holder], reverse=True)
+    wanted_total = usage.get(application, 0) + amount
+    larger_users = [other for other, used_amount in usage.items() if used_amount > wanted_total]
+    return sorted(larger_users, key=lambda other: usage[other], reverse=True)

@@ -89,8 +89,8 @@ class ActivityReporter:
             for operation in activity.operations
         }
 
-        # Commands that came and went during the interval count too: a busy node always awaits
-        # some answer, although this process is idle at most moments.
+        # A busy node always awaits some answer, although this process is idle at most moments. So
+        # commands that came and went during the interval count as work too.
         is_busy_now = activity.commands > 0 or bool(activity.operations)
         if not is_busy_now and not self._command_arrived.is_set():
             return False

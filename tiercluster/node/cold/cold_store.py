@@ -1,8 +1,8 @@
-"""A node's disk storage: a log of blocks, and a ledger (database) of the persistent entries.
+"""Opens, reads, writes and probes the cold tier's files: the block log and the ledger.
 
-Every disk error is returned as a `Failure`. A clean close leaves a *marker* file, and the next open
-then restores everything. Without a marker the log starts empty, and only the ledger is kept, with
-the parts. A damaged marker is set aside as ``clean.corrupt-N``; a damaged ledger is removed.
+Every disk error is returned as a `Failure`. After a clean close, the next open restores everything.
+Without a marker the log starts empty, and only the ledger and the parts are kept. A damaged marker
+is set aside as ``clean.corrupt-N``, and a damaged ledger is removed.
 """
 
 from __future__ import annotations
@@ -66,9 +66,7 @@ class _OpenFiles(NamedTuple):
 
 
 class ColdStore:
-    """The disk tier's storage: a log of blocks, and a ledger for the persistent entries.
-
-    Both are in one directory. Disk errors are returned as a `Failure`, never raised.
+    """The cold tier's directory. Disk errors are returned as a `Failure`, never raised.
 
     One thread uses it. A second may call `commit` and `load`, but not during `open`, `close` or
     `probe`.
@@ -152,9 +150,10 @@ class ColdStore:
             self._start_empty(directory)
             return Opened(note=note, ledger=ledger)
 
-        # The clean-shutdown marker has the node's index, which says which entries on the disk are
-        # valid. Later writes and deletes make that index outdated. So remove the marker durably
-        # before anything is served, or a restart after a crash would bring back old values.
+        # The clean-shutdown marker has the index that says which entries on the disk are valid. It
+        # must be removed durably before anything is served. Otherwise:
+        # 1. The node overwrites or deletes some keys, and then crashes.
+        # 2. The next process finds the old marker, and serves the old values.
         # As a second safeguard, the marker does not match the new session's id.
         remove_marker(self._path)
         self._start_session(directory, last_close.store, last_close.segments)
@@ -209,7 +208,8 @@ class ColdStore:
     def _read_marker(self, directory: ColdDirectory) -> CleanClose | None:
         """Read the marker of the last clean close, if there is one.
 
-        A second I/O error on an otherwise readable disk means a bad sector, and raises `Damaged`.
+        One I/O error is raised as it is. A second one, on a disk that is otherwise readable, means
+        a bad sector, and raises `Damaged`.
         """
         try:
             return read_marker(self._path)
@@ -269,7 +269,7 @@ class ColdStore:
         """
         directory, log = self._require_open()
         directory.check()
-        log.finish()  # first: after a power cut, a marker must not name blocks that were lost
+        log.finish()  # before the marker, which must not name blocks that a power cut loses
         if marker is None:
             return
 
@@ -453,7 +453,7 @@ class ColdStore:
         return self._catch_failures(self._directory.check)
 
     def check_ledger(self) -> Failure | None:
-        """Return a CORRUPT failure if a file of the open SQLite database was deleted, else None.
+        """Return a CORRUPT failure if a file of the open ledger was deleted, or else None.
 
         Reads would not notice that, because they use descriptors that are already open.
         """
@@ -533,7 +533,8 @@ class ColdStore:
 
         Reopening deletes the ledger, unless the number of its last commit is in ``commits``.
         """
-        # Without a look at the identity, the probe would pass a disk that fails once it is in use.
+        # Nothing is needed if the open directory still has our identity file. Without that check,
+        # the probe would pass a replaced disk, which then fails once it is in use.
         directory = self._directory
         if directory is not None and self.check() is None:
             with suppress(Damaged):
@@ -601,9 +602,9 @@ class ColdStore:
 
 
 def _retry_once_if_damaged(work: Callable[[], T]) -> T:
-    """Run a database operation, and retry it once if it reports corruption.
+    """Run an operation on the ledger, and retry it once if it reports corruption.
 
-    SQLite reports even a single failed read as corruption, and a corrupt database is deleted.
+    SQLite reports even a single failed read as corruption, and a corrupt ledger is deleted.
     """
     with suppress(Damaged):
         return work()

@@ -1,8 +1,11 @@
-"""The directory of a node's disk store: its lock, its identity, and whether its disk is mounted.
+"""Locks the cold tier's directory, and checks that it is on the right disk and node.
 
 Once a disk has been mounted there, a file in the node's data directory says which store belongs
 there. From then on a process opens only that store, or a new disk. Using anything else would
 outdate the values on the missing disk, and the bare mount point may be on the disk of Raft's log.
+
+A store on a disk of its own has a *label*: a random name, which is kept both in the store and in
+that record.
 """
 
 from __future__ import annotations
@@ -68,7 +71,7 @@ class ColdDirectory:
         data_path = Path(data) if data else store_path.parent
 
         # Change nothing before we know that this is the right disk.
-        own_disk = _find_own_disk(store_path, data_path)
+        separate_disk = _find_separate_disk(store_path, data_path)
         check_formats(directory)  # the disk may come from another node
         check_member(directory, node)
 
@@ -76,16 +79,18 @@ class ColdDirectory:
         path = os.path.join(directory, NAME)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            # The disk process of an earlier run may still hang in a call to the disk. Without
-            # the lock, it could wake up and truncate or delete our files, which reuse its names.
+            # The lock protects against this:
+            # 1. The cold process of an earlier run hangs in a call to the disk.
+            # 2. We create files, which reuse the names of its files.
+            # 3. It wakes up, and truncates or deletes them.
             _lock(self._fd, path)
 
             record_formats(directory)
             recorded_owner = check_member(directory, node)
             if recorded_owner is None and node:  # claim the directory, if our id is known
                 replace_file(os.path.join(directory, MEMBER), f"{node}\n".encode())
-            if own_disk is not None:
-                _record_disk(own_disk, store_path, data_path)
+            if separate_disk is not None:
+                _record_disk(separate_disk, store_path, data_path)
             self._inodes = self._read_inodes()
         except BaseException:
             self.close()
@@ -120,8 +125,9 @@ class ColdDirectory:
     def has_identity(self, store: int, session: int) -> bool:
         """Return whether the identity file names this store and session, and repair it if damaged.
 
-        Only a well-formed file of another session shows that this is another store, or an older
-        copy. Anything else is damage to these few bytes, which says nothing about the values.
+        Only a well-formed file with another session's id shows that this is another store, or an
+        older copy of it. Anything else is damage to these few bytes, which says nothing about the
+        values, so the file is rewritten.
 
         Raises:
             Damaged: The file is still damaged after it was rewritten.
@@ -229,7 +235,7 @@ class _MountedDisk(NamedTuple):
         replace_file(data / MOUNTED, b"\0".join((point, os.fsencode(self.source), self.label)))
 
 
-def _find_own_disk(directory: Path, data: Path) -> _MountedDisk | None:
+def _find_separate_disk(directory: Path, data: Path) -> _MountedDisk | None:
     """Return the disk on which the store is mounted, or None if it shares that of ``data``.
 
     Raises:
@@ -255,8 +261,8 @@ def _find_own_disk(directory: Path, data: Path) -> _MountedDisk | None:
 def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
     """Return whether the recorded disk is mounted, or a new disk has replaced it.
 
-    ``recorded`` describes the disk that the store in ``directory`` has used before. Its label is a
-    random id, which is also kept in a file in the store.
+    ``recorded`` describes the disk that the store in ``directory`` has used before. A label is a
+    random id that identifies a store.
     """
     if not is_mounted(str(recorded.point)):
         return False
@@ -275,28 +281,33 @@ def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
     if has_values and not recorded.source:  # the source is unknown, but the values show a disk
         return True
 
-    # What remains is to tell a new disk from a missing one. Both can be empty mount points,
-    # because Docker binds the host's directory even if no disk is mounted on it. They differ in
-    # their source, which is the path within the file system: "/" for a disk at /mnt/ssd, but
-    # "/mnt/ssd" for the bare directory. So accept only the recorded source, or a shorter end of it.
+    # What remains is to tell a new, empty disk from a missing one. Docker binds the host's
+    # directory even if no disk is mounted on it, so both look like an empty mount point. But they
+    # differ in their source, which is the path within the file system:
+    # - "/" if a disk is mounted at /mnt/ssd.
+    # - "/mnt/ssd" if that is only a directory on the root file system.
+    # So accept only the recorded source, or a shorter suffix of it.
     return recorded.source.endswith(current.source.rstrip("/"))
 
 
 def _record_disk(disk: _MountedDisk, directory: Path, data: Path) -> None:
-    """Record a disk that is new or has moved, under a label that no copy of its store has."""
+    """Record in the data directory which disk the store is on, if that is new or has moved.
+
+    The store gets a new random label, so that no older copy of it is mistaken for it.
+    """
     recorded = _MountedDisk.recorded_in(data)
     if disk.label and disk == recorded:
         return
 
-    # A label that this data directory has never known may belong to another one, as after a start
-    # with the wrong --data. A new label would make that directory refuse its own disk.
+    # Keep a label that this data directory has never seen. The disk may belong to another data
+    # directory, as after a start with the wrong --data, which would refuse it with a new label.
     if disk.label and (recorded is None or recorded.label not in (b"", disk.label)):
         disk.record_in(data)
         return
 
-    # The record and the label are on different disks, so they cannot be written atomically.
-    # So first record the disk without a label. Its mount source then identifies it, and it is
-    # accepted after a crash or an error at any step.
+    # The record and the label are on different disks, and cannot be written atomically. So first
+    # record the disk without a label. After a crash or an error at any later step, the disk is
+    # still recognized by its mount source.
     disk._replace(label=b"").record_in(data)
     label = os.urandom(LABEL_BYTES // 2).hex().encode()
     with suppress(OSError):  # a full disk must open, or nothing could be evicted from it

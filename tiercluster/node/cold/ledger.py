@@ -1,12 +1,18 @@
-"""The ledger: an SQLite database of a node's persistent entries and of its large values' files.
+"""Keeps the ledger, the SQLite database of a node's persistent entries and of its parts.
 
 An entry has a narrow row, from which the next process builds its index, and a block with its key
 and value (`common/blocks.py`), which has a checksum. The key also stands in front of the block,
-with a checksum of its own: SQLite reads a row only up to the last column that is asked for. Each
-commit is synced before it is answered. The write-ahead log lets one thread read blocks while
+with a checksum of its own, because SQLite reads a row only up to the last column that is asked for.
+Each commit is synced before it is answered. The write-ahead log lets one thread read blocks while
 another waits for that.
 
-A full ledger evicts its rows in the order of their ranks (`operations/ranking.py`).
+The table ``gaps`` lists the slots in which the node may have missed writes. Their older rows are
+hidden, unless they have been confirmed since. A row's key hash is in the column ``word``.
+
+A full ledger evicts its rows in ascending order of their rank, (stamp, priority); see
+`operations/ranking.py`. Only recently written rows have a stamp above 0, so they go last. A *tag
+token* is the entry that holds the current version of a tag. Tokens have priorities from
+TOKEN_PRIORITY upwards, in the order of their use.
 """
 
 from __future__ import annotations
@@ -89,7 +95,7 @@ _IN_SLOT = f"id BETWEEN :slot << {ROW_BITS} AND (:slot << {ROW_BITS}) + {ROW_MAS
 _IS_UNCHECKED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
 _KEY_OF_ROW = f"(SELECT key FROM blocks WHERE number = id & {ROW_MASK})"
 _EMPTY_BLOB = "x''"
-# For loading a slot. An unchecked (possibly outdated) row is reported as long expired.
+# For loading a slot. A hidden row is reported as long expired.
 _SLOT_INDEX = f"""
     SELECT word, (hash << {ROW_BITS}) | (id & {ROW_MASK}),
         CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
@@ -218,10 +224,7 @@ class LedgerTables:
 
     @property
     def _newest_token_priority(self) -> float:
-        """The eviction priority of the most recently used tag token in the database.
-
-        A tag token is an entry that holds the current version of an invalidation tag.
-        """
+        """The eviction priority of the tag token that was used last."""
         query = "SELECT max(priority) FROM entries WHERE stamp = 0"
         return max(self._query_int(query), TOKEN_PRIORITY)
 
@@ -272,7 +275,7 @@ class LedgerTables:
             for typecode, column in zip(_INDEX_TYPECODES, columns, strict=False)
         ]
 
-        # Also read each row's version and usage statistics (its worth).
+        # Also read each row's version and worth.
         versions = array("q")
         worths = array("q")
         if current_rows:
@@ -337,7 +340,8 @@ class LedgerTables:
     def delete_ahead(self, ids: Sequence[int], commit: Commit) -> None:
         """Carry out some of a commit's deletes before it, in a transaction of their own.
 
-        A row that the commit replaces stays, or a crash would leave its key without any value.
+        A row whose key the commit writes again is not deleted yet. Otherwise a crash in between
+        would leave the key without any value.
         """
         rewritten_key_hashes = {put.key_hash for put in commit.puts}
         id_list = ", ".join(f"{id:d}" for id in ids)
@@ -359,7 +363,10 @@ class LedgerTables:
         With ``is_evicted`` these are the rows evicted for space, otherwise the expired or outdated
         rows.
         """
-        # A row that is here again must stay in the shard's index:
+        # Leave out the rows that have been stored again since. Otherwise:
+        # 1. A commit stores x, but takes too long. The next one evicts x, and stores it again.
+        # 2. The shard hears of the eviction, and drops x from its index.
+        # 3. A delete of x then leaves the row on the disk, for the next process to find.
         # 1. A commit stores x, but takes too long. The next one evicts x, and stores it again.
         # 2. If the shard forgot the row, a delete of x would leave it for the next process to find.
         query = """
@@ -368,7 +375,7 @@ class LedgerTables:
         return self._run(query, (is_evicted,)).fetchall()
 
     def _apply_changes(self, commit: Commit) -> None:
-        """Record a commit's deletes, new expiries and gaps (slots that may have missed writes)."""
+        """Apply a commit's deletes and new expiries, and record the slots that it hides."""
         self._insert("gaps", [(slot, commit.number) for slot in commit.gaps])
 
         deleted_ids = []
@@ -388,11 +395,8 @@ class LedgerTables:
         """Update the eviction order of the stored rows for this commit.
 
         Rows are evicted in ascending order of (stamp, priority). Only recently written rows have a
-        stamp above 0, so they go last. A row's ``worth`` is its usage statistics.
-
-        Priorities from TOKEN_PRIORITY upwards are those of tag tokens, the entries that hold the
-        current version of an invalidation tag. ``newest_token_priority`` is that of the token that
-        was used last.
+        stamp above 0, so they go last. The tokens of tags have priorities from TOKEN_PRIORITY
+        upwards, in the order of their use.
         """
         # Rows that were read get their new priorities. A tag token ranks like the newest token.
         updates = []
@@ -447,7 +451,7 @@ class LedgerTables:
         self._insert("blocks", block_rows)
 
     def _record_parts(self, commit: Commit) -> None:
-        """Add, update or delete the records of the files of large values that a commit names."""
+        """Add, update or delete the records of the parts that a commit names."""
         for name, change in commit.parts.items():
             if change is None:
                 self._run("DELETE FROM parts WHERE name = ?", (name,))
@@ -470,7 +474,7 @@ class LedgerTables:
             self._run("UPDATE state SET header = ?, processes = ?", (commit.header, commit.process))
 
     def _sweep(self, commit: Commit) -> None:
-        """Remove rows that can never be read again: expired ones, and possibly outdated ones.
+        """Remove the rows that can never be read again: expired ones, and hidden ones.
 
         A commit may remove only a limited number of rows and bytes, so some may be left for later.
         """
@@ -478,20 +482,20 @@ class LedgerTables:
             "WHERE expires < 9e999 AND expires <= :before", before=commit.expired_before
         )
 
-        # The commit may set a lower limit for outdated rows. Set the rest of the budget aside.
+        # The commit may set a lower limit for hidden rows. Set the rest of the budget aside.
         reserved_bytes = 0
         if commit.max_swept_bytes is not None:
             reserved_bytes = max(self._removable_bytes - commit.max_swept_bytes, 0)
         self._removable_bytes -= reserved_bytes
 
-        # The table `gaps` lists the slots (groups of keys) that may have missed writes. Their
-        # rows may be outdated, unless they have been checked since.
+        # The table `gaps` lists the slots in which the node may have missed writes. Their rows are
+        # hidden, unless they have been confirmed since.
         spared_slots = set(commit.spared)
         for (slot,) in self._run("SELECT slot FROM gaps").fetchall():
             if slot in spared_slots or not self._may_remove:
                 continue
             self._remove_rows(f"WHERE {_IN_SLOT} AND {_IS_UNCHECKED}", slot=slot)
-            if self._may_remove:  # the budget was enough, so no unchecked row is left
+            if self._may_remove:  # the budget was enough, so no hidden row is left
                 self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
 
         self._removable_bytes += reserved_bytes
@@ -499,8 +503,7 @@ class LedgerTables:
     def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
         """Evict the lowest-ranked rows until the database fits in ``max_bytes``.
 
-        Eviction stops early if a large value, which is stored in separate files, ranks lower than
-        the next row.
+        Eviction stops early if a large value ranks lower than the next row, and so should go first.
 
         Returns:
             The new aging clock: the base priority for entries that are used from now on. It rises
@@ -659,7 +662,8 @@ class LedgerFile:
         read_connection = stack.enter_context(closing(self._open_connection()))
         self._read_tables = LedgerTables(read_connection)
 
-        # A separate file has the number of the last acknowledged commit.
+        # Compare the last commit in the database with the last one that was acknowledged, whose
+        # number is in a separate file.
         self.last_commit = self._read_tables.last_commit
         acknowledged_commit = int.from_bytes(os.pread(self._counter_fd, _COUNTER.size, 0), "little")
         lost_commits = acknowledged_commit - self.last_commit
@@ -667,7 +671,8 @@ class LedgerFile:
         if lost_commits > 0 and not is_counter_damaged:
             raise Damaged("the database of persistent entries lacks its last commits")
 
-        # After a failed sync, the page cache may show commits that are not on the disk.
+        # After a failed sync, the page cache may show commits that are not on the disk. A
+        # checkpoint writes them again.
         self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
         self._inodes = self._read_inodes()
 
@@ -699,7 +704,7 @@ class LedgerFile:
         return summary
 
     def _is_part_intact(self, packed: bytes) -> bool:
-        """Verify and sync the file of a large value's part, and return whether it is intact.
+        """Verify and sync a part's file, and return whether it is intact.
 
         ``packed`` is the part's encoded description. An I/O error counts as intact: it may be
         temporary, and otherwise the first read removes the part. If the error were raised here, a
@@ -853,8 +858,8 @@ def _drop_replaced_rows(slot: int, rows: list[_IndexRow]) -> tuple[list[_IndexRo
 def _with_numbered_tokens(puts: Sequence[Put], newest_token_priority: float) -> list[Put]:
     """Return the new rows, with consecutive eviction priorities for those that are tag tokens.
 
-    A tag token holds the current version of an invalidation tag. Tokens are not marked as recent
-    writes, so that the eviction index lists all of them in the order of their use.
+    Tokens are not marked as recent writes, so that the eviction index lists all of them in the
+    order of their use.
     """
     priorities = count(newest_token_priority + 1)
     numbered_puts = []

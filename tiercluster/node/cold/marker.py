@@ -21,7 +21,7 @@ MARKER_NAME = "clean"
 # The number is also that of the index's format (`maintenance/saved_index.py`).
 MARKER_MAGIC = 0x38_4E_41_45_4C_43  # "CLEAN8"; does not match with a different byte order
 HEAD = struct.Struct("=QQQQ")  # magic, checksum of the rest, table size, index size
-FACTS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
+STORE_FIELDS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
 SEGMENT = struct.Struct("=QQQI")  # serial, first number, end, blocks
 COLUMN_BYTES = 4
 
@@ -104,7 +104,7 @@ def _pack_table(clean: CleanClose) -> bytes:
     incarnation, generation = clean.marker
     encoded_incarnation = incarnation.encode()
     chunks = [
-        FACTS.pack(
+        STORE_FIELDS.pack(
             clean.store, clean.session, generation, len(encoded_incarnation), len(clean.segments)
         )
     ]
@@ -117,9 +117,9 @@ def _pack_table(clean: CleanClose) -> bytes:
 
 def _unpack_table(table: bytes, index: bytes) -> CleanClose:
     """Decode the output of `_pack_table`, and combine it with the node's saved index."""
-    store, session, generation, incarnation_bytes, segment_count = FACTS.unpack_from(table)
-    segments_offset = FACTS.size + incarnation_bytes
-    incarnation = table[FACTS.size : segments_offset].decode()
+    store, session, generation, incarnation_bytes, segment_count = STORE_FIELDS.unpack_from(table)
+    segments_offset = STORE_FIELDS.size + incarnation_bytes
+    incarnation = table[STORE_FIELDS.size : segments_offset].decode()
     segments = tuple(_unpack_segments(table, segments_offset, segment_count))
     return CleanClose(store, session, (incarnation, generation), segments, index)
 

@@ -259,7 +259,7 @@ class ColdWorker:
         return self._store.check_open()
 
     def _pass_to_part_workers(self, command: ColdPartCommand, started_at: float) -> None:
-        """Hand a command about the files of large values to their threads, or fail it."""
+        """Hand a command about parts to the threads that do their I/O, or fail it."""
         failure = self._check_store()
 
         # A client's connection arrives on a separate socket. Take it even if the command will
@@ -282,7 +282,7 @@ class ColdWorker:
             connection.close()
 
     def _pass_to_ledger(self, command: ColdLedgerCommand, started_at: float) -> None:
-        """Run a write or read of the SQLite database on its thread, or fail it if that is busy.
+        """Run a commit or a load on the ledger's thread, or fail it if that thread is busy.
 
         The thread can be busy only after a timeout, because the node otherwise waits for each
         answer before it sends the next such command.
@@ -298,7 +298,7 @@ class ColdWorker:
         operation: Callable[[Faults], object]
         if isinstance(command, ColdCommit):
             commit = Commit.decode(command.data, command.values)
-            if commit.is_new:  # this thread reads from the old ledger, so it must close it
+            if commit.is_new:  # only this thread, which reads the old ledger, may close it
                 self._store.close_ledger()
             operation = partial(self._store.commit, commit)
         else:
@@ -342,7 +342,7 @@ class ColdWorker:
             self._send(answer)
 
     def _get_part_workers(self) -> PartWorkers:
-        """Return the threads that handle the files of large values, starting them on first use."""
+        """Return the threads that do the I/O of parts, starting them on first use."""
         if self._parts is None:
             self._parts = PartWorkers(
                 self._directory,

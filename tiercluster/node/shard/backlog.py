@@ -1,12 +1,13 @@
-"""Postpones very large (bulk) requests, and reads by clients that are not reading their answers.
+"""Postpones very large requests, and the reads of clients that are not reading their answers.
 
-A connection is *clogged* while its client has too many unread answers. Its reads are then *held*
-until the client has caught up.
+A very large request is called *bulk*. Sixteen requests of 2,000 keys take a second, and a ping
+behind them would get this node voted out. So bulk requests wait until the loop has time.
 
-Sixteen requests of 2,000 keys take a second. A ping behind them would get this node voted out.
-And a read of thirty bytes can have an answer of megabytes, which must not be built while earlier
-ones are still here. To the protocol the delay looks like a slow network: deadline, lease and
-owner are checked afterwards.
+A connection is *clogged* while its client has too many unread answers. A read of thirty bytes can
+have an answer of megabytes, so its reads are then *held* until the client has caught up.
+
+To the protocol, either delay looks like a slow network: the deadline, the lease and the owner are
+checked afterwards.
 """
 
 from __future__ import annotations
@@ -40,9 +41,7 @@ _RequestQueue = OrderedDict[QueuedRequestId, Request]  # the oldest first
 
 
 class Backlog:
-    """The queues of deferred requests.
-
-    A connection is *clogged* while its client has left too many answers unread.
+    """The queues of postponed requests.
 
     Args:
         serve: Handles a request, given its connection's id and the time from ``clock``.
@@ -118,7 +117,7 @@ class Backlog:
         return True
 
     def serve_some(self) -> None:
-        """Serve bulk requests and held reads alternately, for about TURN_S."""
+        """Alternate between bulk requests and the reads held for slow clients, for TURN_S."""
         deadline = self._clock() + TURN_S
         ready_connections = deque(
             identity for identity in self.held_reads if not self._is_clogged(identity)

@@ -1,15 +1,12 @@
-"""The state machine of the shard, which is the thread that serves a node's requests.
-
-A *turn* is one iteration of the event loop, and a *tick* runs the timers and background jobs. The
-node serves only while it holds a *lease* from its peers.
+"""The shard's state machine, which passes each event to the component that handles it.
 
 It takes one event at a time, such as a request or a timer, and returns the messages to send:
 ``step(event, now) -> effects``.
 
-An event goes to the component that it concerns: a data request to `Requests`, a ping to
-`Heartbeats`, a peer's request or the disk's answer to the components of `ShardEngine`. Whatever
-they want done, they put into the one outbox, which is drained at the end of the step. The core
-reads no clock and sends nothing, so the simulation runs it unchanged.
+A data request goes to `Requests`, a ping to `Heartbeats`, and a peer's request or the disk's answer
+to the components of `ShardEngine`. Whatever they want done, they put into the one outbox, which is
+drained at the end of the step. The core reads no clock and sends nothing, so the simulation runs it
+unchanged.
 """
 
 from __future__ import annotations
@@ -121,10 +118,7 @@ class ServingState(NamedTuple):
 
 
 class ShardCore:
-    """The state machine of a node's request-serving thread: it turns events into I/O to perform.
-
-    A *turn* is one iteration of the thread's event loop. A *tick* runs the timers and a step of the
-    background work, at the end of some turns. In all methods, ``now`` is in monotonic seconds.
+    """Turns the events of the thread that serves requests into the I/O to perform.
 
     Attributes:
         has_work: This turn has left something to do at its end, such as writes to replicate.
@@ -262,19 +256,20 @@ class ShardCore:
         """End an iteration of the event loop: run due timers, flush writes, and plan the next."""
         self.has_work = False
 
-        # An answer from the disk or a peer lets background work continue without waiting.
+        # Run the timers if they are due. An answer from the disk or a peer also lets background
+        # work continue at once.
         can_continue_now = self._was_working and turn.is_answered and self._may_continue_work
         self._may_continue_work = False
         is_tick_due = now >= self.next_turn_at or can_continue_now
         if is_tick_due and not turn.is_long:
             self._tick(now)
 
-        # Send what this turn has gathered. Peers may wait to hear that a new ring is applied.
+        # Send what this turn has gathered: pings with news, and the writes to replicate.
         if self._heartbeats.has_news:
             self._heartbeats.send_news(now, self._is_fully_synced(now))
         self._sender.flush(now)
 
-        # Commit the persistent values to disk, if that is due.
+        # Commit the changes of persistent entries, if that is due.
         ledger_writer = self.engine.ledger_writer
         has_ledger = self.engine.store.ledger_index.is_used
         if has_ledger and (now >= self.next_turn_at or ledger_writer.is_urgent):
@@ -320,13 +315,14 @@ class ShardCore:
         self._run_jobs(now, must_run_all=is_tidy_due)
 
     def _send_heartbeat(self, now: float) -> None:
-        """Ping the peers that are due, and pass on what may have changed since the last beat."""
+        """Ping the peers that are due, and pass on what has changed since the last heartbeat."""
         schedule = self._heartbeat_schedule
         schedule.beat(now)
         self._heartbeats.ping_due(now, schedule.due, self._is_fully_synced(now))
         self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
         self._report_turn(now)
 
+        # Retries are decided by when the previous owners of our slots have stopped serving.
         have_previous_owners_stopped = now >= self._ownership.agreed_at
         if have_previous_owners_stopped:
             self.engine.replica_state.dedup_window.note_owners_agreed(now)
@@ -352,7 +348,8 @@ class ShardCore:
     def _run_jobs(self, now: float, *, must_run_all: bool) -> None:
         """Advance the background jobs, but only as many as necessary, since clients wait meanwhile.
 
-        Even idle jobs are run now and then (``must_run_all``), so that they can check their timers.
+        A full tick runs all jobs, and a brief tick only those for deadlines and repairs. Even idle
+        jobs are run now and then (``must_run_all``), so that they can check their timers.
         """
         if not must_run_all:
             has_background_work = self.engine.work_due_at != inf
@@ -383,9 +380,10 @@ class ShardCore:
     def _handle_request(
         self, identity: bytes, request: Request, now: float, has_room: bool
     ) -> None:
-        """Serve a request, and note whether it leaves work for the end of the loop's iteration.
+        """Serve a request, and note whether it leaves work for the end of this turn.
 
-        See `events.Requested` for ``identity`` and ``has_room``.
+        ``identity`` identifies the connection. ``has_room`` is False for a connection beyond the
+        limit, which can get the map but no data.
         """
         kind = request.kind
         deadline = request.deadline_ms / 1000
@@ -395,7 +393,7 @@ class ShardCore:
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
 
         if is_data_request:
-            # Only real clients keep the heartbeats frequent, not the members' background work.
+            # Only real clients keep the heartbeats frequent, not the peers' background work.
             if request.client != NO_CLIENT:
                 self._heartbeat_schedule.note_request(now)
             # Background work gives way to clients, so its budget must know how busy they keep us.
@@ -407,7 +405,7 @@ class ShardCore:
             self._serve_non_data_request(origin, request, now)
 
         # A GET, or a SET without replicas, usually leads to nothing but its answer. The work at the
-        # end of the iteration can then be skipped.
+        # end of the turn can then be skipped.
         is_simple = kind is _GET or (kind is _STORE and not self._sender.has_replicas)
         outbox = self._outbox
         has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
@@ -506,7 +504,7 @@ class ShardCore:
             startup.await_process(now)
 
     def _handle_disk_message(self, message: ColdAnswer, now: float) -> None:
-        """Handle a message from the cold process, which does this node's disk I/O.
+        """Handle a message from the cold process.
 
         Messages about opening the disk go to `Startup`. The rest answer reads and writes.
         """
@@ -627,8 +625,8 @@ class ShardCore:
     def _is_fully_synced(self, now: float) -> bool:
         """Return whether to report that this node has all entries of its slots.
 
-        A member that is still backfilling becomes an owner on that report. So it also waits until
-        it has seen replicated writes for long enough to recognize their retries.
+        A node that is still backfilling becomes an owner on that report. So it also waits until it
+        has seen replicated writes for long enough to recognize their retries.
         """
         if not self.engine.is_fully_synced:
             return False
@@ -731,7 +729,7 @@ class ShardCore:
         report = replace(report, is_news=essentials != self._reported_essentials)
         self._reported_essentials = essentials
 
-        # Peers learn from our pings whether we hide entries that we may yet restore.
+        # Our pings pass the report on to the peers, and say whether we have suspended rows.
         has_suspended = (
             bool(engine.store.ledger_index.suspended) or engine.returns.has_skipped_entries
         )

@@ -1,6 +1,6 @@
-"""The event loop of the thread that serves a node's requests. One iteration is called a *turn*.
+"""Shares the time of the thread that serves a node's requests among all of its inputs.
 
-A turn handles its inputs in this order, each for a limited time:
+Each turn of the loop handles its inputs in this order, each for a limited time:
 
     1. the control worker's orders, and the answers of the cold process
     2. the replies of peers            up to REPLY_TURN from each, for TURN_S together
@@ -195,7 +195,8 @@ class ShardLoop:
             deadline = self._clock() + TURN_S
             self._is_client_port_behind = self._read_messages(clients, REQUEST_TURN, deadline)
 
-        # Only once the complete requests are read can the chores tell that a long one is arriving.
+        # The chores come after the complete requests were read. Only then can they tell that a long
+        # request is still arriving.
         if are_chores_due:
             self._next_chores_at = started_at + CHORES_S
             self._shell.do_chores(started_at)
@@ -269,7 +270,7 @@ class ShardLoop:
         try:
             request = decode_request(frames)
         except WireError as error:
-            # The request's id and kind are not known, so the reply has placeholders for them.
+            # The request's id and kind are not known, so the reply has dummy values for them.
             self._core.reports.count("bad_requests")
             refusal = Intercepted(
                 identity=identity,
@@ -316,7 +317,7 @@ class ShardLoop:
             else:
                 request = without_denied_claims(sender, request)
 
-        # A client may ask for memory before it sends a large write.
+        # A client may ask for memory before it sends a large write (`reservations.py`).
         if request.slow:
             if request.slow.asked_bytes:
                 self._reservations.ask(identity, request, now)
@@ -338,6 +339,10 @@ class ShardLoop:
         The core never sees such a request, so no handler needs to think of it.
         """
         # Serving such requests would break the leases:
+        # 1. All nodes crash, and n2 comes back at the address that n3 had.
+        # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
+        # 3. n2 would grant n1 a lease on two links, and one grantor would count as two.
+        # 4. n2 would also grant itself a lease, and then wait forever to hear from itself.
         # 1. All nodes crash, and n2 comes back at the address that n3 had.
         # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
         # 3. n2 would grant n1 a lease on two links, and one member would count as two.

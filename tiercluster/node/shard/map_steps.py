@@ -1,6 +1,4 @@
-"""How a node applies a new tier map (the cluster's shared state): one ordered list of steps.
-
-The map says which nodes are members, and which of them hold each slot (a fixed share of the keys).
+"""Applies a new tier map to all components of a shard, as one ordered list of steps.
 
 Each step takes the same `MapChange`, and updates one component or a few related ones. No request is
 handled between two steps, and nothing is sent until the last step has run.
@@ -82,8 +80,8 @@ class MapSteps:
     def in_order(self) -> tuple[MapStep, ...]:
         """List the steps. Comments say where the order matters, and where it does not."""
         return (
-            # These two come before the view advances, because a seal records the slots of the old
-            # map. Many later steps ask whether the store is sealed.
+            # These two come before the view advances, because freezing the store records the slots
+            # of the old map. Many later steps ask whether the store is frozen.
             self.unseal_if_resumed,
             self.seal_if_stopping,
             # Effects are carried out in order, so links to new members precede messages to them.
@@ -137,7 +135,7 @@ class MapSteps:
             # After all changes to the slots, because the commit's header describes them.
             self.commit_ledger,
             #
-            # The gate needs the seal and the incarnation. The push needs only the view.
+            # The gate needs the frozen state and the incarnation. The push needs only the view.
             self.open_or_close_gate,
             self.push_map_to_subscribers,
             # Last, so that it sees the result of all other steps.
@@ -147,10 +145,10 @@ class MapSteps:
     # --- stopping and resuming --------------------------------------------------------------------
 
     def _must_ignore(self, change: MapChange) -> bool:
-        """Return whether the map has this node serve although its store is sealed for a stop.
+        """Return whether the map has this node serve, although its store is frozen for a stop.
 
-        The saved entries stay valid for the slots that this node owned until the seal only because
-        no other node can serve those slots until this node has applied a newer map, or is out.
+        The saved entries stay valid only while no other node serves their slots. No other node can
+        do so until this node has applied a newer map, or has been voted out.
         """
         stays_sealed = self.engine.store.is_sealed and not self._should_unseal(change)
         me = change.new.member(self.engine.view.node)
@@ -177,13 +175,14 @@ class MapSteps:
         if me is None or me.incarnation != self.ownership.incarnation:
             return
 
-        # A handover counts only if the map also says that this node is stopping. Until then, the
-        # node could still be given slots again. With a frozen store it would seem fully synced, and
-        # would own keys that it can neither serve nor hand over.
+        # A handover counts only if the map also says that this node is stopping. Otherwise:
+        # 1. The node hands its slots over, and freezes its store.
+        # 2. A later map gives it slots again. With a frozen store, it seems fully synced.
+        # 3. It now owns keys that it can neither serve nor hand over.
         has_handed_over = me.stopping and me.handed_over
         is_out_during_handover = self.heartbeats.hands_over and me.state is not NodeState.UP
 
-        # When the whole cluster stops, `disk_of` names the incarnation whose disk it expects back.
+        # When the whole cluster stops, the map names the incarnation whose disk it expects back.
         is_disk_awaited = me.disk_of != "" and me.disk_of == self.engine.replica_state.incarnation
         stops_with_cluster = change.new.is_stopped and (me.stopping or is_disk_awaited)
 
@@ -226,7 +225,7 @@ class MapSteps:
         if me_before is not None and me_before.incarnation == view.incarnation:
             return
 
-        # After a forced reconfiguration, an entry's version may stand for another value than the
+        # After the voters were replaced by force, a version may stand for another value than the
         # one on the disk. So the entries are kept only if the cluster's history is the same.
         history = change.new.founded, change.new.recovery
         if history == self._history_at_last_join and not self.engine.store.is_sealed:
@@ -287,7 +286,7 @@ class MapSteps:
         engine = self.engine
         replica_state = engine.replica_state
 
-        # Persistent entries are set aside first, so that the unchanged ones can be restored later.
+        # The ledger's rows are suspended first, so that the unchanged ones can be restored later.
         # Once the store has hidden them as stale, that is no longer possible.
         engine.peering.suspend()
 

@@ -6,21 +6,20 @@ owner's writes were replicated here with their idempotency keys, and `Retries` d
 
 A SET is decided key by key, because a batch may have been split among other owners meanwhile:
 
-    this node saw it stored, and has kept the key since          done
-    it did not, and has seen every write since that attempt      store it
-    it saw it stored, and the key holds nothing newer than that  store it, unless it is there
-    anything else                                                unknown
+- If this node saw the key stored, and has kept the key since, the write is done.
+- If it did not, and has seen every write since that attempt, it stores the value.
+- If it saw the key stored, and the key has nothing newer, it stores the value unless that is there.
+- Otherwise the outcome is unknown, because storing the value might overwrite a later write.
 
-In the last case, storing the value might overwrite a later write. Any other write is decided whole:
+Any other write is decided as a whole. If this node has its answer, and has kept the key since, it
+repeats that answer. Otherwise it applies the write in these cases, and else the outcome is unknown:
 
-    this node has its answer, and has kept the key since         the same answer
-    applying it twice does no more than applying it once         apply it
-    this node has not seen it, and has long kept the key         apply it
-    there are no replicas, and the key's slot began empty here   apply it
-    it has not, and had the only possible owner's stream         apply it
-    anything else                                                unknown
+- Applying the write twice does no more than applying it once.
+- This node has not seen the write, and has kept the key for long.
+- There are no replicas, and the key's slot began empty on this node.
+- This node has not seen the write, and was the replica of the only node that could have applied it.
 
-docs/design/replication.md#retries says why these are two tables.
+docs/design/replication.md#retries says why these are two sets of rules.
 """
 
 from __future__ import annotations
@@ -358,14 +357,15 @@ class Retries:
         which that record should have been kept.
         """
         answers = self.answers
-        may_have_lost_own_record = answers.may_have_forgotten(deadline, request.sender.application)
+        application = request.sender.application
+        may_have_lost_direct_write = answers.may_have_forgotten(deadline, application)
         if not request.prior:  # all earlier attempts were sent to this node
-            return may_have_lost_own_record
+            return may_have_lost_direct_write
 
         # An earlier attempt went to another owner, which may have replicated the write here.
         may_have_lost_record = (
             is_set(request)
-            or may_have_lost_own_record
+            or may_have_lost_direct_write
             or answers.may_have_forgotten(deadline, REPLICATED)
         )
         first_sent_at = request.began_ms / 1000
@@ -386,8 +386,8 @@ class Retries:
         if request.kind in REPEATABLE_WRITES:  # applying these twice does no harm
             return None
 
-        # A refusal by this process (RETRY) says nothing about other nodes. Any other saved answer
-        # means that the write was here, and that its key has moved since.
+        # A saved RETRY was a refusal by this process, and says nothing about other nodes. Any other
+        # answer that cannot be repeated means that the key has been elsewhere since the write.
         has_key_moved = saved_answer is not None and saved_answer.status is not Status.RETRY
         if has_key_moved or self._may_have_missed_attempt(request, slots, now):
             return _OWNED_TOO_BRIEFLY
@@ -410,13 +410,14 @@ class Retries:
     def _may_have_missed_attempt(self, retry: Request, slots: Sequence[int], now: float) -> bool:
         """Return whether an earlier owner may have applied this write without this node knowing.
 
-        It is not enough that the write was first sent after this node became the owner. An earlier
-        owner that lags behind the map may still have applied it. This node may then have fetched
-        the new value from a replica, without the write's id, and would apply an INCR twice.
+        It is not enough that the write was first sent after this node became the owner:
+        1. The earlier owner lags behind the map, and still applies an INCR.
+        2. This node fetches the new value from a replica, without the write's id.
+        3. The retry arrives here, and would be applied a second time.
         """
         # If this node was the replica of the only node that could have applied the write, it would
-        # have seen the write. Without this case, every return of a member would fail the INCRs
-        # under way.
+        # have seen the write. Without this case, every return of a node would fail the INCRs under
+        # way.
         replica_state = self._replica_state
         first_sent_at = retry.began_ms / 1000
         if replica_state.dedup_window.would_have_seen(slots, first_sent_at):
@@ -497,8 +498,8 @@ class Retries:
             # No earlier attempt is on record. That proves that none was applied only if this node
             # has seen, and still remembers, every write since the first attempt. Otherwise the
             # outcome is unknown, and storing the value again could overwrite a later write.
-            watching_since = self._replica_state.dedup_window.since[slot]
-            knows_all_writes_since = max(watching_since, self._newest_forgotten_at)
+            sees_writes_since = self._replica_state.dedup_window.since[slot]
+            knows_all_writes_since = max(sees_writes_since, self._newest_forgotten_at)
             return NOT_STORED if first_sent_at > knows_all_writes_since else None
 
         # A version is valid if this node has kept the slot without a gap since it learned of it.

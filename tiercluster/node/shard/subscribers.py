@@ -1,4 +1,4 @@
-"""Sends the cluster's tier map, and then each change of it, to subscribed clients and members."""
+"""Sends the tier map, and then each change of it, to the clients and peers that subscribe."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ class Subscribers:
     def subscribe(self, origin: Origin, request: Request, now: float) -> None:
         """Begin or renew a connection's subscription, and answer with the current map.
 
-        A member first gets the changes that it has missed, because a node that skips a map may have
-        to drop its replicas.
+        A peer first gets the changes that it has missed, because a node that skips a map may have
+        to drop its copies.
         """
         subscribe = request.fields
         assert isinstance(subscribe, Subscribe)
@@ -88,8 +88,8 @@ class Subscribers:
         if subscribe.digest and subscribe.digest == self._view.map.digest:
             return MapUpdate(self._view.version, b"")
 
-        # Not all missed changes fit into one replay. The newest change will not apply to the
-        # member's map, which shows the member that it must ask again.
+        # Not all missed changes fit into one replay. So answer with the newest change, which does
+        # not apply to the peer's map, and so tells the peer to ask again.
         if len(missed_changes) > REPLAYED_CHANGES:
             return missed_changes[-1]
 
@@ -111,8 +111,9 @@ class Subscribers:
             dropwhile(lambda change: change.base != version, self._recent_changes)
         )
 
-        # After a split brain, a map of the competing history may have one of our versions, but none
-        # of our changes fits it. Its node would ask again forever, so it must get the whole map.
+        # After a split brain, the peer's map may be from the other history, but have one of our
+        # version numbers. None of our changes would apply to it, and the peer would ask again
+        # forever. So it gets the whole map instead.
         may_be_split_brain = version < self._view.map.recovered_in
         if may_be_split_brain and len(missed_changes) > REPLAYED_CHANGES:
             return []

@@ -1,1 +1,9 @@
-"""Who fills the cache, and who reads it: figures by namespace, hot keys and large keys."""
+"""Who fills the cache, and who reads it: figures by namespace, hot keys, large keys and quotas.
+
+The entries below the hot tier are found in a *packed index*, which has only hashes of their keys.
+It is sorted, so that a namespace's entries are neighbours, and is divided into *leaves*. An entry's
+size is recorded as a *size class*, which is a position in SIZES.
+
+Both the census and the quotas work in small steps. They are generators that yield the estimated
+microseconds of each step.
+"""

@@ -1,13 +1,10 @@
 """Counts this node's entries and bytes by namespace, in small steps, for the usage report.
 
-Keys are grouped into slots. The entries below the hot tier are found in an index of sorted key
-hashes, which is divided into sections (leaves) and is sampled if it is large.
-
-    hot:    every key
-    packed: the index entries, in which those of a namespace are neighbours. In a large index
-            only a sample is checked for being alive
-    parts:  their table, which knows the key of each large value
-    names:  an index entry has only a hash of its namespace, so one entry of each is read
+- In the hot tier, it looks at every key.
+- In a packed index, it sums all sizes. If the index is large, it checks only a sample of the
+  entries for being alive.
+- For large values, it uses the table of parts.
+- An index has only a hash of each namespace, so it reads one entry to learn the namespace's name.
 
 Writes do no bookkeeping for it. Only owned slots are counted, so the nodes' figures add up to one
 copy of each entry. The reasons are in docs/design/storage.md#usage.
@@ -451,7 +448,7 @@ class _Count:
         the value's size, so the node that has the last part knows the exact size.
         """
         store = self._store
-        stored_parts = [record.part for record in value.parts if record.is_stored]
+        stored_parts = [held_part.part for held_part in value.parts if held_part.is_stored]
 
         is_live = bool(stored_parts) and value not in store.parts.dead_values
         if is_live and not store.is_out_of_service(COLD):
@@ -469,10 +466,7 @@ class _Count:
     # --- packed entries ---------------------------------------------------------------------------
 
     def _count_packed(self, slot: int, index: PackedIndex) -> Steps:
-        """Count a slot's entries in an index of the warm tier or the disk.
-
-        The index is divided into sections, called leaves. The work done is yielded after each leaf.
-        """
+        """Count a slot's entries in a packed index, yielding the work done after each leaf."""
         extra_ranges_left = SAMPLE_ENTRIES // len(self._slots)
 
         for leaf in list(index.leaves.get(slot, [])):
@@ -488,7 +482,7 @@ class _Count:
             yield sampling_us + KEY_US * examined_count + SUMMED_US * len(leaf.key_hashes)
 
     def _split_leaf(self, leaf: Leaf, extra_ranges: int) -> tuple[list[tuple[int, int]], int]:
-        """Divide one section (leaf) of the key index into ranges, to sample one record from each.
+        """Divide a leaf of the index into ranges, from each of which one entry is sampled.
 
         Up to ``extra_ranges`` times, a range is ended early where a new namespace begins, so that
         even the smallest namespace gets ranges of its own.
@@ -516,7 +510,7 @@ class _Count:
         return ranges, extra_ranges
 
     def _count_range(self, index: PackedIndex, slot: int, leaf: Leaf, start: int, end: int) -> None:
-        """Add a range of key index records to the namespace totals, checking only one of them.
+        """Add a range of a leaf's entries to the namespace totals, checking only one of them.
 
         That sample decides whether the entries count as live, and to which namespace they belong.
         """
@@ -548,9 +542,9 @@ class _Count:
                 totals.example = _Example(size_class, NeedsFetch(slot, address))
 
     def _find_candidates(self, index: PackedIndex, slot: int, leaf: Leaf) -> int:
-        """Search one section (leaf) of the key index for values that may be among the largest.
+        """Search a leaf of the index for values that may be among the largest.
 
-        Return how many index records had to be examined, as a measure of the work done.
+        Return how many entries had to be examined, as a measure of the work done.
         """
         # The index has each entry's size as a size class, which is a position in SIZES.
         min_size_class = bisect_right(SIZES, self._min_candidate_bytes)
@@ -588,7 +582,7 @@ class _Count:
 
         address = index.address(leaf.locations[position])
         if index is not self._packed.index:
-            # The index of persistent entries has row numbers instead of addresses.
+            # The ledger's index has row numbers instead of addresses.
             row_id = slot << ROW_BITS | address
             if self._store.ledger_index.is_copied(row_id):
                 return None

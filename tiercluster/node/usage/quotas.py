@@ -1,21 +1,19 @@
-"""Enforces namespace quotas by evicting entries that exceed this node's fraction of each quota.
+"""Enforces namespace quotas, by evicting the entries that exceed this node's share of each.
 
-A round is one pass, in small steps, that measures a namespace and evicts its entries of lowest
-rank. Persistent entries are stored on disk, as rows of the ledger.
-
-An entry's worth is the computing time that it saves per byte.
+A *round* is one pass, in small steps, that measures a namespace and evicts its excess. A namespace
+is *charged* for its entries in four *areas*: the hot tier, compressed blocks, the ledger, and the
+internal namespaces that all users share. In each area, the entries of the lowest *rank* go first.
 
     writes add up --> a round: count --above the share--> evict large values, and then entries
                                 '--a sample of the ranks--> the rank up to which entries go
 
-The oldest entries go first, but the most valuable persistent ones are spared, in up to four fifths
-of the room. They are chosen by worth per age (A. Blankstein, S. Sen, M. Freedman: Hyperbolic
+The oldest entries go first, but the most valuable persistent ones are *protected*, in up to four
+fifths of the room. They are chosen by worth per age (A. Blankstein, S. Sen, M. Freedman: Hyperbolic
 Caching. USENIX ATC 2017), which needs no state beside the ledger's.
 
-A round reads no disk and runs in steps. A writer that outruns it must take the next steps itself,
-and is told to retry if they are not enough. Each holder evicts on its own. A
-key has only its newest value on a node (invariant I2), so no eviction uncovers an older one.
-See docs/design/eviction.md#quotas.
+A round reads no disk. A writer that outruns it must take the next steps itself, and is told to
+retry if they are not enough. Each holder evicts on its own. A key has only its newest value on a
+node (invariant I2), so no eviction uncovers an older one. See docs/design/eviction.md#quotas.
 """
 
 from __future__ import annotations
@@ -132,7 +130,7 @@ class Quotas(Job):
                 del self._last_rounds[account]
                 self._rounds.pop(account, None)
 
-        # A member without slots may still be asked to store a part of a large value for another.
+        # A node without slots may still be asked to store a part in place of another node.
         slot_count = len(self._store.kept_slots)
         slot_share = slot_count / SLOTS if slot_count else 1
         part_factor = self._compute_part_factor(slot_share)
@@ -143,15 +141,15 @@ class Quotas(Job):
     def _compute_part_factor(self, slot_share: float) -> float:
         """Return by what factor this node's share of large values exceeds its share of the slots.
 
-        When a disk fails, the other members take over its parts of large values at once, but its
+        When a disk fails, the other nodes take over its parts of large values at once, but its
         slots only later.
         """
-        placed_members = [member for member in self._view.map.serving if member.is_placed]
-        members_taking_parts = [member for member in placed_members if takes_parts(member)]
+        members_with_disks = [member for member in self._view.map.serving if member.is_placed]
+        members_taking_parts = [member for member in members_with_disks if takes_parts(member)]
         if not members_taking_parts:
             return 1
 
-        factor = len(placed_members) / len(members_taking_parts)
+        factor = len(members_with_disks) / len(members_taking_parts)
         return min(factor, 1 / slot_share)  # No node needs more than the whole quota.
 
     def _set_limit(
@@ -383,11 +381,10 @@ class Quotas(Job):
         yield from _evict(account, areas.hot, lower_areas, target_bytes, fixed_bytes)
 
     def _charge_shared_entries(self) -> Iterator[None]:
-        """Charge uncounted internal entries (those in SHARED) to their namespaces' quotas.
+        """Charge the uncounted upload leases and catalog entries to the quotas of their namespaces.
 
-        These entries are leases on uploads and records about cached functions. They are uncounted
-        if they were stored before the quota was set, or were invisible while the node checked that
-        it had missed no write to them.
+        They are uncounted if they were stored before the quota was set, or while they were hidden
+        as possibly outdated.
         """
         for prefix in SHARED:
             position = 0
@@ -433,7 +430,7 @@ def _evict(
         max_bytes: How much may remain.
         fixed_bytes: The size of further entries that cannot be evicted.
     """
-    # Protected entries, which are expensive to recompute or frequently read, get their room first.
+    # Protected entries, which are the most valuable ones, get their room first.
     protected_bytes = {area: min(area.protected_bytes, SPARED_SHARE * max_bytes) for area in lower}
     unprotected_room = max_bytes - sum(protected_bytes.values())
 
@@ -471,10 +468,9 @@ class _Chunk(NamedTuple):
 
 
 class _Ranking:
-    """Measures a namespace's entries in one storage area, and evicts those of lowest priority.
+    """Measures a namespace's entries in one area, and evicts those of the lowest rank.
 
-    An entry's priority, such as the time of its last use, is called its rank. Ranks are comparable
-    only within one area.
+    Ranks, such as the times of last use, are comparable only within one area.
 
     Args:
         chunks: Starts a pass over the entries.
@@ -492,7 +488,7 @@ class _Ranking:
         self.protected_bytes = 0.0
 
     def count(self) -> Generator[float, None, float]:
-        """Sum the entries' sizes, and sample their eviction priorities to choose a cutoff later.
+        """Sum the entries' sizes, and sample their ranks to choose a cutoff later.
 
         This yields the estimated microseconds of work after each batch, and returns their total.
         """
@@ -526,7 +522,7 @@ class _Ranking:
         return total_work_us
 
     def shrink(self, account: Account, max_bytes: float) -> Steps:
-        """Evict the entries of lowest priority, in steps, until about ``max_bytes`` remain."""
+        """Evict the entries of the lowest rank, in steps, until about ``max_bytes`` remain."""
         if self.size_bytes <= max_bytes:
             return
 
@@ -547,9 +543,9 @@ class _Ranking:
             yield work_us + LOOKUP_US * len(victims)
 
     def estimate_cutoff(self, max_bytes: float) -> float:
-        """Estimate the priority up to which entries must be evicted so that ``max_bytes`` remain.
+        """Estimate the rank up to which entries must be evicted so that ``max_bytes`` remain.
 
-        Entries with a lower priority are evicted first. The result is -inf if all entries fit.
+        The result is -inf if all entries fit.
         """
         if self.size_bytes <= max_bytes:
             return -inf
@@ -633,15 +629,15 @@ class _Entries:
         return work_us
 
     def _list_valuable(self) -> Iterator[_Chunk]:
-        """Yield the scores and sizes of persistent entries that are expensive or often read.
+        """Yield the scores and sizes of the namespace's valuable ledger rows, a leaf at a time.
 
-        The caller uses them to decide which to protect from eviction. The internal entries that
-        represent tags are left out: they would all qualify, whether their tags are in use or not.
+        The tokens of tags are left out: they would all qualify, whether their tags are in use or
+        not.
         """
         ledger_index = self._store.ledger_index
         for slot in list(ledger_index.index.leaves):
             for leaf in list(ledger_index.index.leaves.get(slot, [])):
-                # The index may have dropped this section (leaf) since the last step.
+                # The index may have dropped this leaf since the last step.
                 rows = []
                 if leaf in ledger_index.index.leaves.get(slot, ()):
                     rows = ledger_index.index.unexpired(leaf, [self._user_hashes], self._clock())
@@ -664,9 +660,9 @@ class _Entries:
         its age.
 
         Returns:
-            None unless the entry is expensive to recompute or often read.
+            None unless the entry is valuable.
         """
-        # A band is the saved time per byte on a logarithmic scale.
+        # A band is that saved time on a logarithmic scale.
         band = band_in(self._store.ledger_index.worths.get(row_id))
         if not is_valuable(band):
             return None
@@ -777,10 +773,9 @@ class _Entries:
         return self._forget(rank, key)
 
     def shared(self) -> Iterator[_Chunk]:
-        """Yield the namespace's bookkeeping entries in warm or on disk, to be evicted oldest first.
+        """Yield the namespace's upload leases and catalog entries that have left the hot tier.
 
-        These are leases on uploads and records about cached functions, which are stored under the
-        prefixes in SHARED.
+        They are evicted oldest first.
         """
         sizes_by_key = self._account.shared
         all_keys = list(sizes_by_key)
@@ -798,7 +793,7 @@ class _Entries:
             )
 
     def _select_shared_below_hot(self, keys: list[bytes]) -> list[bytes]:
-        """Return those of the namespace's bookkeeping keys that are in the warm tier or on disk.
+        """Return those of these internal keys that are in the warm tier or on disk.
 
         On the way, remove expired entries, and stop charging for entries that no longer exist.
         """
@@ -860,7 +855,7 @@ class _Entries:
             # The rank is the row number, plus _PROTECTED_RANK if the entry is protected.
             row_number = rank % _PROTECTED_RANK
             address = address_of(slot << ROW_BITS | row_number)
-            # The row is only hidden until the disk has removed it, which keeps invariant I8.
+            # The row is only hidden until the disk has removed it, so no crash brings it back.
             return ledger_index.discard_paced(slot, address, range(key_hash, key_hash + 1))
 
         return self._list_indexed(lambda: ledger_index.index, evict)
@@ -868,7 +863,7 @@ class _Entries:
     def _list_indexed(
         self, get_index: Callable[[], PackedIndex], evict: _EvictIndexed
     ) -> Iterator[_Chunk]:
-        """Yield the namespace's entries in a key index, one section (leaf) of the index at a time.
+        """Yield the namespace's entries in a packed index, one leaf at a time.
 
         ``get_index`` is called again for each leaf, because the store may replace its index between
         two steps.
@@ -887,7 +882,7 @@ class _Entries:
     def _make_leaf_chunk(
         self, index: PackedIndex, slot: int, leaf: Leaf, evict: _EvictIndexed
     ) -> _Chunk:
-        """Remove the namespace's expired entries from a leaf of a key index, and list the others.
+        """Remove the namespace's expired entries from a leaf of an index, and list the others.
 
         An entry's address serves as its rank, so the oldest entries are evicted first.
         """
@@ -919,7 +914,7 @@ class _Entries:
         Entries that are also in the hot tier are left out, because they are counted there.
         """
         is_copied_to_hot = self._store.ledger_index.is_copied
-        spares_any = self._protects_any
+        protects_any = self._protects_any
         first_row_id = slot << ROW_BITS
 
         entries = []
@@ -929,7 +924,7 @@ class _Entries:
                 continue
 
             rank = row_number
-            if spares_any and key_hash in self._user_hashes and self._is_protected_row(row_id):
+            if protects_any and key_hash in self._user_hashes and self._is_protected_row(row_id):
                 rank += _PROTECTED_RANK
             entries.append((rank, key_hash, size_class))
 

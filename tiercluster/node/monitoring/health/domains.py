@@ -175,7 +175,7 @@ def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
     ]
     votes_by_domain = Counter(voter.domain for voter in remaining_voters)
 
-    def crowding(member: Member) -> tuple[bool, int]:
+    def nearby_votes(member: Member) -> tuple[bool, int]:
         return member.machine in machines_with_voter, votes_by_domain[member.domain]
 
-    return min(candidates, key=crowding, default=None)
+    return min(candidates, key=nearby_votes, default=None)

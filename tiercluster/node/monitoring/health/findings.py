@@ -1,4 +1,4 @@
-"""The health checks, which list a cluster's problems (findings) with advice for the operator.
+"""Checks the cluster's health, and lists each problem as a finding with advice for the operator.
 
 Nothing else judges health. `status`, `doctor`, `check`, `--wait`, `/readyz`, the page and the
 alerts choose among these findings by their kind or level (docs/design/failover.md#health).
@@ -332,16 +332,16 @@ def findings(view: View) -> list[Finding]:
 def awaited(view: View) -> list[Finding]:
     """Return the health problems that must clear before another node can safely be stopped.
 
-    A failed disk is not among them once other members store its data instead. Any copying that
-    those members still have to do is among them.
+    A failed disk is not among them once other nodes store its data instead. Any copying that those
+    nodes still have to do is among them.
     """
-    substituted_disks = {str(TierRef(node, Tier.COLD)) for node in view.map.unplaced}
+    excluded_disks = {str(TierRef(node, Tier.COLD)) for node in view.map.unplaced}
 
     blocking_problems = []
     for finding in findings(view):
         is_failed_tier = finding.kind in _TIER_FAILED
-        has_substitute = is_failed_tier and substituted_disks.issuperset(finding.subjects)
-        if RULES[finding.kind].is_awaited and not has_substitute:
+        has_stand_in = is_failed_tier and excluded_disks.issuperset(finding.subjects)
+        if RULES[finding.kind].is_awaited and not has_stand_in:
             blocking_problems.append(finding)
     return blocking_problems
 
@@ -750,11 +750,11 @@ def _check_raft_configuration(view: View) -> Iterator[Finding]:
 
 def _check_foreign_nodes(view: View) -> Iterator[Finding]:
     """Yield a finding for each member at whose address a node of another cluster has answered."""
-    displaced_nodes = {node for status in view.statuses.values() for node in status.strangers}
+    replaced_nodes = {node for status in view.statuses.values() for node in status.strangers}
 
     for member in view.map.present:
         node = member.id
-        if node in displaced_nodes:
+        if node in replaced_nodes:
             text = f"a node of another cluster has answered at {member.address}, in place of {node}"
             advice = (
                 f"if that is {node}, empty its --data and start it with --join; otherwise run "
@@ -1017,7 +1017,7 @@ def _estimate_needed_bytes(node: NodeStatus, reference: NodeStatus) -> int:
 
 
 def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
-    """Build the warning that a node's expensive or frequently read values have too few replicas.
+    """Build the warning that a node's valuable values have too few copies.
 
     `status --wait` and `check` show no advice, so the text itself says what to do.
     """
@@ -1026,16 +1026,16 @@ def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
         member for member in members if not (member.has_tier and _has_usable_disk(view, member))
     ]
     usable_disks = len(members) - len(diskless_members)
-    awaiting_substitute = [member.id for member in diskless_members if member.is_placed]
+    awaiting_stand_in = [member.id for member in diskless_members if member.is_placed]
 
     if usable_disks < view.map.copies:
         reason = (
             f"only {usable_disks} of the disks can store copies (repair or restore a disk, or add "
             "a node)"
         )
-    elif awaiting_substitute:
+    elif awaiting_stand_in:
         reason = (
-            f"the disk of {listed(awaiting_substitute)} is out of service (bring it back, or wait "
+            f"the disk of {listed(awaiting_stand_in)} is out of service (bring it back, or wait "
             "until other nodes store its values instead)"
         )
     elif _do_other_nodes_have_room(view, node):
@@ -1049,7 +1049,7 @@ def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
 
 
 def _do_other_nodes_have_room(view: View, node: str) -> bool:
-    """Return whether each other node could store this node's expensive or often read values."""
+    """Return whether each other node has room for this node's valuable values."""
     status = view.statuses[node]
     has_been_refused = status.count("rows_too_large") or status.count("parts_without_room")
     if has_been_refused:

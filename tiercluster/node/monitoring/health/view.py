@@ -104,7 +104,7 @@ class View:
         return self.status_of(node).tier(tier)
 
     def values_at_risk(self, node: str) -> int:
-        """Return how many of the node's costly or frequently read values have too few replicas."""
+        """Return how many of the node's valuable values have too few copies."""
         return self.status_of(node).count("values_at_risk")
 
     def backfill(self, node: str) -> BackfillStatus:

@@ -23,7 +23,7 @@ class Life:
 
     @classmethod
     def of(cls, view: NodeView, control_at: float, shard_at: float, is_stopping: bool) -> Life:
-        """Combine the last activity of the control thread and the request-serving (shard) thread.
+        """Combine the last activity of the control thread and of the shard thread.
 
         Args:
             view: This node's state.
