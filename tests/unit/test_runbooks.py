@@ -29,6 +29,7 @@ ELSEWHERE = {
         "integration/cluster/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "integration/cluster/test_cluster_members.py::test_a_non_voter_joins_owns_keys_and_leaves",
     ],
+    "Replace a disk": ["chaos/test_operator_guides.py::test_a_disk_is_replaced_under_a_service"],
     "Unequal disks": [
         "integration/cli/run/test_disk_size.py::test_the_default_weight_follows_the_size",
         "integration/cli/run/test_foreign_disks.py"
@@ -94,7 +95,7 @@ GUIDES = "".join(
         "operate/maintenance.md",
     )
 )
-HEADINGS = [*re.findall(r"^## (.+)$", GUIDES, re.MULTILINE), "Use etcd instead of Raft"]
+HEADINGS = re.findall(r"^## (.+)$", GUIDES, re.MULTILINE)
 
 
 def source(name: str) -> str:

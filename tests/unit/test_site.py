@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests import ROOT
-from tests.harness.pages import DOCS, USER_PAGES
+from tests.harness.pages import DOCS, USER_PAGES, section_of
 from tests.harness.process import python_output
 from tiercluster import Client, errors, local
 from tiercluster.client.admin import Admin
@@ -204,7 +204,7 @@ def _tree(error: type, start: str = "") -> Iterator[str]:
 
 def test_every_error_is_exported_and_in_its_place_in_the_tree() -> None:
     drawn, path = [], []
-    page = (DOCS / "reference/api/errors.md").read_text()
+    page = section_of(DOCS / "reference/api/client.md", "Exceptions")
     for line in FENCED.findall(page)[0].splitlines()[1:-1]:
         name = line.lstrip("│├└─ ")
         path[(len(line) - len(name)) // 4 :] = [name.split()[0]]

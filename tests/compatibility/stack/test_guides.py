@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.pages import DOCS, asserting, blocks_of, python_of
+from tests.harness.pages import DOCS, asserting, blocks_of, left_to, python_of
 
 from .isolated import run_isolated
 
@@ -65,16 +65,16 @@ assert first == second
 SPARK = "check(lambda function, x: spark.sparkContext.parallelize([x]).map(function).collect()[0])"
 JOBLIB = "check(lambda function, x: joblib.Parallel(2)([joblib.delayed(function)(x)])[0])"
 SCRIPTS = {
-    "distributed": ("integrations/dask.md", CLASSES + DASK),
-    "ray": ("integrations/ray.md", CLASSES + RAY),
-    "pyspark": ("integrations/spark.md", CLASSES + SPARK),
+    "distributed": ("Dask", CLASSES + DASK),
+    "ray": ("Ray", CLASSES + RAY),
+    "pyspark": ("Spark", CLASSES + SPARK),
 }
 
 
 @pytest.mark.parametrize("library", SCRIPTS)
 def test_the_script_of_a_guide_does_what_it_says(library: str, tmp_path: Path) -> None:
-    page, checks = SCRIPTS[library]
-    code = python_of(DOCS / page) + checks
+    heading, checks = SCRIPTS[library]
+    code = python_of(DOCS / "integrations/workers.md", heading) + checks
     run_isolated(library, code, tmp_path, nodes=1)
 
 
@@ -127,7 +127,9 @@ assert app.button[0].click().run().caption[0].value == "invalidated"
 def test_the_streamlit_app_hits_and_opens_nothing_when_it_is_rerun(tmp_path: Path) -> None:
     # The server keeps the globals of old runs until it collects them; here they all stay.
     keep = "\nst.session_state.setdefault('clients', []).append(cache)"
-    (tmp_path / "app.py").write_text(python_of(DOCS / "integrations/streamlit.md") + keep)
+    (tmp_path / "app.py").write_text(
+        python_of(DOCS / "integrations/notebooks.md", "Streamlit") + keep
+    )
     run_isolated("streamlit", RERUNS, tmp_path)
 
 
@@ -145,5 +147,8 @@ for hits in (0, 1):
 
 
 def test_the_notebook_shows_tables_and_hits_in_a_new_kernel(tmp_path: Path) -> None:
-    cells = [asserting(block.code) for block in blocks_of(DOCS / "integrations/jupyter.md")]
+    cells = [
+        asserting(code)
+        for code in left_to("test_the_notebook_shows_tables_and_hits_in_a_new_kernel")
+    ]
     run_isolated("nbclient", KERNELS.replace("CELLS", repr(cells)), tmp_path)

@@ -21,7 +21,7 @@ import pytest
 import tiercluster
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest, wait_until
-from tests.harness.pages import ROW, WITH_EXAMPLES, Block, asserting, blocks_of
+from tests.harness.pages import ROW, WITH_EXAMPLES, Block, asserting, blocks_of, section_of
 from tests.harness.process import environment
 
 ACTIVATE = ". venv/bin/activate"  # left out: the program is on the path already
@@ -38,7 +38,7 @@ HARMLESS = [
     "docs/reference/cached-functions.md",
 ]
 README = "README.md"
-MIGRATION = "docs/integrations/coming-from-redis.md"
+MIGRATION = "docs/start/comparison.md"
 
 _opened: list[tiercluster.Client] = []
 
@@ -135,7 +135,8 @@ def test_the_examples_of_any_other_page_are_true_on_a_new_cluster(
 def test_each_call_of_the_migration_page_returns_what_the_page_says(
     cluster: ClusterUnderTest,
 ) -> None:
-    text, known = (ROOT / MIGRATION).read_text(), run(MIGRATION, cluster)
+    text = section_of(ROOT / MIGRATION, "Coming from Redis and memcached")
+    known = run(MIGRATION, cluster)
     rows = list(ROW.finditer(text))
     assert len(rows) == len(re.findall(r"^\| `", text, re.MULTILINE)), "a row that is not run"
     for row in rows:

@@ -12,7 +12,7 @@ import pytest
 
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
-from tests.harness.pages import BLOCK, ROW, python_of
+from tests.harness.pages import BLOCK, ROW, python_of, section_of
 from tests.harness.process import WAIT_TIMEOUT_S, environment
 
 pytestmark = pytest.mark.slow
@@ -42,10 +42,11 @@ def test_the_tutorial_on_large_results_prints_what_it_says(tmp_path: Path) -> No
 
 
 def test_the_calls_of_diskcache_and_ours_return_the_same(tmp_path: Path) -> None:
-    page = ROOT / "docs/integrations/coming-from-diskcache.md"
-    rows = re.findall(r"^\| `.*", page.read_text(), re.MULTILINE)
+    page = ROOT / "docs/start/comparison.md"
+    heading = "Coming from diskcache and joblib"
+    rows = re.findall(r"^\| `.*", section_of(page, heading), re.MULTILINE)
     assert rows
-    code = python_of(page)
+    code = python_of(page, heading)
     code += "\ndc.clear()\ncache.clear()\n"
     for row in rows:
         [(ours, result)], theirs = ROW.findall(row), row.split("`")[1]

@@ -1,6 +1,6 @@
 """Builds the dashboard's JSON document: the tier map, members' statistics, and recent events.
 
-Its shape is in docs/operate/dashboard.md. The changes are encoded once for all readers.
+Its shape is in docs/operate/observability.md. The changes are encoded once for all readers.
 """
 
 from __future__ import annotations
