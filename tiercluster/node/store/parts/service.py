@@ -382,7 +382,7 @@ class PartService(Job):
         # But a part that is still arriving may turn out shorter than its writer has announced.
         value = self._table.values.get(part.id)
         is_new_part = args.is_write and part not in self._table.held_parts
-        existing = self._find_namesake(part)
+        existing = self._find_part_of_any_size(part)
         is_number_taken = existing and (
             existing.is_stored or existing.part.size_bytes <= part.size_bytes
         )
