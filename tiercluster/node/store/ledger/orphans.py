@@ -1,10 +1,10 @@
-"""Cleans up orphans: metadata entries (rows) that describe values which no longer exist.
+"""Removes orphans from the ledger: rows that describe values which no longer exist.
 
-There are two kinds. A *manifest* lists the files of a large value, and a *catalog record* describes
-one result of a cached function.
+There are two kinds:
 
-    a manifest            --its value's first part is gone------------> an orphan
-    a catalog's record    --its result is absent, or not persistent---> an orphan
+- A manifest is an orphan once the first part of its large value is gone.
+- A record in the catalog is an orphan once the entry that it describes is absent, or is no longer
+  persistent (`operations/record_subjects.py`).
 
 Nobody is told when a value is evicted or lost, and these rows are too small to be evicted soon. So
 their owner keeps scanning its ledger, a page at a time. Only definite answers count.
@@ -24,7 +24,6 @@ from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import Flags, Kind, Retire
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.memoize.catalog import records
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.jobs import Counters, Job
@@ -42,7 +41,7 @@ from tiercluster.node.store.parts.collector import (
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.node.store.tables.packed_index import Picked
 from tiercluster.operations.parts import Part, manifest_in
-from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
+from tiercluster.operations.record_subjects import CATALOG_PREFIX, subject_of
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import PERSISTENT
 
@@ -50,8 +49,6 @@ PAGE_ROWS = 64  # that are read in one round
 PAGE_BYTES = 256 * 2**10  # of those rows
 PAGE_CHECKS = 4096  # rows of the index that are searched in one round, rounded up to a leaf
 MANIFEST_KEPT_S = CLAIM_S  # a running function may use it as its claim
-
-_CATALOG = namespaced_key(CATALOG, b"")
 
 
 class _Orphan(NamedTuple):
@@ -62,9 +59,8 @@ class _Orphan(NamedTuple):
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class Orphans(Job):
-    """Finds persistent metadata entries whose values are gone, and makes them expire.
+    """Finds the manifests and catalog records whose values are gone, and makes them expire.
 
-    These are the manifests of large values, and the catalog's records of cached function results.
     Each node searches the slots that it owns.
 
     Args:
@@ -104,7 +100,7 @@ class Orphans(Job):
             self._last_seen_commit = ledger.commit
             self._changed_at = now
 
-        # Changing a row while the ledger takes no commits would make the cluster distrust it.
+        # Changing a row while the ledger takes no commits would invalidate the ledger.
         may_retire = ledger.is_open and not store.is_sealed
         has_all_rows = bool(store.kept_slots) and not ledger.unloaded
         last_worked_at = self._task.now
@@ -112,9 +108,9 @@ class Orphans(Job):
             self._read_page(self._next_page(now), now)
 
     def _pause_s(self, now: float) -> float:
-        """Return the seconds to pause before searching on for metadata whose value is gone.
+        """Return the seconds to pause before the next page is searched.
 
-        The more such entries the last page had, the shorter the pause. So the search keeps up with
+        The more orphans the last page had, the shorter the pause. So the search keeps up with
         any rate of evictions, and costs little without any.
         """
         pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_PERIOD_S else QUIET_PAUSE_S
@@ -157,7 +153,7 @@ class Orphans(Job):
         """
         ledger = self.store.ledger_index
         is_owned = self.store.owned
-        catalog_hashes = self.store.hashes.hash_range_of(_CATALOG)
+        catalog_hashes = self.store.hashes.hash_range_of(CATALOG_PREFIX)
         first_slot, first_hash = self._next_page_start
         for slot in range(first_slot, SLOTS):
             if is_owned[slot] and slot in ledger.index.leaves:
@@ -218,40 +214,22 @@ class Orphans(Job):
         ]
 
     def _find_orphaned_records(self, rows: list[Record]) -> Steps[list[_Orphan]]:
-        """Return the catalog records among these rows whose function results are gone.
+        """Return the catalog records among these rows that describe an entry which is gone.
 
-        A result that is no longer persistent counts as gone.
+        An entry that is no longer persistent counts as gone.
         """
-        # Keep the version that each record had before its result is looked up. If a caller
-        # recomputes the result meanwhile, its new record has another version, and is not retired.
+        # Keep the version that each record had before its subject is looked up. If a caller stores
+        # the subject again meanwhile, its new record has another version, and is not retired.
         candidates: list[tuple[bytes, _Orphan]] = []
         for row in rows:
-            catalog_record = _parse_catalog_record(row)
-            if catalog_record and not catalog_record.is_of_no_call:
-                result_key = namespaced_key(catalog_record.namespace, catalog_record.key)
-                orphan = _Orphan(row.key, row.version, catalog_record.retention_s)
-                candidates.append((result_key, orphan))
+            subject = subject_of(row.key, row.value)
+            if subject is not None:
+                orphan = _Orphan(row.key, row.version, subject.retention_s)
+                candidates.append((subject.key, orphan))
 
-        result_keys = [result_key for result_key, _ in candidates]
-        result_entries = yield from self.collector.inspect(result_keys, without_values=True)
+        subject_keys = [subject_key for subject_key, _ in candidates]
+        entries = yield from self.collector.inspect(subject_keys, without_values=True)
         gone_keys = {
-            key
-            for key, entry in result_entries.items()
-            if entry is None or not entry.flags & PERSISTENT
+            key for key, entry in entries.items() if entry is None or not entry.flags & PERSISTENT
         }
-        return [orphan for result_key, orphan in candidates if result_key in gone_keys]
-
-
-def _parse_catalog_record(row: Record) -> records.Record | None:
-    """Decode the catalog record in a row. Return None if there is none, or it is forged.
-
-    A record is forged if it names a different namespace than its key does. Retiring it would tell
-    its writer which keys exist in that namespace.
-    """
-    if not row.key.startswith(_CATALOG):
-        return None
-
-    record = records.parse_entry(records.Record, row.value)
-    if not record or record.namespace != scope_of(row.key):
-        return None
-    return record
+        return [orphan for subject_key, orphan in candidates if subject_key in gone_keys]
