@@ -138,7 +138,7 @@ def repair(client: Client, admin: Admin, count: int, seconds: float) -> Sample:
     admin.fault("n2", "cold", "eio", 0, 1.0)
     client.set_many({f"notice:{number}": b"" for number in range(20)}, persist=True)
     before = Mark.of(admin)
-    while not admin.hello().unplaced:
+    while not admin.hello().excluded_disks:
         run_client(client, BATCH, 0.2, lambda: True)
     began = before._replace(at=time.monotonic())
     halfway_bytes = 1.25 * before.size_bytes  # the two disks will grow by half

@@ -41,7 +41,7 @@ SLOT_STATE = {
     "EntryStore": ("unchecked", "min_epochs", "kept_slots"),
     "Missing": ("slots",),
     "ReplicaState": ("min_epochs", "reset_slots"),
-    "Visits": ("slots_to_share",),
+    "GuestSlots": ("slots_to_share",),
 }
 READ_ONLY = {"builtins.set": "builtins.frozenset", "builtins.list": "typing.Sequence"}
 OWNERSHIP = ErrorCode("ownership", "Only the module of a class assigns its fields", "General")

@@ -68,7 +68,7 @@ def test_the_read_only_fields_exist() -> None:
     parts = store.completeness, store.ledger_index, store.missing
     owners = {
         type(owner).__name__: owner
-        for owner in (store, *parts, engine.replica_state, engine.visits)
+        for owner in (store, *parts, engine.replica_state, engine.guest_slots)
     }
     for class_name, fields in SLOT_STATE.items():
         assert vars(owners[class_name]).keys() >= set(fields)

@@ -91,9 +91,9 @@ LEGAL_FLAGS: dict[str, Set[MemberState]] = {
     "out_of_sync": UP | {DOWN},
     "catching_up": UP | {DOWN},
     "unreachable_by": UP,
-    "visits": OWNING,
+    "guest_slots": OWNING,
 }
-_FROZEN_BY_STOP = {"backfilling", "handed_over", "out_of_sync", "catching_up", "visits"}
+_FROZEN_BY_STOP = {"backfilling", "handed_over", "out_of_sync", "catching_up", "guest_slots"}
 
 
 def violations(before: TierMap, command: Command, after: TierMap) -> Iterator[str]:
@@ -144,5 +144,5 @@ def _illegal_flags(member: Member, is_stopped: bool) -> Iterator[str]:
             yield f"{member.id} is {state}, but has {flag}"
     if set(member.out_of_sync) & set(member.catching_up):
         yield f"{member.id} is both out of sync and catching up with one owner"
-    if is_stopped and member.disk_of and state is LEFT:
+    if is_stopped and member.saved_incarnation and state is LEFT:
         yield f"{member.id} is LEFT, but its disk is awaited"

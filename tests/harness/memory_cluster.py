@@ -52,6 +52,7 @@ from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import Event, PeerReplied, Requested, Started, TurnEnded
 from tiercluster.tiermap import (
     Command,
+    InvalidateLedger,
     MapState,
     Member,
     NodeBackfilled,
@@ -63,7 +64,6 @@ from tiercluster.tiermap import (
     TierFailed,
     TierMap,
     TierRef,
-    VoidLedger,
     apply,
     decode_command,
 )
@@ -181,10 +181,10 @@ class MemoryCluster:
                     known = self.map.version
                     incarnation = member.incarnation
                     self._follow_up(
-                        NodeBackfilled, node=member.id, incarnation=incarnation, known=known
+                        NodeBackfilled, node=member.id, incarnation=incarnation, known_version=known
                     )
             if self.map.old_ring:
-                self._follow_up(Rebalanced, by="n1", known=self.map.version)
+                self._follow_up(Rebalanced, by="n1", known_version=self.map.version)
 
     def unable_to_vote(self) -> Collection[str]:
         """Return the members that never say that they are ready to vote."""
@@ -400,9 +400,11 @@ class MemoryNode:
 
     def tell_control(self, report: ShardReport) -> None:
         """Stand in for the control worker: handle admin requests, drains and void ledgers."""
-        if isinstance(report, ShardTurn) and (known := report.ledger_to_void):
+        if isinstance(report, ShardTurn) and (known := report.ledger_to_invalidate):
             self._cluster.commit(
-                VoidLedger(id=f"{self.id}@{known}", by=self.id, node=self.id, known=known)
+                InvalidateLedger(
+                    id=f"{self.id}@{known}", by=self.id, node=self.id, known_version=known
+                )
             )
         if isinstance(report, DrainDone) and report not in self.drained:
             self.drained.append(report)

@@ -10,13 +10,20 @@ from typing import Final, get_args
 
 from tiercluster.common.codec import from_plain
 
-from .commands import Command
+from .commands import Command, DiskExcluded, DiskIncluded, InvalidateLedger, SetGuestSlots
 from .encoding import build_frame, parse_frame
 
 MAX_COMMAND_BYTES: Final = 64 * 1024
 
 # A command's kind is the name of its class: NodeJoined is "node_joined". Logs on disk hold it.
 _KIND_OF = {cls: re.sub(r"\B([A-Z])", r"_\1", cls.__name__).lower() for cls in get_args(Command)}
+# These classes have been renamed since their kinds were first stored.
+_KIND_OF |= {
+    DiskExcluded: "disk_unplaced",
+    DiskIncluded: "disk_placed",
+    SetGuestSlots: "visit",
+    InvalidateLedger: "void_ledger",
+}
 _COMMANDS: dict[str, type[Command]] = {kind: cls for cls, kind in _KIND_OF.items()}
 
 

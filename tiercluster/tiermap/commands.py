@@ -61,16 +61,16 @@ class NodeJoined(CommandHeader):
 
     Each join has a new id, the ``incarnation``. The node's entries in memory are invalidated. Those
     on its disk stay valid only if no other node has taken over their keys since the incarnation
-    ``disk_of``: the stopped cluster awaits that disk, or the map still shows that incarnation as
-    serving. If that incarnation also belongs to the joining process, the entries in memory stay
-    valid too.
+    ``saved_incarnation``: the stopped cluster awaits that disk, or the map still shows that
+    incarnation as serving. If that incarnation also belongs to the joining process, the entries in
+    memory stay valid too.
 
     Attributes:
         expected: The node's incarnation in the map, or "" for none. The command is stale otherwise.
-        disk_of: The incarnation that closed the node's disk cleanly, or that wrote the persistent
-            entries on it.
+        saved_incarnation: The incarnation that closed the node's disk cleanly, or that wrote the
+            persistent entries on it.
         has_crashed: The disk was not closed cleanly, so only its persistent entries are valid.
-        complete_in: As in `NodeSaved`, for a process that has run on through a cluster stop.
+        complete_version: As in `NodeSaved`, for a process that has run on through a cluster stop.
         voters: The configured voters, if this node is one. The map adopts the first such list. From
             then on the map decides who votes, and ``raft`` only gives a voter's address.
         hash_secret: Random bytes, which become the cluster's if this node is the first.
@@ -83,14 +83,14 @@ class NodeJoined(CommandHeader):
     weight: Weight = 1.0
     expected: Name = ""
     incarnation: Id
-    disk_of: Name = ""
+    saved_incarnation: Name = ""
     max_unavailable: Share = DEFAULT_MAX_UNAVAILABLE  # becomes the cluster's if it is the first
     replicas: Annotated[int, Range(1, MAX_REPLICAS)] = DEFAULT_REPLICAS  # likewise
     voters: Voters = ()
     host: DomainName = ""
     zone: DomainName = ""
     has_crashed: bool = False
-    complete_in: Count = 0
+    complete_version: Count = 0
     hash_secret: Secret = field(default=b"", repr=False)
     declines_vote: bool = False
 
@@ -115,10 +115,11 @@ class AwaitDisks(CommandHeader):
     The restarted cluster then waits for the members that have saved their entries to disk.
 
     A starting node proposes this when it finds that the last serving members exited without a
-    quorum. The command is ignored if keys may have changed owner since map version ``known``.
+    quorum. The command is ignored if keys may have changed owner since map version
+    ``known_version``.
     """
 
-    known: Count
+    known_version: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,8 +131,8 @@ class NodeSaved(CommandHeader):
     Attributes:
         entries: The number of entries that were saved.
         lost: The number of entries that could not be saved.
-        complete_in: The map version under which the disk has every entry of the node's slots; 0 if
-            entries are missing.
+        complete_version: The map version under which the disk has every entry of the node's slots;
+            0 if entries are missing.
         is_replicated: The replicas have confirmed every change in the slots that the node owned.
     """
 
@@ -139,7 +140,7 @@ class NodeSaved(CommandHeader):
     incarnation: Id
     entries: Count
     lost: Count
-    complete_in: Count = 0
+    complete_version: Count = 0
     is_replicated: bool = False
 
 
@@ -275,14 +276,14 @@ class AbandonStep(CommandHeader):
 class RecoverVoters(CommandHeader):
     """An operator forces a reconfiguration, because a majority of the voters is lost.
 
-    No quorum can commit this command. ``node`` applies it to its own map of version ``known``, and
-    becomes the only voter, at ``raft``. The ``survivors`` keep their entries; all other members go
-    DOWN.
+    No quorum can commit this command. ``node`` applies it to its own map of version
+    ``known_version``, and becomes the only voter, at ``raft``. The ``survivors`` keep their
+    entries; all other members go DOWN.
     """
 
     node: NodeId
     raft: Address
-    known: Count
+    known_version: Count
     survivors: NodeIds = ()
 
 
@@ -297,12 +298,12 @@ class ResolveSplitBrain(CommandHeader):
     were restored from a backup.
 
     Attributes:
-        since: This history's `TierMap.recovered_in`. The command is stale under any other.
-        known: The version of the other history's map.
+        since: This history's `TierMap.recovery_version`. The command is stale under any other.
+        known_version: The version of the other history's map.
     """
 
     since: Count
-    known: Count
+    known_version: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -369,7 +370,7 @@ class DiskReadOnly(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DiskUnplaced(CommandHeader):
+class DiskExcluded(CommandHeader):
     """Reports that the node's disk has stayed out of service, and no longer counts as a replica.
 
     Other members then store its data. The command is refused if too few working disks remain.
@@ -381,15 +382,15 @@ class DiskUnplaced(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DiskPlaced(CommandHeader):
+class DiskIncluded(CommandHeader):
     """Reports that the node's disk works and is complete again, and so counts as a replica.
 
-    The disk has all entries that map version ``known`` assigns to it, so the members that stood in
-    for the disk may drop their copies. The command is stale under any other version.
+    The disk has all entries that map version ``known_version`` assigns to it, so the members that
+    stood in for the disk may drop their copies. The command is stale under any other version.
     """
 
     node: NodeId
-    known: Count
+    known_version: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -412,12 +413,12 @@ class Drain(CommandHeader):
 class DrainStalled(CommandHeader):
     """Ends the node's stalled forced drains, abandoning the data that no other node has copied.
 
-    ``known`` is the version of the proposer's map. A drain that was forced later goes on.
+    ``known_version`` is the version of the proposer's map. A drain that was forced later goes on.
     """
 
     node: NodeId
     incarnation: Id
-    known: Count
+    known_version: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -452,12 +453,12 @@ class NodeBackfilled(CommandHeader):
     """Reports that a joining or lagging node has copied the entries it lacked, or has timed out.
 
     The node then counts as a full owner and replica. The command is ignored if the node has
-    rejoined, or if it missed writes or keys changed owner after map version ``known``.
+    rejoined, or if it missed writes or keys changed owner after map version ``known_version``.
     """
 
     node: NodeId
     incarnation: Id
-    known: Count
+    known_version: Count
     evidence: Evidence = ()
 
 
@@ -465,11 +466,11 @@ class NodeBackfilled(CommandHeader):
 class Rebalanced(CommandHeader):
     """Ends a rebalance, so that keys are assigned to members by the new hash ring.
 
-    As of version ``known``, all serving members have the entries that the new ring assigns to them,
-    or the wait has timed out.
+    As of version ``known_version``, all serving members have the entries that the new ring assigns
+    to them, or the wait has timed out.
     """
 
-    known: Count
+    known_version: Count
     evidence: Evidence = ()
 
 
@@ -481,7 +482,7 @@ class HandedOver(CommandHeader):
     has restarted or rejoined since.
 
     Attributes:
-        known: The map version in which all other serving members had all their entries.
+        known_version: The map version in which all other serving members had all their entries.
         stops: True if the node is stopping, False if it is being drained.
         along: Members of the same machine that leave in the same step for the same reason. Each
             slot must have an owner or a replica that stays.
@@ -491,7 +492,7 @@ class HandedOver(CommandHeader):
 
     node: NodeId
     incarnation: Id
-    known: Count
+    known_version: Count
     stops: bool = False
     along: Incarnations = ()
     keeping: NodeIds = ()
@@ -521,7 +522,7 @@ class ReplicaInSync(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Visit(CommandHeader):
+class SetGuestSlots(CommandHeader):
     """Sets the slots of which a returning node is temporarily an extra replica (a "guest").
 
     These slots moved to other members while the node was away. The node stays a guest until those
@@ -543,15 +544,15 @@ class UseLedgers(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VoidLedger(CommandHeader):
+class InvalidateLedger(CommandHeader):
     """Marks a node's ledger (its on-disk table of persistent entries) as out of date.
 
     The node is about to acknowledge changes that are missing from the ledger. A ledger whose header
-    names map version ``known``, or an earlier one, must no longer be trusted.
+    names map version ``known_version``, or an earlier one, must no longer be trusted.
     """
 
     node: NodeId
-    known: Count
+    known_version: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -568,7 +569,7 @@ class ValuesLost(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LastCopies(CommandHeader):
-    """Sets or clears `Member.keeps_last_copies`, as seen under the map version ``known``.
+    """Sets or clears `Member.keeps_last_copies`, as seen under the map version ``known_version``.
 
     A holder that finds no source for a slot reports AWAY about the absent members that may have it.
     Each of those reports BACK or GONE about itself when it returns.
@@ -576,7 +577,7 @@ class LastCopies(CommandHeader):
 
     node: NodeId
     whereabouts: Whereabouts
-    known: Count
+    known_version: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -615,8 +616,8 @@ Command = (
     | TierFailed
     | TierRecovering
     | TierRecovered
-    | DiskUnplaced
-    | DiskPlaced
+    | DiskExcluded
+    | DiskIncluded
     | DiskReadOnly
     | Drain
     | DrainStalled
@@ -627,9 +628,9 @@ Command = (
     | HandedOver
     | ReplicaOutOfSync
     | ReplicaInSync
-    | Visit
+    | SetGuestSlots
     | UseLedgers
-    | VoidLedger
+    | InvalidateLedger
     | ValuesLost
     | LastCopies
     | LimitNamespace

@@ -13,7 +13,7 @@ _STAYING = (MemberState.SERVING, MemberState.BACKFILLING)
 
 def willing(tier_map: TierMap) -> list[Member]:
     """Return the non-voters that are in service and would take a vote, one for each node."""
-    node_by_member = tier_map.started_as()
+    node_by_member = tier_map.first_shard_ids()
 
     members = []
     for member in tier_map.members:

@@ -15,7 +15,7 @@ Admin state of a tier (the operator's intent; a probe never changes it):
 Placement of a member's disk (whether it counts as one of a slot's copies;
 docs/design/failover.md#dead-disks):
 
-    placed --DiskUnplaced, or a drain of cold--> unplaced --DiskPlaced--> placed
+    placed --DiskExcluded, or a drain of cold--> unplaced --DiskIncluded--> placed
 
 docs/internals/protocol.md compares the version stamps.
 """
@@ -426,7 +426,8 @@ class Member:
     state: NodeState = NodeState.UP
     incarnation: Name = ""  # unique for each start and each rejoin
     unreachable_by: NodeIds = ()  # grantors that report the member unreachable, sorted
-    lost_by: NodeIds = ()  # those of them that have not heard from it for several timeouts
+    # Those of them that have not heard from it for several timeouts.
+    long_unreachable_by: NodeIds = ()
     reason: Reason = ""  # why the state or the incarnation last changed
     since_version: Count = 0  # the version of that change
     tiers: TierRecords = tuple(TierRecord(t) for t in TIERS)
@@ -438,15 +439,18 @@ class Member:
     host: DomainName = ""  # its machine; if empty, the member shares no machine
     zone: DomainName = ""  # the hosts that may fail together with its own; empty: not known
     stopping: bool = False  # it is UP, and was asked to stop
-    disk_of: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
+    saved_incarnation: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
     grants_leases: bool = False  # on etcd: it is one of `TierMap.grantors`
-    emptied_in: Count = 0  # the last version in which its earlier entries became invalid
+    emptied_version: Count = 0  # the last version in which its earlier entries became invalid
     has_crashed: bool = False  # it did not stop cleanly, so only its persistent entries are valid
-    ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
-    unplaced_in: Count = 0  # the version since which its disk is not a replica, or 0
-    whole_in: Count = 0  # the resumption at which it had all entries while others had crashed
+    ledger_invalid_until: Count = (
+        0  # the last version under which its ledger may have missed changes
+    )
+    disk_excluded_version: Count = 0  # the version since which its disk is not a replica, or 0
+    intact_version: Count = 0  # the resumption at which it had all entries while others had crashed
     declines_vote: bool = False  # it gets no vote unasked (`start --no-vote`, `voter remove`)
-    visits: Slots = ()  # the slots of which it is temporarily an extra replica (`Visit`)
+    # The slots of which it is temporarily an extra replica (`SetGuestSlots`).
+    guest_slots: Slots = ()
     keeps_last_copies: bool = False  # it left with values that no other member may have
     reason_code: ReasonCode | None = None  # says the same as ``reason``, for code to decide on
 
@@ -476,7 +480,7 @@ class Member:
     def first_member(self) -> str:
         """The id of the first shard on this member's machine, guessed from the member's id.
 
-        `TierMap.started_as` verifies the guess.
+        `TierMap.first_shard_ids` verifies the guess.
         """
         return first_member_of(self.id) if self.host else self.id
 
@@ -491,23 +495,28 @@ class Member:
         return self.raft not in ("", ON_ETCD)
 
     @property
-    def changed_in(self) -> int:
+    def changed_version(self) -> int:
         """The last tier map version that changed this member in a way that affects its entries.
 
         Such changes are a rejoin, a new `NodeState`, a change of a tier, being marked as having
         missed writes, and its disk ceasing to count as a replica.
         """
-        tier_changed_in = max(record.since_version for record in self.tiers)
-        return max(self.since_version, self.out_of_sync_version, self.unplaced_in, tier_changed_in)
+        tier_changed_version = max(record.since_version for record in self.tiers)
+        return max(
+            self.since_version,
+            self.out_of_sync_version,
+            self.disk_excluded_version,
+            tier_changed_version,
+        )
 
     @property
-    def is_placed(self) -> bool:
+    def disk_counts_as_copy(self) -> bool:
         """Whether the member's disk counts as one of the replicas of the keys that it holds.
 
         A failed or drained disk stops counting. The member then keeps its keys, but other members
         store additional copies of them.
         """
-        return not self.unplaced_in
+        return not self.disk_excluded_version
 
     @property
     def lifecycle(self) -> MemberState:
@@ -518,7 +527,7 @@ class Member:
             return MemberState.HANDED_OVER
 
         # A tier that is being drained is no longer usable, but is still readable.
-        has_usable_tier = self.has_usable
+        has_usable_tier = self.has_usable_tier
         if not has_usable_tier and not any(record.is_readable for record in self.tiers):
             return MemberState.NO_TIER
 
@@ -529,17 +538,17 @@ class Member:
         return MemberState.SERVING
 
     @property
-    def has_tier(self) -> bool:
+    def can_hold_entries(self) -> bool:
         """Whether the member can hold entries: it is BACKFILLING, SERVING or LEAVING."""
         return self.lifecycle in HOLDING
 
     @property
-    def is_going(self) -> bool:
+    def is_draining_all_tiers(self) -> bool:
         """Whether the member still holds entries, but all its working tiers are being drained.
 
         Unlike `is_leaving`, this ignores a request to stop, and may be true during a backfill.
         """
-        return self.has_tier and not self.has_usable
+        return self.can_hold_entries and not self.has_usable_tier
 
     @property
     def is_leaving(self) -> bool:
@@ -547,7 +556,7 @@ class Member:
         return self.lifecycle is MemberState.LEAVING
 
     @property
-    def has_usable(self) -> bool:
+    def has_usable_tier(self) -> bool:
         """Whether any tier is healthy and in service, whatever the member's own state."""
         return any(t.is_usable for t in self.tiers)
 
@@ -573,7 +582,7 @@ class Member:
         return not is_disk_drained and not has_handed_over_everything
 
     @property
-    def may_visit(self) -> bool:
+    def may_be_guest(self) -> bool:
         """Whether the member may temporarily be an extra replica of other members' slots.
 
         It must be serving, and no owner may have reported that its writes do not reach the member.
@@ -601,13 +610,13 @@ def _has_readable_disk(member: Member) -> bool:
     return member.state is NodeState.UP and record.is_usable and not record.suspect
 
 
-def relied_on(members: Sequence[Member]) -> Sequence[Member]:
+def members_that_must_sync(members: Sequence[Member]) -> Sequence[Member]:
     """Select the members that must have all their entries before maintenance may go ahead.
 
     A member whose disk is out of service may never get all its entries, and other members store
     them instead. So such members are left out, unless no other member remains.
     """
-    members_with_disks = [member for member in members if member.is_placed]
+    members_with_disks = [member for member in members if member.disk_counts_as_copy]
     return members_with_disks if members_with_disks else members
 
 
@@ -670,12 +679,12 @@ def _number_names(names: list[str]) -> list[int]:
 # --- The map --------------------------------------------------------------------------------------
 
 
-def are_different_clusters(founded: str, other: str) -> bool:
-    """Return whether two founding ids (`TierMap.founded`) belong to different clusters.
+def are_different_clusters(cluster_id: str, other: str) -> bool:
+    """Return whether two founding ids (`TierMap.cluster_id`) belong to different clusters.
 
     An empty value, from a map that no node has joined, matches every cluster.
     """
-    return bool(founded and other) and founded != other
+    return bool(cluster_id and other) and cluster_id != other
 
 
 def half_of(grantors: int) -> int:
@@ -786,18 +795,20 @@ class History:
     A forced reconfiguration replaces lost Raft voters without a quorum.
     """
 
-    recovered_in: int
+    recovery_version: int
     recovery: str
     version: int
 
     def gives_way_to(self, other: History) -> bool:
         """Return whether the ``other`` line of tier maps supersedes this one.
 
-        Replacing lost voters by force makes the map's version jump to ``recovered_in``. Nodes and
-        clients accept the other line's maps if that jump has passed all versions of this line.
+        Replacing lost voters by force makes the map's version jump to ``recovery_version``. Nodes
+        and clients accept the other line's maps if that jump has passed all versions of this line.
         """
-        has_jumped_past_us = other.recovered_in > self.version
-        is_later_recovery = other.recovered_in >= self.recovered_in + FORCED_RECONFIGURATION_GAP
+        has_jumped_past_us = other.recovery_version > self.version
+        is_later_recovery = (
+            other.recovery_version >= self.recovery_version + FORCED_RECONFIGURATION_GAP
+        )
         return has_jumped_past_us and is_later_recovery
 
     def must_resolve_split_brain(self, other: History) -> bool:
@@ -806,7 +817,7 @@ class History:
         The side that has more recently replaced its voters by force does so, by proposing
         ResolveSplitBrain.
         """
-        is_later = (self.recovered_in, self.recovery) > (other.recovered_in, other.recovery)
+        is_later = (self.recovery_version, self.recovery) > (other.recovery_version, other.recovery)
         return is_later and not other.gives_way_to(self)
 
 
@@ -843,21 +854,22 @@ class TierMap:
         members: All members, including LEFT ones, sorted by id.
         max_unavailable: The fraction of the tiers of one kind that may be out of service at once.
             Set by the first node that joined, so that all members use the same value.
-        founded: The incarnation of that first node. Distinguishes clusters of the same name, such
-            as one that was wiped and set up again.
+        cluster_id: The incarnation of that first node. Distinguishes clusters of the same name,
+            such as one that was wiped and set up again.
         replicas: How many nodes should hold each entry. Also set by the first node; 0 before.
         old_ring: The ring that still places keys during a rebalance; empty otherwise.
         voters_since: The version that set the current voters; 0 for the configured voters.
         first_voters: The configured voters, until the voters are changed.
-        recovered_in: The version in which lost voters were last replaced by a forced
+        recovery_version: The version in which lost voters were last replaced by a forced
             reconfiguration, at least FORCED_RECONFIGURATION_GAP above its predecessor.
         recovery: The id of the command that made that reconfiguration.
-        displaced_in: The last version that may have taken a slot from a member that kept serving,
-            other than by marking that member out of sync.
+        displaced_version: The last version that may have taken a slot from a member that kept
+            serving, other than by marking that member out of sync.
         has_ledgers: Whether any member has had a persistent entry.
-        taken_in: The last version that may have given a serving owner's slot to another member.
-        returned_after: The value of ``taken_in`` at the last change that may have given a serving
-            member a slot, which may be one that it had lost.
+        slot_taken_version: The last version that may have given a serving owner's slot to another
+            member.
+        slot_returned_after: The value of ``slot_taken_version`` at the last change that may have
+            given a serving member a slot, which may be one that it had lost.
         holders_version: The last version of a running cluster that may have changed the owner or
             the replicas of any slot.
         previous_holders_version: The last such version before that one.
@@ -871,19 +883,19 @@ class TierMap:
     members: Members = ()
     digest: Name = ""  # chain over all effective commands, hex
     max_unavailable: Share = DEFAULT_MAX_UNAVAILABLE  # share of the tiers of a class, 0 to 1
-    founded: Name = ""
+    cluster_id: Name = ""
     replicas: Replicas = 0
     old_ring: RingEntries = ()
     voters_since: Count = 0
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE
-    recovered_in: Count = 0
+    recovery_version: Count = 0
     recovery: Name = ""
     stop: ClusterStop = NO_STOP
-    displaced_in: Count = 0
+    displaced_version: Count = 0
     has_ledgers: bool = False
-    taken_in: Count = 0
-    returned_after: Count = 0
+    slot_taken_version: Count = 0
+    slot_returned_after: Count = 0
     holders_version: Count = 0
     previous_holders_version: Count = 0
     quotas: Quotas = ()
@@ -913,7 +925,7 @@ class TierMap:
         """The ids of the members with valid saved disks for which a stopped cluster still waits."""
         if not self.is_stopped:
             return ()
-        return tuple([m.id for m in self.members if m.disk_of and not self.is_back(m)])
+        return tuple([m.id for m in self.members if m.saved_incarnation and not self.is_back(m)])
 
     @property
     def why_stopped(self) -> str:
@@ -980,18 +992,18 @@ class TierMap:
             member.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING)
             for member in self.members
         )
-        has_extra_replicas = bool(self.unplaced or self.guests)
+        has_extra_replicas = bool(self.excluded_disks or self.guests)
         return is_rebalancing or is_any_joining_or_leaving or has_extra_replicas
 
     @_CachedProperty
     def guests(self) -> tuple[tuple[str, Slots], ...]:
-        """Return (member id, slots) for each member that is a temporary extra replica (`Visit`)."""
-        return tuple([(m.id, m.visits) for m in self.members if m.visits])
+        """Return (member id, slots) for each member that is a guest replica."""
+        return tuple([(m.id, m.guest_slots) for m in self.members if m.guest_slots])
 
     @_CachedProperty
-    def unplaced(self) -> frozenset[str]:
+    def excluded_disks(self) -> frozenset[str]:
         """Return the ids of the members whose failed or drained disks do not count as replicas."""
-        return frozenset([m.id for m in self.present if not m.is_placed])
+        return frozenset([m.id for m in self.present if not m.disk_counts_as_copy])
 
     @_CachedProperty
     def present(self) -> tuple[Member, ...]:
@@ -1082,7 +1094,14 @@ class TierMap:
             (m.id, m.serves, m.is_backfilling, m.is_leaving, m.out_of_sync, m.catching_up)
             for m in self.present
         )
-        return member_roles, self.copies, self.old_ring, self.new_ring, self.unplaced, self.guests
+        return (
+            member_roles,
+            self.copies,
+            self.old_ring,
+            self.new_ring,
+            self.excluded_disks,
+            self.guests,
+        )
 
     @property
     def holders_signature(self) -> object:
@@ -1092,11 +1111,11 @@ class TierMap:
     @property
     def identity(self) -> tuple[str, str]:
         """Identifies the cluster; versions of different clusters cannot be compared."""
-        return self.cluster, self.founded
+        return self.cluster, self.cluster_id
 
     @property
     def history(self) -> History:
-        return History(self.recovered_in, self.recovery, self.version)
+        return History(self.recovery_version, self.recovery, self.version)
 
     @_CachedProperty
     def is_on_etcd(self) -> bool:
@@ -1110,13 +1129,13 @@ class TierMap:
             return True
 
         # Replacing the voters by force makes the version jump.
-        return self.version == self.recovered_in and distance == FORCED_RECONFIGURATION_GAP
+        return self.version == self.recovery_version and distance == FORCED_RECONFIGURATION_GAP
 
     def descends_from(self, earlier: TierMap) -> bool:
         """Return whether this is a map of the same cluster as ``earlier``, and not an older one."""
-        return self.founded == earlier.founded and self.version >= earlier.version
+        return self.cluster_id == earlier.cluster_id and self.version >= earlier.version
 
-    def started_as(self) -> dict[str, str]:
+    def first_shard_ids(self) -> dict[str, str]:
         """Map each member's id to the id of the node whose shard it is, such as ``n1.3`` to ``n1``.
 
         `tiercluster start --shards` runs several members under one node id. An id such as 10.0.0.2
@@ -1131,23 +1150,23 @@ class TierMap:
                 node_by_member[member.id] = member.id
         return node_by_member
 
-    def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
+    def has_kept_slots(self, node: str, earlier: TierMap) -> bool:
         """Return whether ``node`` kept its slots in every map from ``earlier`` to this one.
 
         If so, the node missed no acknowledged write. The caller must also check
-        `Member.emptied_in`.
+        `Member.emptied_version`.
         """
         member_then = earlier.member(node)
         member_now = self.member(node)
         if member_then is None or member_now is None or not member_then.serves:
             return False
-        if not self.displaced_in:
+        if not self.displaced_version:
             return False  # This map has no record of when slots last moved.
 
-        last_possible_loss = max(self.displaced_in, member_now.out_of_sync_version)
+        last_possible_loss = max(self.displaced_version, member_now.out_of_sync_version)
         return last_possible_loss <= earlier.version
 
-    def voids_ledger(self, node: str, earlier: TierMap) -> bool:
+    def invalidates_ledger(self, node: str, earlier: TierMap) -> bool:
         """Return whether a node's ledger may be missing an acknowledged write.
 
         The ledger keeps a node's persistent entries on disk. If it may be missing a write, it must
@@ -1159,7 +1178,7 @@ class TierMap:
         """
         member_then = earlier.member(node)
         member_now = self.member(node)
-        if member_then is None or member_now is None or self.releases_ledger(node, earlier):
+        if member_then is None or member_now is None or self.distrusts_ledger(node, earlier):
             return True
 
         was_disk_emptied = (
@@ -1169,10 +1188,10 @@ class TierMap:
         # It is not enough to own a slot then and now, if it was elsewhere in between:
         # 1. A's disk hangs. B joins, takes the slot of x, and acknowledges a delete of x.
         # 2. B dies, so the slot is A's again. Then the power fails, and A's ledger still has x.
-        may_have_regained_slot = self.returned_after > earlier.version
+        may_have_regained_slot = self.slot_returned_after > earlier.version
         return was_disk_emptied or may_have_regained_slot
 
-    def releases_ledger(self, node: str, earlier: TierMap) -> bool:
+    def distrusts_ledger(self, node: str, earlier: TierMap) -> bool:
         """Return whether this map ensures that a node's ledger would be ignored after a crash.
 
         The ledger keeps a node's persistent entries on disk. If it would be ignored anyway, writes
@@ -1183,11 +1202,13 @@ class TierMap:
             earlier: The map under which the ledger was last written.
         """
         member = self.member(node)
-        is_same_history = earlier.founded == self.founded and earlier.recovery == self.recovery
+        is_same_history = (
+            earlier.cluster_id == self.cluster_id and earlier.recovery == self.recovery
+        )
         if member is None or not is_same_history:
             return True
 
-        first_valid_version = max(member.emptied_in, member.ledger_void_until + 1)
+        first_valid_version = max(member.emptied_version, member.ledger_invalid_until + 1)
         is_ledger_valid = first_valid_version <= earlier.version <= self.version
         return not is_ledger_valid
 

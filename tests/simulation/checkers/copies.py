@@ -213,7 +213,7 @@ class ReplicationReceiver:
         for member in self.newest_map.members:
             if member.backfilling:
                 return f"{member.id} is backfilling"
-            if not member.is_placed:
+            if not member.disk_counts_as_copy:
                 return f"{member.id} has stand-ins"
             if member.out_of_sync:
                 return f"{member.id} is out of sync with {member.out_of_sync}"

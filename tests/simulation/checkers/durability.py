@@ -128,7 +128,7 @@ class Durability:
 
     def _first_valid(self, slot: _Slot, owner: Member) -> int:
         """Return the oldest map under which a commit makes the owner's ledger valid."""
-        return max(slot.owned_in, self._map.returned_after, owner.ledger_void_until + 1)
+        return max(slot.owned_in, self._map.slot_returned_after, owner.ledger_invalid_until + 1)
 
     @property
     def _is_single_server(self) -> bool:
@@ -314,13 +314,13 @@ class Durability:
 def _gives_way(names: tuple[str, ...], before: tuple[str, ...], new: TierMap) -> bool:
     """Return whether the owner among these holders has crashed, and one of the others is whole."""
     crashed = {m.id for m in new.members if m.has_crashed}
-    whole = {m.id for m in new.members if m.whole_in}
+    whole = {m.id for m in new.members if m.intact_version}
     return bool(crashed.intersection(names[:1]) and whole.intersection(names, before))
 
 
 def _keeps_disk(was: Member, member: Member, new: TierMap) -> bool:
     if member.tier(Tier.COLD).admin is not AdminState.IN:
         return False
-    if new.is_stopped or was.disk_of != member.disk_of:
-        return bool(member.disk_of)
-    return member.has_tier and member.incarnation == was.incarnation
+    if new.is_stopped or was.saved_incarnation != member.saved_incarnation:
+        return bool(member.saved_incarnation)
+    return member.can_hold_entries and member.incarnation == was.incarnation

@@ -205,7 +205,7 @@ class Excuses:
     def is_complete(self) -> bool:
         """Return whether the status reports complete replicas (`node/monitoring/health/`)."""
         serving = {node.name for node in self.nodes if node.is_serving}
-        members = [member for member in self.map.members if member.has_tier]
+        members = [member for member in self.map.members if member.can_hold_entries]
         members = [m for m in members if not _is_stood_in_for(m)] or members
         are_ready = (
             m.id in serving and self._is_backfilled(m.id) and not m.out_of_sync for m in members
@@ -262,7 +262,11 @@ class Excuses:
             return
         for was in old.members:
             member = new.member(was.id)
-            if member and not member.disk_of and (was.disk_of if old.is_stopped else was.has_tier):
+            if (
+                member
+                and not member.saved_incarnation
+                and (was.saved_incarnation if old.is_stopped else was.can_hold_entries)
+            ):
                 self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
 
     def _note_resumption(self, old: TierMap, new: TierMap) -> None:
@@ -271,8 +275,8 @@ class Excuses:
         Replicas give way to the ledger of their owner, unless they are whole. In a planned stop,
         members of one domain should have backfilled from them instead.
         """
-        crashed = {m.id for m in new.members if m.disk_of and m.has_crashed}
-        whole = {m.id for m in new.members if m.whole_in}
+        crashed = {m.id for m in new.members if m.saved_incarnation and m.has_crashed}
+        whole = {m.id for m in new.members if m.intact_version}
         is_planned = bool(old.stop.saved)
         if len(crashed) > 1 or not is_planned:
             for number, slot in self._slots.items():
@@ -290,7 +294,11 @@ class Excuses:
             was = old.member(node.name)
             member = new.member(node.name)
             if not (
-                was and member and was.has_tier and node.is_up and was.process == node.process_id
+                was
+                and member
+                and was.can_hold_entries
+                and node.is_up
+                and was.process == node.process_id
             ):
                 continue
             is_ousted = member.state is NodeState.DOWN or member.out_of_sync_version == new.version
@@ -434,9 +442,9 @@ class Excuses:
 
         A holder whose disk has stand-ins is no excuse any more once those are complete.
         """
-        if not (self._plan.begins_full and self.map.unplaced):
+        if not (self._plan.begins_full and self.map.excluded_disks):
             return names
-        placed = tuple(name for name in names if name not in self.map.unplaced)
+        placed = tuple(name for name in names if name not in self.map.excluded_disks)
         return placed if len(placed) > 1 else names
 
     def _look_at_parts(self, out: set[str], clears: bool) -> None:
@@ -453,7 +461,7 @@ class Excuses:
         faulty = self.faulty.intersection(counted)
         if clears and parts.out and not (faulty or lack_room) and self.is_complete():
             parts.out = set()
-        worked_on = {m.id for m in self.map.members if m.id in out and m.has_tier}
+        worked_on = {m.id for m in self.map.members if m.id in out and m.can_hold_entries}
         parts.out |= faulty | worked_on.intersection(counted)
         if faulty and len(parts.out) >= self.map.copies:
             self._lose(parts)
@@ -552,7 +560,7 @@ class Excuses:
 
 def _is_stood_in_for(member: Member) -> bool:
     """Return whether the status ignores what the member lacks."""
-    return not member.is_placed and not has_working_disk(member)
+    return not member.disk_counts_as_copy and not has_working_disk(member)
 
 
 def _is_in_service(member: Member) -> bool:

@@ -139,7 +139,7 @@ class IntactDisks:
     def committed(self, new: TierMap) -> None:
         old = self._map
         self._map = new
-        if old.recovered_in != new.recovered_in:
+        if old.recovery_version != new.recovery_version:
             self._give_up_all(Reason.VOTERS_RECOVERED, lambda *_: True)
         staying = {}
         for was in old.members:

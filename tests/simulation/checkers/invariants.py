@@ -139,7 +139,7 @@ class Checkers:
             self._judge_failover(node, command.ref.tier, SLOWNESS_SHOWS_S, command.reason)
         if isinstance(command, ReportUnreachable):
             self._judge_vote(old, new, command)
-        if new.displaced_in < new.version and not new.is_stopped:
+        if new.displaced_version < new.version and not new.is_stopped:
             self._judge_holders(old, new)
         for ref, record in new.refs():
             was = old.record(ref)
@@ -203,8 +203,12 @@ class Checkers:
             case TierRecovered(ref=first, about=tiers):
                 emptied = [TierRef(first.node, tier) for tier, _, keep in tiers if not keep]
                 return int(ref in emptied)
-            case NodeJoined(node=node, disk_of=disk_of, incarnation=incarnation):
-                goes_on = process_of(disk_of) == process_of(incarnation)  # taken for stopped
+            case NodeJoined(
+                node=node, saved_incarnation=saved_incarnation, incarnation=incarnation
+            ):
+                goes_on = process_of(saved_incarnation) == process_of(
+                    incarnation
+                )  # taken for stopped
                 return int(node == ref.node and ref.tier is not Tier.COLD and not goes_on)
             case _:
                 return 0
@@ -283,7 +287,7 @@ class Checkers:
         name = node.name
         before = self._min_epochs[node.name]
         min_epochs = core.engine.replica_state.min_epochs
-        if old.recovered_in != new.recovered_in:
+        if old.recovery_version != new.recovery_version:
             return
         kept = [slot for slot in self._slots if before[slot] == min_epochs[slot] != EPOCH_NOT_KEPT]
         if not kept:
@@ -296,7 +300,7 @@ class Checkers:
                 return
             for slot in kept:
                 was, now, between = (table[slot] for table in tables)
-                if name not in between and not (me.has_tier and was[0] == now[0] == name):
+                if name not in between and not (me.can_hold_entries and was[0] == now[0] == name):
                     raise Violation(GAPS_ARE_KNOWN, f"{name} lacked slot {slot} in map {version}")
 
     def _judge_owners(self, node: SimNode) -> None:

@@ -30,9 +30,9 @@ def judge_rows(
         member = tier_map.member(node.name)
         if ledger is None or member is None or ledger.holding is None:
             continue
-        awaited = member.disk_of if tier_map.is_stopped else member.incarnation
+        awaited = member.saved_incarnation if tier_map.is_stopped else member.incarnation
         then = ledger.holding.map
-        is_void = tier_map.releases_ledger(node.name, then)
+        is_void = tier_map.distrusts_ledger(node.name, then)
         if is_void or process_of(awaited) not in ledger.processes:
             continue
         now = node.clock()
@@ -49,10 +49,10 @@ def _is_trusted(member: Member, slot: int, then: TierMap, now: TierMap) -> bool:
     name = member.id
     were = holders(then)[slot]
     are = holders(now)[slot]
-    if were[:1] == are[:1] == (name,) and not now.voids_ledger(name, then):
+    if were[:1] == are[:1] == (name,) and not now.invalidates_ledger(name, then):
         return True
     has_served = name in now.stop.served if now.is_stopped else member.serves
-    has_held_on = has_served and now.leaves_slots_with(name, then)
+    has_held_on = has_served and now.has_kept_slots(name, then)
     return name in were and (now.holders_version <= then.version or has_held_on)
 
 

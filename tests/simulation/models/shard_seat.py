@@ -213,7 +213,7 @@ class ShardSeat:
         return link.send(encode_request(request) if self._uses_wire else request)
 
     def link_peers(self, tier_map: TierMap) -> None:
-        self._founded = tier_map.founded
+        self._founded = tier_map.cluster_id
         wanted = {m.id: m.address for m in tier_map.members if m.id != self._node.name}
         quick = {*tier_map.grantors, *list(wanted)[:MAX_SMALL_CLUSTER_PEERS]}
         self._link(self._links, wanted, PEER_TIMEOUT_S)

@@ -258,7 +258,9 @@ class ConsensusOfGroups(Consensus):
     def _recover(self, name: str, state: MapState) -> None:
         seat = self.seats[name]
         self._lost = range(seat.applied + 1, len(self.states))
-        self.log.append(RecoverVoters(id="recovery", by="operator", node=name, raft="", known=0))
+        self.log.append(
+            RecoverVoters(id="recovery", by="operator", node=name, raft="", known_version=0)
+        )
         self.states.append(state)
         self._committed(self.log[-1], state)
         self._logs[self._group] = Log((name,), len(self.log), term=self.term)
@@ -307,7 +309,7 @@ class ConsensusOfGroups(Consensus):
     def use_voters(self, name: str, state: MapState, process_id: str) -> None:
         part = self._parts[name]
         group = state.map.voters_since
-        if is_ours := state.map.recovered_in > self.state.map.version:
+        if is_ours := state.map.recovery_version > self.state.map.version:
             self._recover(name, state)
         change = state.map.voter_change
         part.learns = change.since if change.learner == name else 0

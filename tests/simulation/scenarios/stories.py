@@ -402,12 +402,16 @@ def _changes_of(old: Member, new: Member) -> Iterator[str]:
         if was.state is not tier.state:
             reason = " for being slow" if tier.is_slow else ""
             yield f"{new.id}/{tier.tier} is {tier.state}{reason}"
-    if old.is_placed != new.is_placed:
-        yield f"{new.id} is placed" if new.is_placed else f"{new.id} is unplaced"
-    if old.ledger_void_until != new.ledger_void_until:
-        yield f"the ledger of {new.id} is void"
-    if bool(old.visits) != bool(new.visits):
-        yield f"{new.id} is a guest" if new.visits else f"{new.id} is no guest any more"
+    if old.disk_counts_as_copy != new.disk_counts_as_copy:
+        yield (
+            f"{new.id} has its disk included"
+            if new.disk_counts_as_copy
+            else f"{new.id} has its disk excluded"
+        )
+    if old.ledger_invalid_until != new.ledger_invalid_until:
+        yield f"the ledger of {new.id} is invalid"
+    if bool(old.guest_slots) != bool(new.guest_slots):
+        yield f"{new.id} is a guest" if new.guest_slots else f"{new.id} is no guest any more"
 
 
 def _changes_of_sync(old: TierMap, new: TierMap) -> Iterator[str]:

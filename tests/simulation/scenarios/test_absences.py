@@ -10,7 +10,7 @@ from tests.simulation.checkers import internals
 from tests.simulation.checkers.durability import COMMIT_S
 from tests.simulation.worlds.absences import BACK_S
 from tiercluster.node.peers.replication import peering
-from tiercluster.node.peers.replication.visits import Visits
+from tiercluster.node.peers.replication.guest_slots import GuestSlots
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import Tier
 
@@ -121,7 +121,7 @@ def test_the_logs_wait_for_a_late_visit(make: Make) -> None:
     leave(cluster, "2", "crash")
     cluster.nodes[3].start()
     cluster.wait(VOTED_OUT_S)
-    with patch.object(Visits, "slots_to_visit", ()):
+    with patch.object(GuestSlots, "wanted_guest_slots", ()):
         come_back(cluster, "2")
         cluster.wait(2 * peering.LOG_RETENTION_S)
     cluster.wait(2 * BACK_S)

@@ -135,7 +135,7 @@ class Cluster:
         """That of n2. More values are written once the others have taken its copies."""
         self.fail_disk(self.n2)
         self.settle()
-        assert self.map.unplaced == {"n2"}
+        assert self.map.excluded_disks == {"n2"}
         self.store(LATER_VALUES)
         self.settle()
 
@@ -242,7 +242,7 @@ def dead_disk_is_replaced(cluster: Cluster) -> None:
     cluster.n2.disk.wipe()
     cluster.n2.disk.heal()
     cluster.operators.restore("n2")
-    cluster.wait(lambda: not cluster.map.unplaced)
+    cluster.wait(lambda: not cluster.map.excluded_disks)
     cluster.settle()
     cluster.crash(cluster.n1)
 
@@ -281,7 +281,7 @@ def test_without_replicas_a_drained_disk_passes_its_values_on_and_gets_them_back
         cluster.drain(cluster.n2, (Tier.COLD,))
         assert cluster.lost() == []
         cluster.operators.restore("n2")
-        cluster.wait(lambda: not cluster.map.unplaced)
+        cluster.wait(lambda: not cluster.map.excluded_disks)
         assert cluster.lost() == []
 
 
@@ -309,7 +309,7 @@ def test_a_disk_that_returns_is_sent_only_what_it_lacks() -> None:
         entries = cluster.count("backfilled_entries")
         parts = cluster.count("parts_copied")
         cluster.n2.disk.heal()
-        cluster.wait(lambda: not cluster.map.unplaced)
+        cluster.wait(lambda: not cluster.map.excluded_disks)
         cluster.settle()
         assert cluster.count("backfilled_entries") - entries <= 2 * LATER_VALUES
         assert cluster.count("parts_copied") - parts <= LATER_VALUES

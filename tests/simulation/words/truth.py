@@ -114,7 +114,7 @@ class Truth:
                 yield from self._serves(member)
             for tier in kept:
                 # `status --wait` does without a disk that has stand-ins, and `check` does not.
-                if may_drain or tier is not Tier.COLD or member.is_placed:
+                if may_drain or tier is not Tier.COLD or member.disk_counts_as_copy:
                     yield from self._works(member.id, tier)
         yield from self._copies(spares_diskless=False)
 
@@ -149,9 +149,9 @@ class Truth:
     def _copies(self, *, spares_diskless: bool) -> Untrue:
         for member in self._map.members:
             node: Any = self._nodes[member.id]
-            if not member.has_tier or node.core is None:
+            if not member.can_hold_entries or node.core is None:
                 continue
-            if (spares_diskless or not member.is_placed) and not _uses(node, Tier.COLD):
+            if (spares_diskless or not member.disk_counts_as_copy) and not _uses(node, Tier.COLD):
                 continue
             if (
                 member.backfilling

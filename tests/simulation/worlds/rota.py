@@ -143,7 +143,7 @@ class Rota:
 
         def is_taken_over() -> bool:
             member = excuses.map.member(node.name)
-            return member is not None and not member.has_tier and excuses.is_complete()
+            return member is not None and not member.can_hold_entries and excuses.is_complete()
 
         self._operators.drain(node.name)
         yield from self._until(is_taken_over, ASKED_S)

@@ -163,12 +163,12 @@ class SingleServer:
 
     def _judge_ledger(self) -> None:
         (member,) = self._excuses.map.members
-        if not member.ledger_void_until:
+        if not member.ledger_invalid_until:
             return
         if self._excuses.may_lose_any(*min(self._costly.values())):  # it may have been given up
             return
 
-        text = f"the ledger is void up to map {member.ledger_void_until}"
+        text = f"the ledger is void up to map {member.ledger_invalid_until}"
         if not self._has_disk_failed():
             raise Violation(IN_SERVICE, text)
         # Without the index, any key may have a row, so withdrawing a claim is a change.

@@ -143,7 +143,7 @@ class Trials:
             by="operator",
             node=node.name,
             raft=f"raft:{node.name}",
-            known=_version(node),
+            known_version=_version(node),
             survivors=tuple(survivor.name for survivor in alive if keeps),
         )
         self._ask(node, command)

@@ -170,10 +170,10 @@ class Cluster:
             self.now += seconds
             for node in self.nodes.values():
                 node.shard.cold_queue.held_up(seconds)
-                fully_synced_in = self.map.version * node.shard.is_fully_synced
+                fully_synced_version = self.map.version * node.shard.is_fully_synced
                 for other in self.nodes.values():
                     other.shard.sender.contact.pong_received(node.name, self.now)
-                    other.shard.sender.contact.ping_received(node.name, fully_synced_in, False)
+                    other.shard.sender.contact.ping_received(node.name, fully_synced_version, False)
             for node in self.nodes.values():
                 node.shard.jobs.tick(self.now)
             self.run()

@@ -106,7 +106,7 @@ class History:
                         by=node,
                         node=node,
                         incarnation=incarnation,
-                        known=self.state.map.version,
+                        known_version=self.state.map.version,
                     )
                 ]
             case "out_of_sync" | "in_sync":

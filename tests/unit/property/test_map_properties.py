@@ -99,8 +99,8 @@ def check_out_of_sync(before: TierMap, after: TierMap) -> None:
 
 
 def check_displacement(before: TierMap, after: TierMap) -> None:
-    """A node that skips this map trusts what `TierMap.leaves_slots_with` says."""
-    kept = {m.id for m in after.serving if after.leaves_slots_with(m.id, before)}
+    """A node that skips this map trusts what `TierMap.has_kept_slots` says."""
+    kept = {m.id for m in after.serving if after.has_kept_slots(m.id, before)}
     if kept and not after.is_stopped:
         for was, now in set(zip(holders(before), holders(after), strict=True)):
             assert kept.intersection(was) <= set(now)
@@ -118,7 +118,7 @@ def check_copies(tier_map: TierMap) -> None:
         assert set(member.catching_up) <= known - {member.id, *member.out_of_sync}
         assert list(member.catching_up) == sorted(set(member.catching_up))
         # A backfilling member can hold entries, and there is a member to backfill from.
-        assert not member.backfilling or (member.has_tier and some_serve)
+        assert not member.backfilling or (member.can_hold_entries and some_serve)
 
 
 def check_outcome(changed: bool, command: Command, code: OutcomeCode) -> None:
@@ -210,11 +210,11 @@ def check_state(state: MapState) -> None:
         assert len(reporters) == len(member.unreachable_by)
         assert reporters <= up.intersection(grantors) - {member.id}
         assert member.id in up or not reporters
-        assert set(member.lost_by) <= reporters
+        assert set(member.long_unreachable_by) <= reporters
         # A member that is still backfilling, or is drained, also counts as out.
         is_full = sum(not m.serves for m in present if m is not member) >= allowed_out
         is_saving = state.map.is_stopped and member.stopping  # docs/internals/protocol.md
-        counting = member.lost_by if is_full or is_saving else member.unreachable_by
+        counting = member.long_unreachable_by if is_full or is_saving else member.unreachable_by
         assert 2 * len(counting) < len(grantors) or not counting
         for record in member.tiers:
             if record.admin is AdminState.DRAINING:

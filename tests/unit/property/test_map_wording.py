@@ -9,8 +9,8 @@ from hypothesis import given, settings
 
 from tiercluster.tiermap import (
     Command,
-    DiskPlaced,
-    DiskUnplaced,
+    DiskExcluded,
+    DiskIncluded,
     Drain,
     DrainStalled,
     MapState,
@@ -75,7 +75,7 @@ def test_rewording_changes_no_decision_about_a_forced_drain(text: str) -> None:
     commands: list[Command] = [
         drain,
         replace(drain, id="again"),
-        DrainStalled(id="stalled", by="n1", node="n1", incarnation="i1", known=4),
+        DrainStalled(id="stalled", by="n1", node="n1", incarnation="i1", known_version=4),
         replace(drain, id="after it was given up"),
     ]
     state = apply_in_two_wordings(started(), commands, text)
@@ -109,8 +109,8 @@ def test_rewording_makes_no_tier_slow_and_no_stop_clean(text: str, is_slow: bool
 @pytest.mark.parametrize("text", TEXTS)
 def test_rewording_does_not_hide_the_event_of_a_refilled_disk(text: str) -> None:
     commands: list[Command] = [
-        DiskUnplaced(id="unplaced", by="n1", node="n1", incarnation="i1"),
-        DiskPlaced(id="placed", by="n1", node="n1", known=4),
+        DiskExcluded(id="excluded_disks", by="n1", node="n1", incarnation="i1"),
+        DiskIncluded(id="placed", by="n1", node="n1", known_version=4),
     ]
     state = apply_in_two_wordings(serving_cluster(), commands, text)
     assert [event.reason_code for event in state.events[-2:]] == ["disk_unplaced", "disk_placed"]

@@ -87,9 +87,9 @@ def is_readable(tier_map: TierMap, ref: TierRef) -> bool:
 def test_no_route_names_a_tier_that_may_not_be_used(tier_map: TierMap, slot: int) -> None:
     found = Router(tier_map).route(slot)
     own = [TierRef(found.owner, tier) for tier in TIERS] if found.owner else []
-    has_usable = any(is_usable(tier_map, ref) for ref in own)
+    has_usable_tier = any(is_usable(tier_map, ref) for ref in own)
     for ref in filter(None, found.tiers.values()):
-        is_last_resort = ref.node == found.owner and not has_usable
+        is_last_resort = ref.node == found.owner and not has_usable_tier
         assert is_usable(tier_map, ref) or (is_last_resort and is_readable(tier_map, ref))
     # Every tier that takes writes is also read, or those writes would be lost.
     placed = filter(None, found.tiers.values())

@@ -9,7 +9,7 @@ from tiercluster.tiermap import LOST, Drain, LastCopies, RemoveNode, Tier, Where
 
 
 def report(log: Committed, whereabouts: Whereabouts) -> None:
-    log.commit(LastCopies, node="n2", whereabouts=whereabouts, known=log.map.version)
+    log.commit(LastCopies, node="n2", whereabouts=whereabouts, known_version=log.map.version)
 
 
 def absence() -> Committed:
@@ -52,5 +52,7 @@ def test_a_late_answer_does_not_count_for_the_next_absence() -> None:
     log = absence()
     known = log.join("n2", "again", "i2").version
     log.join("n2", "once-more", "again")
-    late = LastCopies(id="late", by="n2", node="n2", whereabouts=Whereabouts.BACK, known=known)
+    late = LastCopies(
+        id="late", by="n2", node="n2", whereabouts=Whereabouts.BACK, known_version=known
+    )
     assert apply(log.state, late).map == log.map

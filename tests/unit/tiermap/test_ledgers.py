@@ -9,13 +9,13 @@ import pytest
 from tests.unit.node.maintenance.committed_log import INCARNATIONS, Committed
 from tiercluster.tiermap import (
     AwaitDisks,
+    InvalidateLedger,
     NodeBackfilled,
     NodeJoined,
     NodeSaved,
     ReplicaOutOfSync,
     ResumeCluster,
     StopCluster,
-    VoidLedger,
     apply,
 )
 
@@ -24,55 +24,67 @@ def restart(log: Committed, node: str, has_crashed: bool, host: str = "") -> Non
     last = log.map.member(node).incarnation
     fields = {"cluster": "c", "address": "a:1", "incarnation": f"next-{last}", "expected": last}
     log.commit(
-        NodeJoined, node, node=node, disk_of=last, has_crashed=has_crashed, host=host, **fields
+        NodeJoined,
+        node,
+        node=node,
+        saved_incarnation=last,
+        has_crashed=has_crashed,
+        host=host,
+        **fields,
     )
 
 
 def test_voiding_spares_later_headers_and_other_members() -> None:
     log = Committed()
     before = log.map
-    after = log.commit(VoidLedger, node="n1", known=before.version)
-    assert after.voids_ledger("n1", before)
-    assert not after.voids_ledger("n1", after)
-    assert not after.voids_ledger("n2", before)
+    after = log.commit(InvalidateLedger, node="n1", known_version=before.version)
+    assert after.invalidates_ledger("n1", before)
+    assert not after.invalidates_ledger("n1", after)
+    assert not after.invalidates_ledger("n2", before)
 
 
 def test_voiding_that_a_stop_has_overtaken_spares_the_last_header() -> None:
     log = Committed()
     before = log.map
     log.commit(StopCluster)
-    late = VoidLedger(id="late", by="n1", node="n1", known=before.version)
-    assert not apply(log.state, late).map.voids_ledger("n1", before)
+    late = InvalidateLedger(id="late", by="n1", node="n1", known_version=before.version)
+    assert not apply(log.state, late).map.invalidates_ledger("n1", before)
 
 
 def test_a_ledger_is_void_once_a_slot_may_have_left_and_returned() -> None:
     log = Committed()
     log.stop("n2")
     before = log.join("n2", "again", "i2")
-    taken = log.commit(NodeBackfilled, node="n2", incarnation="again", known=log.map.version)
-    assert not taken.voids_ledger("n1", before)
+    taken = log.commit(
+        NodeBackfilled, node="n2", incarnation="again", known_version=log.map.version
+    )
+    assert not taken.invalidates_ledger("n1", before)
     returned = log.join("n2", "once-more", "again")
-    assert returned.voids_ledger("n1", before)
-    assert not returned.voids_ledger("n1", taken)
+    assert returned.invalidates_ledger("n1", before)
+    assert not returned.invalidates_ledger("n1", taken)
 
 
 def test_the_ledger_of_a_member_that_crashed_alone_is_void() -> None:
     log = Committed()
     before = log.map
     restart(log, "n1", has_crashed=True)
-    assert [log.map.voids_ledger(node, before) for node in INCARNATIONS] == [True, False, False]
+    assert [log.map.invalidates_ledger(node, before) for node in INCARNATIONS] == [
+        True,
+        False,
+        False,
+    ]
 
 
 @pytest.mark.parametrize(("crashed", "backfills"), [(1, ["n1"]), (2, []), (3, [])])
 def test_ledgers_count_unless_clean_disks_have_all(crashed: int, backfills: list[str]) -> None:
     log = Committed()
     before = log.map
-    log.commit(AwaitDisks, known=before.version)
+    log.commit(AwaitDisks, known_version=before.version)
     for number, node in enumerate(INCARNATIONS):
         restart(log, node, has_crashed=number < crashed)
     after = log.commit(ResumeCluster, since=log.map.stop.since)
     assert [member.id for member in after.members if member.backfilling] == backfills
-    assert [node for node in INCARNATIONS if after.voids_ledger(node, before)] == backfills
+    assert [node for node in INCARNATIONS if after.invalidates_ledger(node, before)] == backfills
 
 
 def test_the_ledger_of_the_first_member_counts_until_others_have_places() -> None:
@@ -80,17 +92,17 @@ def test_the_ledger_of_the_first_member_counts_until_others_have_places() -> Non
     members = tuple(replace(m, backfilling=m.id != "n1") for m in log.map.members)
     before = replace(log.map, members=members, old_ring=log.map.ring[:1])
     log.state = replace(log.state, map=before)
-    log.commit(AwaitDisks, known=before.version)
+    log.commit(AwaitDisks, known_version=before.version)
     for node in INCARNATIONS:
         restart(log, node, has_crashed=True)
     after = log.commit(ResumeCluster, since=log.map.stop.since)
     assert [member.id for member in after.serving] == ["n1"]
-    assert not after.voids_ledger("n1", before)
+    assert not after.invalidates_ledger("n1", before)
 
 
 def test_a_new_member_without_a_disk_is_no_second_fault() -> None:
     log = Committed()
-    log.commit(AwaitDisks, known=log.map.version)
+    log.commit(AwaitDisks, known_version=log.map.version)
     log.join("n4", "new", "")
     for node in INCARNATIONS:
         restart(log, node, has_crashed=node == "n1")
@@ -120,7 +132,7 @@ def test_the_replicas_of_a_planned_stop_count_even_if_the_crashed_host_has_the_q
         for node, incarnation in INCARNATIONS.items():
             log.commit(NodeSaved, node, node=node, incarnation=incarnation, entries=1, lost=0)
     else:
-        log.commit(AwaitDisks, known=log.map.version)
+        log.commit(AwaitDisks, known_version=log.map.version)
     for number, node in enumerate(INCARNATIONS):
         restart(log, node, has_crashed=number < crashed, host=hosts[number])
     after = log.commit(ResumeCluster, since=log.map.stop.since)
@@ -141,7 +153,7 @@ def test_a_member_that_left_before_the_stop_is_no_second_fault_beside_a_complete
         ("n1", last),
         ("n3", {"incomplete": 0, "earlier map": last - 1}.get(flaw, last)),
     ):
-        report = {"entries": 1, "lost": 0, "complete_in": version}
+        report = {"entries": 1, "lost": 0, "complete_version": version}
         log.commit(NodeSaved, node, node=node, incarnation=INCARNATIONS[node], **report)
     for node, has_crashed in ("n1", True), ("n2", False), ("n3", flaw == "crashed"):
         restart(log, node, has_crashed)

@@ -294,7 +294,7 @@ def _describe_earlier_drains(goal: Goal, view: View, member: Member) -> list[str
     Drains take turns, so that two members do not rely on each other's copies. Drains of whole nodes
     come first.
     """
-    if member.is_going:  # The whole node is being drained.
+    if member.is_draining_all_tiers:  # The whole node is being drained.
         return []
 
     start_version = min(member.tier(tier).since_version for tier in goal.tiers)
@@ -303,7 +303,7 @@ def _describe_earlier_drains(goal: Goal, view: View, member: Member) -> list[str
         if other.id in goal.nodes:
             continue
         for record in other.tiers:
-            has_priority = other.is_going or record.since_version < start_version
+            has_priority = other.is_draining_all_tiers or record.since_version < start_version
             if record.state is TierState.DRAINING and has_priority:
                 messages.append(f"{other.id}/{record.tier} has to finish draining first")
     return messages

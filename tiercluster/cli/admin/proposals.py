@@ -367,7 +367,7 @@ def _warn_of_undrained_members(tier_map: TierMap, target: Target) -> None:
         in_service = [
             member.id
             for member in machine.members
-            if member.has_usable and member.id not in target.nodes
+            if member.has_usable_tier and member.id not in target.nodes
         ]
         if is_target_machine and in_service:
             # Do not suggest the name that the operator has just drained.

@@ -32,7 +32,7 @@ from tiercluster.tiermap import (
     apply,
     event_to_json,
     outcome_of,
-    refusal_of_unplacing,
+    refusal_of_exclusion,
 )
 
 from . import proposals
@@ -264,7 +264,7 @@ def _explain_tier(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict
         "state": str(state_of(member, record)),
         "generation": record.generation,
         "suspect": record.suspect,
-        "unplaced_in": member.unplaced_in if ref.tier is Tier.COLD else 0,
+        "unplaced_in": member.disk_excluded_version if ref.tier is Tier.COLD else 0,
         "reason": reason_of(member, record),
         "by": record.by,
         "since_version": record.since_version,
@@ -397,7 +397,7 @@ def _describe_destination(view: View, member: Member, drained: Tier) -> str:
     for tier in lower_tiers:
         if member.tier(tier).is_usable:
             return f"{member.id}/{tier}"
-    if drained is Tier.COLD and not refusal_of_unplacing(view.map, member.id):
+    if drained is Tier.COLD and not refusal_of_exclusion(view.map, member.id):
         return _TO_OTHER_NODES
     return (
         "other nodes, which have replicas" if view.map.copies > 1 else "nowhere: they would be lost"

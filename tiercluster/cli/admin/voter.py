@@ -213,7 +213,7 @@ def _build_recovery_command(
     return RecoverVoters(
         node=node,
         raft=statuses[node].raft,
-        known=map_version,
+        known_version=map_version,
         survivors=() if forget else responding,
         **proposals.envelope(),
     )
@@ -412,7 +412,9 @@ def _print_voters(tier_map: TierMap, as_json: bool, old: str = "") -> None:
 
 def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
     """Yield advice after a change of voters. ``old`` names a node that has lost its vote."""
-    has_just_recovered = tier_map.recovered_in and tier_map.voters_since == tier_map.recovered_in
+    has_just_recovered = (
+        tier_map.recovery_version and tier_map.voters_since == tier_map.recovery_version
+    )
     if has_just_recovered:
         yield "start more nodes with --join, then make each a voter: `tiercluster voter add NODE`"
     if len(tier_map.voters) == 2:

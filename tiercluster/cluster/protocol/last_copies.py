@@ -178,8 +178,10 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
     # The values move to other disks in two cases: the map assigns substitutes (stand-ins) for the
     # drained disks, or the leaving nodes have no usable tier left and so give up their keys.
     leaving_ids = {member.id for member in leaving}
-    has_stand_ins = leaving_ids <= after.unplaced
-    still_serve = any(member.has_usable for member in after.members if member.id in leaving_ids)
+    has_stand_ins = leaving_ids <= after.excluded_disks
+    still_serve = any(
+        member.has_usable_tier for member in after.members if member.id in leaving_ids
+    )
     receivers = [
         member
         for member in after.serving

@@ -308,12 +308,12 @@ class Departure:
     The log is the list of the slot's keys that have changed since.
 
     Attributes:
-        left_in: The version of the first map in which the node is not a holder.
+        left_version: The version of the first map in which the node is not a holder.
         commit: The last commit that it has reported of its ledger; 0 if none was heard.
     """
 
     node: str
-    left_in: Unsigned
+    left_version: Unsigned
     commit: Unsigned
 
 
@@ -329,7 +329,7 @@ class SlotHistory:
     since: Unsigned
     intervals: tuple[tuple[Unsigned, Int64s, tuple[tuple[Selector, Unsigned], ...]], ...]
     departures: tuple[Departure, ...]
-    lacks: bool
+    was_owner_incomplete: bool
     is_partial: bool
 
 
@@ -617,7 +617,7 @@ class Pong(Result):
         lease_ms: How long the ping's sender may serve, from when it sent the ping; 0 for no lease.
         awaits: The answering node grants no leases, or cannot yet confirm that earlier owners of
             keys have stopped serving.
-        founded: As in `TierMap`.
+        cluster_id: As in `TierMap`.
     """
 
     node: str
@@ -627,7 +627,7 @@ class Pong(Result):
     digest: str
     lease_ms: Unsigned
     awaits: bool = False
-    founded: str = ""
+    cluster_id: str = ""
 
 
 @message
@@ -1125,8 +1125,8 @@ class ClusterInfo(Fields, Result):
     """
 
     address: Address
-    founded: str
-    recovered_in: Unsigned
+    cluster_id: str
+    recovery_version: Unsigned
     recovery: str
     version: Unsigned
     voters_since: Unsigned = 0
@@ -1508,8 +1508,8 @@ class Slow(NamedTuple):
     room_of: int = 0
 
 
-# A member's id, and the `TierMap.founded` of its cluster. Every request has one, and a named tuple
-# would take longer to create and to encode.
+# A member's id, and the `TierMap.cluster_id` of its cluster. Every request has one, and a named
+# tuple would take longer to create and to encode.
 Recipient = tuple[str, str] | tuple[()]
 ANY_MEMBER: Recipient = ()
 

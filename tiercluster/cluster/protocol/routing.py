@@ -112,15 +112,15 @@ class Ring:
         """Return each slot's most preferred node among ``serving``; None if there is none."""
         return _owners(self.nodes, frozenset(serving))
 
-    def best(self, among: Iterable[str], count: int, unplaced: Iterable[str] = ()) -> Choices:
+    def best(self, among: Iterable[str], count: int, excluded_disks: Iterable[str] = ()) -> Choices:
         """Return, for each slot, its ``count`` most preferred nodes that are in ``among``.
 
         If these nodes share a failure domain, the result is extended by up to EXTRA_HOLDERS nodes,
-        provided that this reaches another domain. ``unplaced`` nodes, whose disks are out of
+        provided that this reaches another domain. ``excluded_disks`` nodes, whose disks are out of
         service, keep their positions but do not count, so the next nodes stand in for them.
         """
         among = frozenset(among)
-        uncounted = among.intersection(unplaced)
+        uncounted = among.intersection(excluded_disks)
         if uncounted:
             return _with_stand_ins(self.nodes, among, count, uncounted)
         return _best_nodes(self.nodes, among, count)
@@ -251,7 +251,7 @@ def _best_nodes(nodes: RingEntries, among: frozenset[str], count: int) -> Choice
 
 @lru_cache(CACHED)
 def _with_stand_ins(
-    nodes: RingEntries, among: frozenset[str], count: int, unplaced: frozenset[str]
+    nodes: RingEntries, among: frozenset[str], count: int, excluded_disks: frozenset[str]
 ) -> Choices:
     """Return each slot's nodes, adding substitutes for those whose disk is out of service.
 
@@ -262,15 +262,15 @@ def _with_stand_ins(
         nodes: All nodes of the ring.
         among: The ids of the nodes that may be chosen.
         count: How many nodes with a disk each slot needs.
-        unplaced: The ids of the nodes whose disk is out of service.
+        excluded_disks: The ids of the nodes whose disk is out of service.
     """
     preferences = _preference_lists(nodes)
     usual_table = _best_nodes(nodes, among, count)
-    with_disk_table = _best_nodes(nodes, among - unplaced, count)
+    with_disk_table = _best_nodes(nodes, among - excluded_disks, count)
 
     table = []
     for preference, usual, with_disk in zip(preferences, usual_table, with_disk_table, strict=True):
-        if unplaced.isdisjoint(usual):
+        if excluded_disks.isdisjoint(usual):
             table.append(usual)
             continue
 
@@ -335,7 +335,7 @@ def holders(tier_map: TierMap) -> Choices:
 
     are_slots_moving = backfilling or leaving or next_ring != ring
     if not (are_slots_moving or out_of_sync or catching_up):
-        return ring.best(serving, copies, tier_map.unplaced)
+        return ring.best(serving, copies, tier_map.excluded_disks)
 
     cluster = _ClusterState(
         ring=ring,
@@ -343,7 +343,7 @@ def holders(tier_map: TierMap) -> Choices:
         serving=serving,
         backfilling=backfilling,
         leaving=leaving,
-        unplaced=tier_map.unplaced,
+        excluded_disks=tier_map.excluded_disks,
         copies=copies,
     )
     if out_of_sync or catching_up:
@@ -376,7 +376,7 @@ class _ClusterState(NamedTuple):
     serving: frozenset[str]
     backfilling: frozenset[str]
     leaving: frozenset[str]
-    unplaced: frozenset[str]
+    excluded_disks: frozenset[str]
     copies: int
 
 
@@ -389,20 +389,20 @@ def _future_holders(cluster: _ClusterState) -> list[Choices]:
     """
     ring = cluster.ring
     next_ring = cluster.next_ring
-    unplaced = cluster.unplaced
+    excluded_disks = cluster.excluded_disks
     candidates = cluster.serving | cluster.backfilling
 
     # Members that return to the current ring may finish their backfills in any order, so each
     # could become the owner. New members cannot, because they all begin to serve in one step.
     returning = cluster.backfilling & {node for node, *_ in ring.nodes}
 
-    holders_after_backfills = ring.best(candidates, cluster.copies, unplaced)
+    holders_after_backfills = ring.best(candidates, cluster.copies, excluded_disks)
     possible_owners = _next_owners(
-        ring, candidates, unsettled=cluster.backfilling | cluster.leaving | unplaced
+        ring, candidates, unsettled=cluster.backfilling | cluster.leaving | excluded_disks
     )
-    holders_after_rebalance = next_ring.best(candidates, cluster.copies, unplaced)
+    holders_after_rebalance = next_ring.best(candidates, cluster.copies, excluded_disks)
     possible_owners_after_rebalance = _next_owners(
-        next_ring, candidates, unsettled=returning | unplaced
+        next_ring, candidates, unsettled=returning | excluded_disks
     )
     return [
         holders_after_backfills,
@@ -415,7 +415,7 @@ def _future_holders(cluster: _ClusterState) -> list[Choices]:
 @lru_cache(CACHED)
 def _holders_in_transition(cluster: _ClusterState) -> Choices:
     """Return each slot's current holders followed by its future holders, without duplicates."""
-    current_holders = cluster.ring.best(cluster.serving, cluster.copies, cluster.unplaced)
+    current_holders = cluster.ring.best(cluster.serving, cluster.copies, cluster.excluded_disks)
     lists_by_slot = list(zip(current_holders, *_future_holders(cluster), strict=True))
 
     # Many slots have the same lists of nodes, so merge each distinct combination only once.
@@ -461,7 +461,7 @@ def _holders_with_lagging_replicas(
 
         # Nodes that lag or have no disk do not count as copies. More copies than usual may be
         # needed to reach another zone or host.
-        uncounted = lagging | cluster.unplaced
+        uncounted = lagging | cluster.excluded_disks
         copies = cluster.copies
         if domains:
             counted = (

@@ -1070,13 +1070,13 @@ def _has_failed(link: Link, since: float) -> bool:
 class MapFeed:
     """A session's newest tier map, updated from newer snapshots and deltas of the same cluster."""
 
-    __slots__ = ("cluster", "founded", "router", "version")
+    __slots__ = ("cluster", "cluster_id", "router", "version")
 
     def __init__(self, router: Router | None = None) -> None:
         self.router = router
         self.version = router.version if router else 0
         self.cluster = router.tier_map.identity if router else None
-        self.founded = router.tier_map.founded if router else ""
+        self.cluster_id = router.tier_map.cluster_id if router else ""
 
     def apply(self, update: MapUpdate, version: int) -> bool:
         """Apply a snapshot or a delta.
@@ -1098,7 +1098,7 @@ class MapFeed:
 
             # A delta applies only to the exact map from which it was made.
             delta = decode_delta(update.data)
-            cluster = delta.partial_map.cluster, delta.partial_map.founded
+            cluster = delta.partial_map.cluster, delta.partial_map.cluster_id
             if self.router is None or cluster != self.cluster:
                 return False
             current_map = self.router.tier_map
@@ -1129,7 +1129,7 @@ class MapFeed:
         self.router = Router(tier_map)
         self.version = tier_map.version
         self.cluster = tier_map.identity
-        self.founded = tier_map.founded
+        self.cluster_id = tier_map.cluster_id
         return True
 
 

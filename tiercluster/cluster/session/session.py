@@ -463,7 +463,7 @@ class Session:
                 False,  # noqa: FBT003 - this is not a retry
                 fields,
                 body,
-                (node, self.feed.founded),  # the recipient
+                (node, self.feed.cluster_id),  # the recipient
             )
         )
 
@@ -1115,7 +1115,7 @@ class Session:
             retry=bool(subcall.rid or subcall.prior),
             fields=fields,
             body=body,
-            to=(sent.node, self.feed.founded),
+            to=(sent.node, self.feed.cluster_id),
             prior=subcall.prior,
             began_ms=began_ms,
             slow=slow,

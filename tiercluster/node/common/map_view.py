@@ -33,7 +33,7 @@ class MapView:
 
         # What the map says about this node.
         self.me: Member | None = None
-        self.as_recipient: Recipient = (node, self.map.founded)  # how requests name this node
+        self.as_recipient: Recipient = (node, self.map.cluster_id)  # how requests name this node
         self.incarnation = ""  # of this process, while it is UP; empty otherwise, as on the wire
         self.predecessor: str | None = None  # the id of this node's previous process
 
@@ -74,7 +74,7 @@ class MapView:
 
     def _update_own_identity(self) -> None:
         """Look up this node in the current map, which may describe an earlier process of it."""
-        self.as_recipient = (self.node, self.map.founded)
+        self.as_recipient = (self.node, self.map.cluster_id)
         self.me = self.members.get(self.node)
         self.incarnation = ""
         if self.me is None:
@@ -89,8 +89,8 @@ class MapView:
         """Return whether a request names another member, or a namesake in another cluster."""
         if not recipient:
             return False
-        node, founded = recipient
-        return node != self.node or are_different_clusters(founded, self.map.founded)
+        node, cluster_id = recipient
+        return node != self.node or are_different_clusters(cluster_id, self.map.cluster_id)
 
     def is_spreading(self, now: float) -> bool:
         """Return whether this map is so new that healthy members may not have applied it yet."""

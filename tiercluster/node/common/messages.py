@@ -153,15 +153,15 @@ class ShardTurn:
             host. A node that grants no leases adopts it from those that do.
         sole_parts: The number of large values' parts that might be lost if this node left.
         has_ledger: This node keeps persistent entries.
-        ledger_to_void: If answers are waiting for a failed disk, the map version with which to
-            propose that the ledger is invalid; otherwise 0.
+        ledger_to_invalidate: If answers are waiting for a failed disk, the map version with which
+            to propose that the ledger is invalid; otherwise 0.
         writes_to_disk: The cold tier takes new entries.
         is_read_only: Its disk has refused a write, but can be read.
-        complete_in: The map version at which the store was frozen for shutdown without lacking any
-            entry; otherwise 0.
+        complete_version: The map version at which the store was frozen for shutdown without lacking
+            any entry; otherwise 0.
         lost: The costly values that this process has found lost, by cause.
         last_copies: Its reports about members that have left with the only copy of a slot.
-        visits: The slots that this node wants to join as an extra replica, so that their new
+        guest_slots: The slots that this node wants to join as an extra replica, so that their new
             holders can fetch its persistent values.
         progress: A counter that rises while this node's copying advances (`store/progress.py`).
         keeps_last_copies: It is stopping, and no other member has room for some costly values.
@@ -177,13 +177,13 @@ class ShardTurn:
     timeout_multiplier: float = 1.0
     sole_parts: int = 0
     has_ledger: bool = False
-    ledger_to_void: int = 0
+    ledger_to_invalidate: int = 0
     writes_to_disk: bool = True
     is_read_only: bool = False
-    complete_in: int = 0
+    complete_version: int = 0
     lost: tuple[tuple[Loss, int], ...] = ()
     last_copies: tuple[LastCopies, ...] = ()
-    visits: tuple[int, ...] = ()
+    guest_slots: tuple[int, ...] = ()
     progress: int = 0
     keeps_last_copies: bool = False
 
@@ -318,7 +318,7 @@ class StoreClosed:
 
     entries: int
     lost: int
-    complete_in: int = 0
+    complete_version: int = 0
     is_replicated: bool = False
     missed_changes: bytes = b""
     losses: tuple[tuple[Loss, int], ...] = ()

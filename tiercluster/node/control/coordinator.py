@@ -352,7 +352,7 @@ class Coordinator:
 
     def _on_state_applied(self, state: MapState, now: float) -> None:
         """Adopt a committed state, or exit if it belongs to a different cluster."""
-        if are_different_clusters(state.map.founded, self._state.map.founded):
+        if are_different_clusters(state.map.cluster_id, self._state.map.cluster_id):
             self._actions += self._lifecycle.exit_as_superseded("the voters", now)
         else:
             self._adopt_state(state, now)
@@ -836,7 +836,7 @@ class Coordinator:
 
         tier_map = self._state.map
         me = tier_map.member(self._settings.id)
-        is_being_drained = me is not None and me.is_going
+        is_being_drained = me is not None and me.is_draining_all_tiers
         are_keys_moving = bool(tier_map.old_ring) or is_being_drained
 
         if self._is_idle and not are_keys_moving and self._tiers.is_well and self._admin.is_idle:

@@ -3,8 +3,8 @@
 A disk that accepts no writes for a long time is unplaced, so that other members store its copies
 until it works again.
 
-    placed --it takes no writes, LONG_OUTAGE_S after it first took none--> DiskUnplaced
-    unplaced --it works, and this node has all its copies--> DiskPlaced
+    placed --it takes no writes, LONG_OUTAGE_S after it first took none--> DiskExcluded
+    unplaced --it works, and this node has all its copies--> DiskIncluded
 
 While the disk is unplaced, the next members hold its copies (`cluster/protocol/routing.py`). Ceph
 likewise marks a disk "out" some time after "down". A drain needs no proposal: the map unplaces a
@@ -19,15 +19,15 @@ from math import inf
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import (
-    DiskPlaced,
+    DiskExcluded,
+    DiskIncluded,
     DiskReadOnly,
-    DiskUnplaced,
     Member,
     Tier,
     TierMap,
     evidence,
     has_working_disk,
-    refusal_of_unplacing,
+    refusal_of_exclusion,
 )
 
 LONG_OUTAGE_S = 15.0  # a shorter outage is not worth copying a whole disk
@@ -61,7 +61,7 @@ class DiskPlacement:
             now: Monotonic seconds.
         """
         is_report_outdated = shard_report.version < tier_map.version
-        if is_report_outdated or not me.has_tier:
+        if is_report_outdated or not me.can_hold_entries:
             return []
 
         proposals = self._propose_read_only_change(me, shard_report.is_read_only)
@@ -84,10 +84,10 @@ class DiskPlacement:
     def _place_recovered_disk(self, tier_map: TierMap, me: Member) -> list[Proposal]:
         """Propose that the refilled disk counts as a copy again, once it is back in service."""
         is_back_in_service = me.serves and has_working_disk(me)
-        if me.is_placed or not is_back_in_service:
+        if me.disk_counts_as_copy or not is_back_in_service:
             return []
 
-        command = DiskPlaced(id="", by=me.id, node=me.id, known=tier_map.version)
+        command = DiskIncluded(id="", by=me.id, node=me.id, known_version=tier_map.version)
         return [Proposal(SUBJECT, key=tier_map.version, command=command)]
 
     def _unplace_after_long_outage(
@@ -104,13 +104,13 @@ class DiskPlacement:
         self._last_unwritable_at = now
 
         outage_s = now - self._outage_began_at
-        if not me.is_placed or outage_s < LONG_OUTAGE_S:
+        if not me.disk_counts_as_copy or outage_s < LONG_OUTAGE_S:
             return []
-        would_be_refused = bool(refusal_of_unplacing(tier_map, me.id))
+        would_be_refused = bool(refusal_of_exclusion(tier_map, me.id))
         if would_be_refused:
             return []
 
-        command = DiskUnplaced(
+        command = DiskExcluded(
             id="",  # assigned when the command is sent
             by=me.id,
             node=me.id,

@@ -361,7 +361,7 @@ class FailureDetector:
         is_lost = silent_s > TIMEOUTS_UNTIL_LOST * self._timeout_s
 
         is_reported = self._node in member.unreachable_by
-        is_newly_lost = is_lost and self._node not in member.lost_by
+        is_newly_lost = is_lost and self._node not in member.long_unreachable_by
         if is_reported and not is_newly_lost:
             return None
 

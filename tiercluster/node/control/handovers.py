@@ -64,7 +64,7 @@ class ForcedDrains:
             return []
 
         command = DrainStalled(
-            id="", by=me.id, node=me.id, incarnation=me.incarnation, known=map_version
+            id="", by=me.id, node=me.id, incarnation=me.incarnation, known_version=map_version
         )
         return [Proposal("forced drain", key=map_version, command=command)]
 

@@ -1,7 +1,7 @@
 """Works out which cluster a starting node belongs to, and stops a node whose data does not fit.
 
 That happens if its data directory was emptied, or restored from an old backup. The tier map is the
-cluster's shared state, and its `founded` field identifies the cluster.
+cluster's shared state, and its `cluster_id` field identifies the cluster.
 
 Every member saves its last tier map beside its Raft files. That map identifies the cluster and has
 the addresses of the members, so `plan_start` can start a node from it alone.
@@ -331,9 +331,9 @@ class Identity:
 
     def _is_map_reliable(self, tier_map: TierMap, now: float) -> bool:
         """Return whether no doubt is left that a current ``tier_map`` is that of our cluster."""
-        # A rollback means that the log has lost versions. Resolving it changes `recovered_in`.
+        # A rollback means that the log has lost versions. Resolving it changes `recovery_version`.
         has_unresolved_rollback = (
-            self.rollback is not None and self.rollback.since == tier_map.recovered_in
+            self.rollback is not None and self.rollback.since == tier_map.recovery_version
         )
         if self._log_check is not None or has_unresolved_rollback:
             return False
@@ -365,7 +365,7 @@ class Identity:
         info = event.info
 
         # The sender is in our cluster. If it has a newer map, our Raft log may have lost versions.
-        if info.founded == tier_map.founded:
+        if info.cluster_id == tier_map.cluster_id:
             if is_voting and self._log_check is None and self._is_ahead(info, tier_map):
                 self._start_log_check(info, tier_map)
             return []
@@ -379,7 +379,7 @@ class Identity:
             return []
 
         # Another cluster has merely answered at the address of one of our members.
-        if are_different_clusters(tier_map.founded, info.founded):
+        if are_different_clusters(tier_map.cluster_id, info.cluster_id):
             return self._note_foreign_node(event.member, tier_map)
         return []
 
@@ -465,7 +465,7 @@ class Identity:
         if not is_missing_versions:
             return []
 
-        self.rollback = SplitBrainDetected(tier_map.recovered_in, committed.version)
+        self.rollback = SplitBrainDetected(tier_map.recovery_version, committed.version)
         line = log(
             "critical",
             "rollback_found",
@@ -483,7 +483,7 @@ class Identity:
         """
         # A node without a map may just be a member that lags. Only a sole voter that has caught up
         # with its own log can be sure that it has no cluster yet.
-        is_sure_of_cluster = bool(tier_map.founded) or (
+        is_sure_of_cluster = bool(tier_map.cluster_id) or (
             is_caught_up and self._settings.is_sole_voter(tier_map.raft_voters)
         )
         if self._pending_claim is not None and is_sure_of_cluster:
@@ -503,7 +503,9 @@ class Identity:
         if tier_map.descends_from(values_map):
             self.values_map = None
         elif self.refusal is None:
-            template = NEWER_VALUES if values_map.founded == tier_map.founded else FOREIGN_VALUES
+            template = (
+                NEWER_VALUES if values_map.cluster_id == tier_map.cluster_id else FOREIGN_VALUES
+            )
             where = "--map" if self._settings.map else "--data"
             self.refusal = template.format(cold=self._settings.cold_directory, where=where)
 
@@ -512,11 +514,13 @@ class Identity:
 
         ``sender`` describes the node that has sent that message, and its cluster.
         """
-        if process_of(sender.founded) == self._process_id:
+        if process_of(sender.cluster_id) == self._process_id:
             return  # This process founded the sender's cluster, and the sender applied that first.
 
         # This node was about to found a cluster of its own.
-        if not tier_map.founded and (sender.is_member or sender.cluster == self._settings.cluster):
+        if not tier_map.cluster_id and (
+            sender.is_member or sender.cluster == self._settings.cluster
+        ):
             self._refuse(NOT_FOUNDED, sender.address)
             return
 
@@ -524,7 +528,7 @@ class Identity:
         # same name. A sender that has not joined its own cluster may just have an old map.
         if not sender.is_member or sender.cluster != tier_map.cluster:
             return
-        if not are_different_clusters(tier_map.founded, sender.founded):
+        if not are_different_clusters(tier_map.cluster_id, sender.cluster_id):
             return
 
         # Leaving a cluster of several members needs more evidence. A sender without a quorum may

@@ -51,8 +51,8 @@ from tiercluster.tiermap import (
     Tier,
     TierMap,
     TierRef,
+    members_that_must_sync,
     process_of,
-    relied_on,
 )
 
 from .actions import Action, BecomeReady, Finish, TellShard, log
@@ -231,8 +231,8 @@ class Lifecycle:
 
         # Find out whether the voters were replaced by force without this node. Usually another
         # member says so. But old voters that still have a quorum among themselves may learn of it
-        # only from a map, whose `recovered_in` is the version of the replacement.
-        shows_forced_recovery = is_caught_up and 0 < old_map.version < tier_map.recovered_in
+        # only from a map, whose `recovery_version` is the version of the replacement.
+        shows_forced_recovery = is_caught_up and 0 < old_map.version < tier_map.recovery_version
         if me is None and (has_lost_split_brain or shows_forced_recovery):
             self._is_abandoned = True
 
@@ -505,7 +505,7 @@ class Lifecycle:
     def _has_run_through_stop(self) -> bool:
         """Whether this process kept running, with its entries, while the cluster is stopped."""
         me = self._map.member(self._settings.id)
-        has_our_data = me is not None and process_of(me.disk_of) == self._process_id
+        has_our_data = me is not None and process_of(me.saved_incarnation) == self._process_id
         return has_our_data and self._map.is_stopped
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
@@ -525,7 +525,7 @@ class Lifecycle:
         has_voters = bool(tier_map.raft_voters)
         raft_address = settings.raft_address if has_voters or not settings.joins_through else ""
         initial_voters = () if has_voters else settings.voters
-        hash_secret = b"" if tier_map.founded else self._hash_secret
+        hash_secret = b"" if tier_map.cluster_id else self._hash_secret
 
         command = NodeJoined(
             id="",
@@ -537,9 +537,9 @@ class Lifecycle:
             weight=self.weight,
             expected=replaced_incarnation,
             incarnation=self.incarnation,
-            disk_of=offered_incarnation,
+            saved_incarnation=offered_incarnation,
             has_crashed=has_crashed,
-            complete_in=self._shard_report.complete_in,
+            complete_version=self._shard_report.complete_version,
             max_unavailable=settings.max_unavailable,
             replicas=settings.replicas,
             voters=initial_voters,
@@ -560,7 +560,9 @@ class Lifecycle:
         if me is None:
             return ""
         if self._has_run_through_stop:
-            return me.disk_of  # This process has kept its entries while the cluster was stopped.
+            return (
+                me.saved_incarnation
+            )  # This process has kept its entries while the cluster was stopped.
 
         # The disk must have been closed cleanly, and not have been reset in the tier map since.
         disk = self.cold
@@ -586,10 +588,10 @@ class Lifecycle:
             return ""
 
         # The disk's ledger must not have missed a write, and must have been used by the process
-        # that the map names in `disk_of`.
-        is_trusted = not self._map.voids_ledger(me.id, earlier=disk.ledger_map)
-        is_expected_disk = process_of(me.disk_of) in disk.processes
-        return me.disk_of if is_trusted and is_expected_disk else ""
+        # that the map names in `saved_incarnation`.
+        is_trusted = not self._map.invalidates_ledger(me.id, earlier=disk.ledger_map)
+        is_expected_disk = process_of(me.saved_incarnation) in disk.processes
+        return me.saved_incarnation if is_trusted and is_expected_disk else ""
 
     def _handle_removal(self, tier_map: TierMap, now: float) -> list[Action]:
         """Log that an operator has removed this node, and stop it unless the cluster needs it.
@@ -801,7 +803,7 @@ class Lifecycle:
             incarnation=me.incarnation,
             entries=store.entries,
             lost=store.lost,
-            complete_in=store.complete_in,
+            complete_version=store.complete_version,
             is_replicated=store.is_replicated,
         )
         return Proposal(SUBJECT, key=("saved", me.incarnation), command=report)
@@ -835,8 +837,9 @@ class Lifecycle:
             return 0
 
         if self._map.is_stopped:
-            # A stopped cluster waits only for the disks that the map records in `disk_of`.
-            is_disk_discarded = not me.disk_of
+            # A stopped cluster waits only for the disks that the map records in
+            # `saved_incarnation`.
+            is_disk_discarded = not me.saved_incarnation
         else:
             # The cluster goes on, and other nodes take over this node's keys.
             is_disk_discarded = has_quorum or not me.serves
@@ -896,7 +899,7 @@ class Lifecycle:
 
         other_members = [member for member in tier_map.serving if member is not me]
         drained_disks = []
-        for member in relied_on(other_members):
+        for member in members_that_must_sync(other_members):
             is_drained = member.tier(Tier.COLD).admin is AdminState.OUT
             if is_drained and member.id in members_missing_copies:
                 drained_disks.append(TierRef(member.id, Tier.COLD))
@@ -1000,7 +1003,7 @@ def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
         return False
 
     disk = me.tier(Tier.COLD)
-    was_disk_working = me.is_placed and disk.is_usable and not disk.suspect
+    was_disk_working = me.disk_counts_as_copy and disk.is_usable and not disk.suspect
 
     other_members = [
         member
@@ -1008,7 +1011,7 @@ def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
         if member.id in tier_map.stop.served and member is not me
     ]
     are_others_back_with_data = all(
-        tier_map.is_back(member) and member.disk_of and not member.has_crashed
+        tier_map.is_back(member) and member.saved_incarnation and not member.has_crashed
         for member in other_members
     )
     has_replicas = tier_map.copies > 1 and bool(other_members) and are_others_back_with_data

@@ -32,12 +32,15 @@ class LossReports:
         proposals = []
 
         # Report absent or returned members that may have the only copies of some values. Skip a
-        # report unless it is based on a newer map version (`known`) than the last decided one.
+        # report unless it is based on a newer map version (`known_version`) than the last decided
+        # one.
         for last_copies in shard_report.last_copies:
             decided_version = self._decided_versions[last_copies.node, last_copies.whereabouts]
-            if last_copies.known > decided_version:
+            if last_copies.known_version > decided_version:
                 subject = f"{last_copies.whereabouts}:{last_copies.node}"
-                proposals.append(Proposal(subject, key=last_copies.known, command=last_copies))
+                proposals.append(
+                    Proposal(subject, key=last_copies.known_version, command=last_copies)
+                )
 
         # Values that were lost since the previous report for the same cause.
         for cause, total_count in shard_report.lost:
@@ -55,4 +58,4 @@ class LossReports:
             self._reported_counts[command.cause] += command.count
             self._next_report_at[command.cause] = now + PAUSE_S
         elif isinstance(command, LastCopies):
-            self._decided_versions[command.node, command.whereabouts] = command.known
+            self._decided_versions[command.node, command.whereabouts] = command.known_version

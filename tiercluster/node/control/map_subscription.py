@@ -345,7 +345,7 @@ class MapSubscriber:
             received = _decode_map_cached(update.data)
         else:
             received = decode_delta(update.data).partial_map
-        if are_different_clusters(received.founded, known_map.founded):
+        if are_different_clusters(received.cluster_id, known_map.cluster_id):
             has_our_name = received.cluster == known_map.cluster
             self._on_foreign_cluster(self._address, has_our_name)
             return
@@ -418,7 +418,10 @@ def _is_of_current_voters(new: TierMap, known: TierMap) -> bool:
 
     If its voters are older, the sender lags, or runs alone on an older copy of its directory.
     """
-    is_current = (new.recovered_in, new.voters_since) >= (known.recovered_in, known.voters_since)
+    is_current = (new.recovery_version, new.voters_since) >= (
+        known.recovery_version,
+        known.voters_since,
+    )
     return is_current and new.identity == known.identity
 
 

@@ -539,13 +539,15 @@ def split_brain_proposals(
     if split_brain is None:
         return []
 
-    # Resolving a conflict changes `recovered_in`.
-    is_resolved = split_brain.since != tier_map.recovered_in
+    # Resolving a conflict changes `recovery_version`.
+    is_resolved = split_brain.since != tier_map.recovery_version
     if is_resolved:
         return []
 
     conflicting_version = min(split_brain.version, MAX_COUNT)
-    command = ResolveSplitBrain(id="", by=node, since=split_brain.since, known=conflicting_version)
+    command = ResolveSplitBrain(
+        id="", by=node, since=split_brain.since, known_version=conflicting_version
+    )
     return [Proposal("split_brain", key=split_brain.since, command=command)]
 
 

@@ -8,8 +8,8 @@ assigns to it.
 
 A member is fully synced under a map if it has all entries that this map assigns to it. Members
 report that in their pings. Nobody waits for one whose disk has left the placement, but for its
-stand-ins (`relied_on`). The first serving member proposes `Rebalanced`. A member also stays
-until it has passed on its parts of large values (`node/store/parts/replicator.py`).
+stand-ins (`members_that_must_sync`). The first serving member proposes `Rebalanced`. A member also
+stays until it has passed on its parts of large values (`node/store/parts/replicator.py`).
 
 Members of one machine that stop together, or are drained together, hand over in one step. Otherwise
 each would wait until the previous member's keys had been copied again
@@ -24,7 +24,14 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import holders, is_newcomer
 from tiercluster.node.common.proposals import Proposal
-from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierMap, relied_on
+from tiercluster.tiermap import (
+    HandedOver,
+    Member,
+    NodeState,
+    Rebalanced,
+    TierMap,
+    members_that_must_sync,
+)
 
 
 class _SyncedAt(NamedTuple):
@@ -95,7 +102,7 @@ class Rebalancer:
         if not self._are_fully_synced(participants, tier_map.version):
             return []
 
-        command = Rebalanced(id="", by=self._node, known=tier_map.version)
+        command = Rebalanced(id="", by=self._node, known_version=tier_map.version)
         return [Proposal("rebalance", key=tier_map.version, command=command)]
 
     def are_serving_members_synced(self, tier_map: TierMap) -> bool:
@@ -110,7 +117,7 @@ class Rebalancer:
         """
         return all(
             self._fully_synced.get(member.id) == _SyncedAt(member.incarnation, map_version)
-            for member in relied_on(members)
+            for member in members_that_must_sync(members)
         )
 
     def has_to_hand_over(self, tier_map: TierMap) -> bool:
@@ -119,7 +126,7 @@ class Rebalancer:
         That member need not be serving yet.
         """
         me = tier_map.member(self._node)
-        has_keys = me is not None and me.has_tier
+        has_keys = me is not None and me.can_hold_entries
         return has_keys and self.others_stay(tier_map)
 
     def others_stay(self, tier_map: TierMap) -> bool:
@@ -135,7 +142,7 @@ class Rebalancer:
         me = tier_map.member(self._node)
         if me is None:
             return []
-        is_leaving = is_stopping or me.is_going
+        is_leaving = is_stopping or me.is_draining_all_tiers
         if not is_leaving or not self.has_to_hand_over(tier_map):
             return []
 
@@ -158,7 +165,7 @@ class Rebalancer:
             by=self._node,
             node=self._node,
             incarnation=me.incarnation,
-            known=tier_map.version,
+            known_version=tier_map.version,
             stops=is_stopping,
             along=tuple((member.id, member.incarnation) for member in companions),
             keeping=tuple(member.id for member in leaving if self.keeps_last_copies.get(member.id)),
@@ -191,7 +198,7 @@ def _find_members_leaving_with(me: Member, tier_map: TierMap, is_stopping: bool)
     if is_stopping:
         companions = [member for member in same_machine if member.stopping]
     else:
-        companions = [member for member in same_machine if member.is_going]
+        companions = [member for member in same_machine if member.is_draining_all_tiers]
 
     if companions and me.serves and _can_do_without([me, *companions], tier_map):
         return companions
@@ -206,7 +213,7 @@ def _can_do_without(leaving: list[Member], tier_map: TierMap) -> bool:
         for member in tier_map.members
     )
     map_after = replace(tier_map, members=members_after)
-    staying_ids = {member.id for member in relied_on(map_after.serving)}
+    staying_ids = {member.id for member in members_that_must_sync(map_after.serving)}
 
     # Each slot needs a member that stays, and that holds the slot both before and afterwards.
     holder_changes = set(zip(holders(tier_map), holders(map_after), strict=True))

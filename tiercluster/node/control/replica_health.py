@@ -7,7 +7,8 @@ A backfilling node proposes `NodeBackfilled`, and so begins to serve, once it ha
 that it will own. An owner proposes `ReplicaOutOfSync` for a replica that does not confirm its
 writes, which would otherwise keep waiting. It proposes `ReplicaInSync` once the replica has been
 responsive for a while. The replica then catches up, and reports the end with `NodeBackfilled`.
-A node that has returned with values of slots that have moved proposes a `Visit`, and then its end.
+A node that has returned with values of slots that have moved proposes a `SetGuestSlots`, and then
+its end.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ from tiercluster.tiermap import (
     NodeState,
     ReplicaInSync,
     ReplicaOutOfSync,
+    SetGuestSlots,
     TierMap,
-    Visit,
     evidence,
 )
 
@@ -62,7 +63,7 @@ class ReplicaHealth:
         self._is_fully_synced = False
         self._is_full = False
         self._timeout_multiplier = 1.0
-        self._visits: tuple[int, ...] = ()
+        self._guest_slots: tuple[int, ...] = ()
         self._unreachable: frozenset[str] = frozenset()
 
         # By peer: when its current silence began, and when it was last unreachable.
@@ -81,7 +82,7 @@ class ReplicaHealth:
     def record_shard_report(self, turn: ShardTurn) -> None:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
         self._shard_version = turn.version
-        self._visits = turn.visits
+        self._guest_slots = turn.guest_slots
         self._is_fully_synced = turn.fully_synced
         self._is_full = turn.is_full
         self._timeout_multiplier = turn.timeout_multiplier
@@ -117,8 +118,8 @@ class ReplicaHealth:
     ) -> list[Proposal]:
         """Return the commands that are due about this node's backfill and about its replicas.
 
-        They are `NodeBackfilled` once this node has its copies, `Visit`, and `ReplicaOutOfSync` or
-        `ReplicaInSync` for replicas that have stopped or resumed answering.
+        They are `NodeBackfilled` once this node has its copies, `SetGuestSlots`, and
+        `ReplicaOutOfSync` or `ReplicaInSync` for replicas that have stopped or resumed answering.
 
         Args:
             tier_map: The current map.
@@ -168,7 +169,7 @@ class ReplicaHealth:
             return True
 
         # Never give up without replicas: the present owners would drop the only copies of the rest.
-        has_replicas = tier_map.copies > 1 or not me.is_placed
+        has_replicas = tier_map.copies > 1 or not me.disk_counts_as_copy
         has_timed_out = now > self._progress_at + BACKFILL_TIMEOUT_S
         cannot_finish = self._is_full or has_timed_out
         return cannot_finish and has_replicas and others_are_synced
@@ -186,22 +187,25 @@ class ReplicaHealth:
         A returning member is an extra (guest) replica until its values have been fetched.
         """
         is_report_current = self._shard_version >= tier_map.version
-        if not me.may_visit or not is_report_current or me.visits == self._visits:
+        if not me.may_be_guest or not is_report_current or me.guest_slots == self._guest_slots:
             return []
 
-        command = Visit(id="", by=me.id, node=me.id, incarnation=me.incarnation, slots=self._visits)
-        return [Proposal("visit", key=(me.incarnation, self._visits), command=command)]
+        command = SetGuestSlots(
+            id="", by=me.id, node=me.id, incarnation=me.incarnation, slots=self._guest_slots
+        )
+        return [Proposal("visit", key=(me.incarnation, self._guest_slots), command=command)]
 
     def _backfilled_proposal(self, tier_map: TierMap, me: Member) -> Proposal:
         """Build the proposal that says that this node has finished copying its entries."""
-        # `known` is the map version for which that is true. Without it, a delayed command could
-        # be committed after this node was marked out of sync, and hide the writes that it missed.
+        # `known_version` is the map version for which that is true. Without it, a delayed command
+        # could be committed after this node was marked out of sync, and hide the writes that it
+        # missed.
         command = NodeBackfilled(
             id="",
             by=self._node,
             node=self._node,
             incarnation=me.incarnation,
-            known=tier_map.version,
+            known_version=tier_map.version,
             evidence=evidence(fully_synced=int(self._is_fully_synced)),
         )
         key = (me.incarnation, me.out_of_sync_version, me.backfilling)

@@ -41,8 +41,8 @@ from tiercluster.tiermap import (
     Member,
     ResumeCluster,
     TierMap,
+    members_that_must_sync,
     process_of,
-    relied_on,
 )
 
 from .actions import Action, log
@@ -173,7 +173,7 @@ class Resumption:
         if now < self._verdict_since + wait_s and not has_nobody_to_hear:
             return []
 
-        command = AwaitDisks(id="", by=node, known=tier_map.version)
+        command = AwaitDisks(id="", by=node, known_version=tier_map.version)
         return [Proposal(SUBJECT, key=("await", tier_map.ring_version), command=command)]
 
     def _assess_cluster(
@@ -416,7 +416,7 @@ def _is_resume_timeout_suspended(tier_map: TierMap) -> bool:
     returned_members = [
         member
         for member in tier_map.up
-        if tier_map.is_back(member) and (member.disk_of or member.id in ring_nodes)
+        if tier_map.is_back(member) and (member.saved_incarnation or member.id in ring_nodes)
     ]
     return len(returned_members) < len(tier_map.awaited)
 
@@ -467,7 +467,7 @@ def _do_others_have_copies(node: str, pings: Mapping[str, PingReceived], tier_ma
     if tier_map.copies <= 1:
         return False
 
-    for member in relied_on(_others_serving(tier_map, node)):
+    for member in members_that_must_sync(_others_serving(tier_map, node)):
         ping = pings[member.id]
         is_synced = ping.fully_synced and ping.map_version >= tier_map.ring_version
         has_missed_writes = node in member.out_of_sync

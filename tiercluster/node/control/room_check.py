@@ -112,7 +112,7 @@ class RoomCheck:
         if tier_map.is_stopped or not members_with_disk:
             return [_log_skipped_check(because="no other disk is in service")]
 
-        machine_of = tier_map.started_as()
+        machine_of = tier_map.first_shard_ids()
         one_per_machine = {machine_of[member.id]: member for member in members_with_disk}
         heaviest_first = sorted(one_per_machine.values(), key=lambda member: -member.weight)
         self.stage = RoomStage.ASKING
@@ -120,7 +120,7 @@ class RoomCheck:
 
     def _members_of_other_machines(self, tier_map: TierMap) -> list[Member]:
         """Return the members of other machines."""
-        machine_of = tier_map.started_as()
+        machine_of = tier_map.first_shard_ids()
         return [
             member
             for member in tier_map.present

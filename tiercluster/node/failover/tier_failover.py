@@ -29,6 +29,7 @@ from tiercluster.tiermap import (
     Drained,
     Evidence,
     Health,
+    InvalidateLedger,
     Member,
     Outcome,
     OutcomeCode,
@@ -40,7 +41,6 @@ from tiercluster.tiermap import (
     TierRecovering,
     TierRef,
     UseLedgers,
-    VoidLedger,
     brief,
     evidence,
 )
@@ -382,20 +382,24 @@ class TierFailover:
 
         Such a disk may have failed before this node joined.
         """
-        return tier is Tier.COLD and self._member is not None and bool(self._member.disk_of)
+        return (
+            tier is Tier.COLD and self._member is not None and bool(self._member.saved_incarnation)
+        )
 
     def ledger_proposals(self, shard_report: ShardTurn, tier_map: TierMap) -> list[Proposal]:
         """Return the command, if any, that this node's ledger (store of persistent values) needs.
 
-        `VoidLedger` declares the ledger invalid, so that it is not trusted after a crash.
+        `InvalidateLedger` declares the ledger invalid, so that it is not trusted after a crash.
         `UseLedgers` records that the cluster has begun to keep persistent values.
         """
         node = self._node
 
-        version_to_void = shard_report.ledger_to_void
-        if version_to_void:
-            command = VoidLedger(id="", by=node, node=node, known=version_to_void)
-            return [Proposal("ledger", key=version_to_void, command=command)]
+        version_to_invalidate = shard_report.ledger_to_invalidate
+        if version_to_invalidate:
+            command = InvalidateLedger(
+                id="", by=node, node=node, known_version=version_to_invalidate
+            )
+            return [Proposal("ledger", key=version_to_invalidate, command=command)]
 
         is_first_ledger_in_cluster = shard_report.has_ledger and not tier_map.has_ledgers
         if is_first_ledger_in_cluster:

@@ -217,7 +217,7 @@ class TierHealth:
     @property
     def is_unplaced(self) -> bool:
         """Whether other members store this node's copies, as its disk is drained or long failed."""
-        return self._node in self._view.map.unplaced
+        return self._node in self._view.map.excluded_disks
 
     @property
     def are_copies_kept(self) -> bool:

@@ -42,7 +42,7 @@ from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.parts.replicator import Replicator
-from tiercluster.tiermap import TIERS, AdminState, DrainMode, relied_on
+from tiercluster.tiermap import TIERS, AdminState, DrainMode, members_that_must_sync
 
 REPORT_AGAIN_S = 2.0
 # Delay after a handover: each drained tier makes a new map, which would slow the new owners.
@@ -139,7 +139,7 @@ class Drains(Job):
         node has handed over its slots, and during a stop.
         """
         me = self.view.me
-        awaits_handover = me is not None and me.is_going
+        awaits_handover = me is not None and me.is_draining_all_tiers
         is_stopping = self.view.map.is_stopped or self.store.is_sealed
         return self.view.is_of_predecessor or awaits_handover or is_stopping
 
@@ -303,7 +303,7 @@ class Drains(Job):
     @property
     def _has_replicas(self) -> bool:
         """Whether other members store this node's data too, as replicas or to replace its disk."""
-        return self.view.map.copies > 1 or self.view.node in self.view.map.unplaced
+        return self.view.map.copies > 1 or self.view.node in self.view.map.excluded_disks
 
     def _is_next_in_line(self, drain: _Drain) -> bool:
         """Return whether it is this drain's turn: no other member is leaving or draining first."""
@@ -317,7 +317,7 @@ class Drains(Job):
         for member in self.view.map.serving:
             if member is me:
                 continue
-            if member.is_going or member.id in self.sender.contact.handing_over:
+            if member.is_draining_all_tiers or member.id in self.sender.contact.handing_over:
                 return False
             for record in member.tiers:
                 position = (record.since_version, member.id)
@@ -336,8 +336,10 @@ class Drains(Job):
         others = [member for member in view.map.serving if member is not view.me]
         are_in_sync_with_us = all(view.node not in member.out_of_sync for member in others)
 
-        fully_synced_in = self.sender.contact.fully_synced_in
-        synced_versions = {fully_synced_in.get(member.id) for member in relied_on(others)}
+        fully_synced_version = self.sender.contact.fully_synced_version
+        synced_versions = {
+            fully_synced_version.get(member.id) for member in members_that_must_sync(others)
+        }
         are_fully_synced = synced_versions == {view.version}
 
         return (

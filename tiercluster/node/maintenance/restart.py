@@ -10,14 +10,14 @@ for the *index* saved with them. The index locates the entries on disk. It cover
 node held when its store was *sealed*: just before a map took the slots away, or when the node
 stopped serving. After the seal no entry changes, and none is given up.
 
-The map says whether a disk is still valid (`Member.disk_of`). If no map between the seal and the
-cluster stop took slots from the node, the disk is valid for all its slots, and replication
+The map says whether a disk is still valid (`Member.saved_incarnation`). If no map between the seal
+and the cluster stop took slots from the node, the disk is valid for all its slots, and replication
 continues where it ended. Otherwise the disk is valid only for the slots that the node owned.
 
 After a crash there is no marker, but there may be a ledger. Its *header* is an index without any
 blocks, and is adopted in the same way. It is valid only for the slots that the node owned. The last
 writes may have reached only that ledger, or only a replica, so one of them must give way: the
-ledger if a replica has kept all its entries (`Member.whole_in`), and otherwise the replicas.
+ledger if a replica has kept all its entries (`Member.intact_version`), and otherwise the replicas.
 
 Where a disk is not valid, the rows of its ledger are *suspended*. Those whose keys have not changed
 are restored later, if the slot's owner is missing entries (`replication/peering.py`). That is how
@@ -522,7 +522,7 @@ class Startup(Job):
             return
 
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
-        is_expected_to_recover = bool(me.disk_of) and me.has_crashed
+        is_expected_to_recover = bool(me.saved_incarnation) and me.has_crashed
         if is_disk_closed and is_expected_to_recover:
             self._resume_unopened(now)
 
@@ -537,11 +537,12 @@ class Startup(Job):
         sealed = self.in_memory
         self.in_memory = None
         me = self.view.me
-        if sealed is None or me is None or not me.disk_of:
+        if sealed is None or me is None or not me.saved_incarnation:
             return
 
-        # `disk_of` names the earlier run of this node whose data the cluster still trusts.
-        is_trusted = me.disk_of == sealed.snapshot.incarnation
+        # `saved_incarnation` names the earlier run of this node whose data the cluster still
+        # trusts.
+        is_trusted = me.saved_incarnation == sealed.snapshot.incarnation
         if is_trusted and self._is_snapshot_valid(sealed.snapshot):
             self._resume_replication(sealed.snapshot, sealed.unreplicated, self.store.min_epochs)
 
@@ -553,7 +554,7 @@ class Startup(Job):
         """
         standing = self._judge_standing(me, disk)
         has_only_copies = self.saved_entry_count > 0 and self.view.map.copies == 1
-        if has_only_copies and not me.is_placed:
+        if has_only_copies and not me.disk_counts_as_copy:
             self._count_uncopied_slots(disk.snapshot, standing)
 
         match FATES[self.state, standing]:
@@ -614,7 +615,7 @@ class Startup(Job):
         if has_index and self._has_values and not self.view.map.descends_from(disk.snapshot.map):
             return Standing.FOREIGN  # Such a disk has opened too late to prevent the join.
 
-        is_of_other_cluster = has_index and disk.snapshot.map.founded != self.view.map.founded
+        is_of_other_cluster = has_index and disk.snapshot.map.cluster_id != self.view.map.cluster_id
         if is_of_other_cluster or tier_health.is_drained(COLD):
             return Standing.UNWANTED
 
@@ -628,7 +629,7 @@ class Startup(Job):
 
     def _is_disk_current(self, me: Member, disk: _OpenedDisk) -> bool:
         """Return whether the disk has slots of this node, and has missed no acknowledged write."""
-        if not me.disk_of or self.state is DiskState.BARE:
+        if not me.saved_incarnation or self.state is DiskState.BARE:
             return False
         if not self._is_expected_disk(me, disk):
             return False
@@ -641,11 +642,11 @@ class Startup(Job):
         """Return whether the opened disk is the one that the tier map records as still current."""
         if self.has_crashed and self._found_ledger is not None:
             # A crash leaves no marker, so the ledger identifies the disk.
-            is_from_last_process = process_of(me.disk_of) in self._found_ledger.processes
-            is_invalidated = self.view.map.voids_ledger(me.id, disk.snapshot.map)
+            is_from_last_process = process_of(me.saved_incarnation) in self._found_ledger.processes
+            is_invalidated = self.view.map.invalidates_ledger(me.id, disk.snapshot.map)
             return me.has_crashed and is_from_last_process and not is_invalidated
 
-        expected_marker = (me.disk_of, me.tier(Tier.COLD).generation)
+        expected_marker = (me.saved_incarnation, me.tier(Tier.COLD).generation)
         return disk.opened.marker == expected_marker
 
     def _load_unchecked(self, disk: _OpenedDisk, now: float) -> None:
@@ -668,7 +669,9 @@ class Startup(Job):
         store = self.store
         header = disk.header
         me = self.view.members[self.view.node]
-        is_ledger_invalid = self.has_crashed and disk.snapshot.map.version <= me.ledger_void_until
+        is_ledger_invalid = (
+            self.has_crashed and disk.snapshot.map.version <= me.ledger_invalid_until
+        )
 
         if not is_ledger_invalid:
             # Values that the previous process had already set aside stay so.
@@ -722,7 +725,7 @@ class Startup(Job):
         saved_map = disk.snapshot.map
         current_map = self.view.map
         return (
-            saved_map.founded == current_map.founded
+            saved_map.cluster_id == current_map.cluster_id
             and saved_map.recovery == current_map.recovery
             and saved_map.version < current_map.version
         )
@@ -783,7 +786,7 @@ class Startup(Job):
 
         The tier map records the last such reset, so one that this process never saw counts too.
         """
-        return self.view.me is not None and self.view.me.emptied_in <= snapshot.map.version
+        return self.view.me is not None and self.view.me.emptied_version <= snapshot.map.version
 
     def _has_missed_no_write(self, snapshot: SlotSnapshot) -> bool:
         """Return whether the saved slots have missed no acknowledged write.
@@ -805,7 +808,7 @@ class Startup(Job):
         was_saved_just_before_stop = previous_map.stop.since == snapshot.map.version + 1
         if was_saved_just_before_stop:
             return True
-        return previous_map.leaves_slots_with(self.view.node, snapshot.map)
+        return previous_map.has_kept_slots(self.view.node, snapshot.map)
 
     def _still_owned_slots(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the slots that this node owned when it saved its store, and still owns."""
@@ -865,7 +868,9 @@ class Startup(Job):
         # owner has crashed. Such an owner no longer knows which writes its replicas are missing,
         # unless it had reported before the stop that they had all of them.
         crashed_members = {
-            member.id for member in self.view.map.members if member.disk_of and member.has_crashed
+            member.id
+            for member in self.view.map.members
+            if member.saved_incarnation and member.has_crashed
         }
         unsure_owners = crashed_members.difference(self.view.previous.stop.replicated)
         return valid_slots.union(
@@ -874,7 +879,7 @@ class Startup(Job):
 
     def _intact_members(self) -> set[str]:
         """Return the ids of the members that have kept all their entries through the last stop."""
-        return {member.id for member in self.view.map.members if member.whole_in}
+        return {member.id for member in self.view.map.members if member.intact_version}
 
     def _slots_agreeing_with_replicas(self) -> set[int]:
         """Return the slots in which this disk's persistent values are known to match the replicas.
@@ -888,7 +893,7 @@ class Startup(Job):
 
         ledger = self.missed_changes.ledger
         me = self.view.members[self.view.node]
-        if process_of(me.disk_of) not in ledger.processes:
+        if process_of(me.saved_incarnation) not in ledger.processes:
             return set()
 
         slots_with_changes_in_flight = read_header(ledger.header).unsettled
@@ -905,7 +910,7 @@ class Startup(Job):
             return previous_version
 
         me = self.view.me
-        last_intact_version = me.whole_in if me is not None else 0
+        last_intact_version = me.intact_version if me is not None else 0
         return min(previous_version, last_intact_version)
 
     def _resume_replication(
@@ -945,9 +950,12 @@ class Startup(Job):
     def _new_incarnations(self, snapshot: SlotSnapshot) -> dict[str, str]:
         """Map the old incarnation of each member that is back with its disk to its new one."""
         new_incarnations = {
-            member.disk_of: member.incarnation for member in self.view.map.members if member.disk_of
+            member.saved_incarnation: member.incarnation
+            for member in self.view.map.members
+            if member.saved_incarnation
         }
-        # Our own `disk_of` may name a process that has started and crashed since the save.
+        # Our own `saved_incarnation` may name a process that has started and crashed since the
+        # save.
         new_incarnations[snapshot.incarnation] = self.view.incarnation
         return new_incarnations
 

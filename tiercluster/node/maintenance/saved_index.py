@@ -77,7 +77,7 @@ class SlotSnapshot:
     entries: int = 0
 
     @property
-    def complete_in(self) -> int:
+    def complete_version(self) -> int:
         """The tier map version under which the node had all its entries; 0 if it may lack some."""
         return 0 if self.incomplete & self.slots else self.map.version
 
@@ -186,7 +186,7 @@ class Header(NamedTuple):
                 since=since,
                 intervals=intervals,
                 departures=tuple(Departure(*fields) for fields in departures),
-                lacks=lacks,
+                was_owner_incomplete=lacks,
                 is_partial=is_partial,
             )
             histories.append(history)
@@ -199,7 +199,7 @@ class Header(NamedTuple):
 def plain_log(log: SlotHistory) -> Sequence[Any]:
     """Convert a slot's log of changed keys to plain tuples, to be saved in `Header.logs`."""
     departures = [astuple(departure) for departure in log.departures]
-    return log.slot, log.since, log.intervals, departures, log.lacks, log.is_partial
+    return log.slot, log.since, log.intervals, departures, log.was_owner_incomplete, log.is_partial
 
 
 class _LogTable(NamedTuple):

@@ -389,7 +389,7 @@ class Shutdown(Job):
         self.closed = StoreClosed(
             entries=saved_count,
             lost=lost_count,
-            complete_in=read_snapshot(clean_stop.index).complete_in if is_intact else 0,
+            complete_version=read_snapshot(clean_stop.index).complete_version if is_intact else 0,
             is_replicated=is_intact and self._is_replicated,
             missed_changes=missed_changes.encode() if missed_changes else b"",
             losses=tuple(self.store.missing.lost.items()),

@@ -737,7 +737,7 @@ class ShardCore:
 
         # Only the control worker needs these two fields.
         if engine.store.is_sealed:
-            report = replace(report, complete_in=engine.shutdown.snapshot.complete_in)
+            report = replace(report, complete_version=engine.shutdown.snapshot.complete_version)
         losses_by_cause = engine.store.missing.lost
         if losses_by_cause:
             report = replace(report, lost=tuple(losses_by_cause.items()))
@@ -759,10 +759,10 @@ class ShardCore:
             timeout_multiplier=timeout_multiplier,
             sole_parts=engine.parts.sole_parts + engine.reconciler.rows_to_copy,
             has_ledger=engine.store.ledger_index.is_used,
-            ledger_to_void=engine.ledger_writer.version_to_void,
+            ledger_to_invalidate=engine.ledger_writer.version_to_invalidate,
             writes_to_disk=COLD in engine.tier_health.writable,
             is_read_only=engine.tier_health.tiers[COLD].is_read_only,
-            visits=engine.visits.slots_to_visit,
+            guest_slots=engine.guest_slots.wanted_guest_slots,
             last_copies=tuple(engine.losses.last_copies()),
             progress=self._background.progress.steps,
             keeps_last_copies=engine.keeps_last_copies,
@@ -780,11 +780,11 @@ def _essentials_of(report: ShardTurn) -> object:
         report.version,
         report.fully_synced,
         report.unreachable,
-        report.visits,
+        report.guest_slots,
         report.is_full,
         has_sole_parts,
         report.has_ledger,
-        report.ledger_to_void,
+        report.ledger_to_invalidate,
         report.writes_to_disk,
         report.is_read_only,
     )

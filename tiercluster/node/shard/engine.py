@@ -62,6 +62,7 @@ from tiercluster.node.maintenance.shutdown import Shutdown
 from tiercluster.node.peers.replication.auditor import Auditor
 from tiercluster.node.peers.replication.backfill import Backfill
 from tiercluster.node.peers.replication.check import Checks
+from tiercluster.node.peers.replication.guest_slots import GuestSlots
 from tiercluster.node.peers.replication.intake import Intake
 from tiercluster.node.peers.replication.peering import Peering
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
@@ -70,7 +71,6 @@ from tiercluster.node.peers.replication.replica_reads import ReplicaAnswers, Rep
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.peers.replication.returns import Returns
 from tiercluster.node.peers.replication.sender import ReplicationSender
-from tiercluster.node.peers.replication.visits import Visits
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import BackgroundBudget
 from tiercluster.node.store.entries.block_reads import BlockReads
@@ -231,7 +231,7 @@ class ShardEngine:
 
         # These two offer the entries that this node brings back after an absence.
         self.returns = Returns(self.view, store, self.replica_state, self.peers)
-        self.visits = Visits(
+        self.guest_slots = GuestSlots(
             view=self.view,
             store=store,
             replica_state=self.replica_state,
@@ -256,7 +256,7 @@ class ShardEngine:
             intake=self._intake,
             background=self.background,
             peering=self.peering,
-            visits=self.visits,
+            guest_slots=self.guest_slots,
         )
 
         self._replica_answers = ReplicaAnswers(
@@ -488,7 +488,7 @@ class ShardEngine:
             case StartBackfill():
                 return self.receiver.start_backfill(fields)
             case HasFetched():
-                return self.visits.answer(fields, map_version)
+                return self.guest_slots.answer(fields, map_version)
             case NoteReads() | RowsEvicted() | OfferRows() | WantRows():
                 return self.reconciler.handle(fields, now)
             case FindParts() | MovePart() | DropValues():
@@ -617,7 +617,7 @@ class ShardEngine:
             ScheduledJob(self.backfill, Work.REPAIR, is_brief=True),
             # Other nodes are told of restored entries before we ask if they have fetched them.
             ScheduledJob(self.returns),
-            ScheduledJob(self.visits),
+            ScheduledJob(self.guest_slots),
             ScheduledJob(self._versions),
             ScheduledJob(self.sender, Work.APART, is_brief=True),
             ScheduledJob(self.auditor),

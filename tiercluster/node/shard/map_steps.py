@@ -65,7 +65,7 @@ class MapSteps:
     update_gate: Callable[[], None]
 
     def __post_init__(self) -> None:
-        # The map's `founded` and `recovery` when this process last joined the cluster.
+        # The map's `cluster_id` and `recovery` when this process last joined the cluster.
         self._history_at_last_join: tuple[str, str] | None = None
 
     def apply(self, state: MapState, now: float) -> None:
@@ -183,7 +183,10 @@ class MapSteps:
         is_out_during_handover = self.heartbeats.hands_over and me.state is not NodeState.UP
 
         # When the whole cluster stops, the map names the incarnation whose disk it expects back.
-        is_disk_awaited = me.disk_of != "" and me.disk_of == self.engine.replica_state.incarnation
+        is_disk_awaited = (
+            me.saved_incarnation != ""
+            and me.saved_incarnation == self.engine.replica_state.incarnation
+        )
         stops_with_cluster = change.new.is_stopped and (me.stopping or is_disk_awaited)
 
         if has_handed_over or is_out_during_handover or stops_with_cluster:
@@ -227,7 +230,7 @@ class MapSteps:
 
         # After the voters were replaced by force, a version may stand for another value than the
         # one on the disk. So the entries are kept only if the cluster's history is the same.
-        history = change.new.founded, change.new.recovery
+        history = change.new.cluster_id, change.new.recovery
         if history == self._history_at_last_join and not self.engine.store.is_sealed:
             self.engine.store.keep_disk()
         self._history_at_last_join = history
@@ -299,7 +302,7 @@ class MapSteps:
 
         # Slots that have moved away may have left entries here that their new holders lack.
         moved_slots = engine.returns.use_map()
-        engine.visits.add_slots_to_share(moved_slots)
+        engine.guest_slots.add_slots_to_share(moved_slots)
 
     def update_change_logs(self, change: MapChange) -> None:
         """Begin, extend or drop the logs of the keys that change while a member is away."""
@@ -337,7 +340,7 @@ class MapSteps:
         """
         if change.has_new_holders:
             self.engine.backfill.stop()
-            self.engine.visits.use_holders()
+            self.engine.guest_slots.use_holders()
 
     def fail_requests_to_departed_peers(self, change: MapChange) -> None:
         """Stop waiting for answers from members that are no longer up."""

@@ -114,7 +114,7 @@ class Subscribers:
         # After a split brain, the peer's map may be from the other history, but have one of our
         # version numbers. None of our changes would apply to it, and the peer would ask again
         # forever. So it gets the whole map instead.
-        may_be_split_brain = version < self._view.map.recovered_in
+        may_be_split_brain = version < self._view.map.recovery_version
         if may_be_split_brain and len(missed_changes) > REPLAYED_CHANGES:
             return []
         return missed_changes

@@ -196,12 +196,12 @@ class Losses(Job):
         yield from self._absence_reports.values()
 
         me = self.view.me
-        if not (me and me.keeps_last_copies and me.has_tier and self._is_running):
+        if not (me and me.keeps_last_copies and me.can_hold_entries and self._is_running):
             return
 
         ledger = self.store.ledger_index
         has_lost_rows = self._may_have_rows and not ledger.has_kept_rows
-        is_still_restoring = _is_away(me) or me.visits or ledger.suspended
+        is_still_restoring = _is_away(me) or me.guest_slots or ledger.suspended
         if has_lost_rows:
             yield self._make_report(me.id, Whereabouts.GONE)
         elif not is_still_restoring:
@@ -210,7 +210,7 @@ class Losses(Job):
     def _make_report(self, node: str, whereabouts: Whereabouts) -> LastCopies:
         view = self.view
         return LastCopies(
-            id="", by=view.node, node=node, whereabouts=whereabouts, known=view.version
+            id="", by=view.node, node=node, whereabouts=whereabouts, known_version=view.version
         )
 
     # --- rows -------------------------------------------------------------------------------------

@@ -65,7 +65,7 @@ class SecondCopies:
             if _is_away(member) or (member.is_backfilling and member.id in was_away_since)
         }
         self._is_degraded = not all(
-            counts_as_copy(member) and member.is_placed and member.serves
+            counts_as_copy(member) and member.disk_counts_as_copy and member.serves
             for member in tier_map.present
         )
 
@@ -100,7 +100,7 @@ class SecondCopies:
         """
         tier_map = self._view.map
         me = self._view.me
-        members = [member for member in tier_map.present if member.has_usable]
+        members = [member for member in tier_map.present if member.has_usable_tier]
         healthy = {member.id: member for member in members if _is_healthy(member)}
         if me is None or tier_map.copies == 1 or len(healthy) == len(members):
             return set()
@@ -229,8 +229,8 @@ def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
         return set()
 
     serving = serving_nodes(tier_map)
-    present_holders = ring.best(serving, tier_map.copies, tier_map.unplaced)
-    future_holders = ring.best(serving | returning, tier_map.copies, tier_map.unplaced)
+    present_holders = ring.best(serving, tier_map.copies, tier_map.excluded_disks)
+    future_holders = ring.best(serving | returning, tier_map.copies, tier_map.excluded_disks)
     return {
         (node, slot)
         for slot, nodes in enumerate(present_holders)
@@ -266,7 +266,7 @@ def _find_slots_filling_first(tier_map: TierMap) -> dict[str, set[int]]:
 def _is_healthy(member: Member) -> bool:
     """Whether the member's disk has the values of its slots, as far as the map tells."""
     is_behind = member.out_of_sync or member.catching_up
-    return counts_as_copy(member) and member.is_placed and member.serves and not is_behind
+    return counts_as_copy(member) and member.disk_counts_as_copy and member.serves and not is_behind
 
 
 def _is_away(member: Member) -> bool:

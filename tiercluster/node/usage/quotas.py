@@ -144,7 +144,9 @@ class Quotas(Job):
         When a disk fails, the other nodes take over its parts of large values at once, but its
         slots only later.
         """
-        members_with_disks = [member for member in self._view.map.serving if member.is_placed]
+        members_with_disks = [
+            member for member in self._view.map.serving if member.disk_counts_as_copy
+        ]
         members_taking_parts = [member for member in members_with_disks if takes_parts(member)]
         if not members_taking_parts:
             return 1

@@ -599,7 +599,7 @@ class MemberReports:
             self._update_links(addresses)
         except (zmq.ZMQError, TierclusterError):  # out of file descriptors
             self.close()
-        self._gather(kind, fields, tier_map.founded, deadline=monotonic() + timeout_s)
+        self._gather(kind, fields, tier_map.cluster_id, deadline=monotonic() + timeout_s)
 
         cutoff = monotonic() - max_age_s
         decoded = {}
@@ -622,14 +622,16 @@ class MemberReports:
                 self._context = new_context()
             self._links[node] = Link(self._context, addresses[node], self._keys)
 
-    def _gather(self, kind: Kind, fields: Fields, founded: str, deadline: float) -> None:
+    def _gather(self, kind: Kind, fields: Fields, cluster_id: str, deadline: float) -> None:
         """Send a query to all linked members, and store their answers until the deadline.
 
-        ``founded`` identifies the cluster, so that a node of another cluster does not answer.
+        ``cluster_id`` identifies the cluster, so that a node of another cluster does not answer.
         """
         self._request_id += 1
         unsent_requests = {
-            node: Request.plain(kind, self._request_id, self._client_id, fields, to=(node, founded))
+            node: Request.plain(
+                kind, self._request_id, self._client_id, fields, to=(node, cluster_id)
+            )
             for node in self._links
         }
         unanswered_links = dict(self._links)

@@ -91,9 +91,9 @@ def _replay(directory: Path) -> MapState:
 def _newest_saved_state(data: Path, own: MapState) -> MapState:
     """Return the newest map that any shard has saved. A shard must not be ahead of the new log."""
     states = [own, *(examine(path.parent).saved for path in data.glob("shards/*/cluster"))]
-    history = own.map.founded, own.map.voters_since
+    history = own.map.cluster_id, own.map.voters_since
     return max(
-        (state for state in states if (state.map.founded, state.map.voters_since) == history),
+        (state for state in states if (state.map.cluster_id, state.map.voters_since) == history),
         key=lambda state: state.map.version,
     )
 

@@ -213,7 +213,7 @@ class PeerLinks:
         if link is None:
             return False
 
-        request = Request.to_peer((node, self._map.founded), kind, rid, version, fields, body)
+        request = Request.to_peer((node, self._map.cluster_id), kind, rid, version, fields, body)
         self._poller.used.update(link.dialer.sockets)
 
         if kind is _PING and node in self._ping_links:

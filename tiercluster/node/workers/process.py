@@ -315,13 +315,13 @@ class Node:
 
     def _ask_statuses(self, members: tuple[Member, ...], keys: CurveKeys | None) -> None:
         """Ask each member for its status, and pass the answers on to the control thread."""
-        founded = self.control.view().map.founded
+        cluster_id = self.control.view().map.cluster_id
         statuses = {}
         for member in members:
             # A member that does not answer in time, or answers badly, is left out.
             with suppress(TierclusterError, ValueError, zmq.ZMQError):
                 answer = _request(
-                    member.address, Kind.STATUS, StatusQuery(), keys, to=(member.id, founded)
+                    member.address, Kind.STATUS, StatusQuery(), keys, to=(member.id, cluster_id)
                 )
                 statuses[member.id] = decode_status(answer)
 

@@ -53,7 +53,7 @@ TIER_MAP: Application[MapState] = Application(
     digest=lambda state: state.map.digest,
     version=lambda state: state.map.version,
     voters_since=lambda state: state.map.voters_since,
-    founded=lambda state: state.map.founded,
+    cluster_id=lambda state: state.map.cluster_id,
 )
 
 

@@ -20,6 +20,6 @@ each subject, and `verdicts.py` has what they share.
 """
 
 from .dispatch import apply, apply_frame, outcome_of
-from .guard import refusal_of_slow, refusal_of_unplacing
+from .guard import refusal_of_exclusion, refusal_of_slow
 
-__all__ = ["apply", "apply_frame", "outcome_of", "refusal_of_slow", "refusal_of_unplacing"]
+__all__ = ["apply", "apply_frame", "outcome_of", "refusal_of_slow", "refusal_of_exclusion"]

@@ -11,11 +11,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tiercluster.tiermap.commands import (
-    DiskPlaced,
+    DiskExcluded,
+    DiskIncluded,
     DiskReadOnly,
-    DiskUnplaced,
+    InvalidateLedger,
     LastCopies,
-    VoidLedger,
 )
 from tiercluster.tiermap.types import (
     AdminState,
@@ -39,8 +39,8 @@ from .verdicts import (
     with_records,
 )
 
-UNPLACED = "out of service for too long, or too often: other nodes now store its values instead"
-PLACED = "refilled: it has its values back, and counts as a replica again"
+EXCLUDED = "out of service for too long, or too often: other nodes now store its values instead"
+INCLUDED = "refilled: it has its values back, and counts as a replica again"
 
 
 def disk_read_only(tier_map: TierMap, command: DiskReadOnly) -> Verdict:
@@ -57,7 +57,7 @@ def disk_read_only(tier_map: TierMap, command: DiskReadOnly) -> Verdict:
     return done(with_member(tier_map, with_records(member, updated_disk)))
 
 
-def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
+def disk_excluded(tier_map: TierMap, command: DiskExcluded) -> Verdict:
     """Stop counting a member's failed disk as a replica, so that other members store its data.
 
     The command is refused if too few working disks remain.
@@ -65,19 +65,19 @@ def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
-    if not member.is_placed:
+    if not member.disk_counts_as_copy:
         return noop(f"other nodes already store the values of {member.id}/cold")
 
-    refusal = guard.refusal_of_unplacing(tier_map, member.id)
+    refusal = guard.refusal_of_exclusion(tier_map, member.id)
     if refusal is not None:
         return refused(f"refused by a safety check: {refusal}")
 
     next_version = tier_map.version + 1
-    after = with_member(tier_map, replace(member, unplaced_in=next_version))
-    return done(after, f"{member.id}/cold is {UNPLACED}")
+    after = with_member(tier_map, replace(member, disk_excluded_version=next_version))
+    return done(after, f"{member.id}/cold is {EXCLUDED}")
 
 
-def disk_placed(tier_map: TierMap, command: DiskPlaced) -> Verdict:
+def disk_included(tier_map: TierMap, command: DiskIncluded) -> Verdict:
     """Count a member's repaired and refilled disk as a replica again.
 
     The members that stored its data in the meantime may then drop those copies.
@@ -85,36 +85,37 @@ def disk_placed(tier_map: TierMap, command: DiskPlaced) -> Verdict:
     member = present_member(tier_map, command.node)
     if isinstance(member, Verdict):
         return member
-    if member.is_placed:
+    if member.disk_counts_as_copy:
         return noop(f"{member.id}/cold already counts as a replica")
 
-    # The member had all its entries under map version `known`, but may not under a later one:
-    #   1. X has all its entries, and proposes DiskPlaced.
+    # The member had all its entries under map version `known_version`, but may not under a later
+    # one:
+    #   1. X has all its entries, and proposes DiskIncluded.
     #   2. Its disk fails again, or it restarts, falls out of sync, or gains slots.
-    #   3. DiskPlaced is committed. The other members would now drop entries that X is missing.
-    if command.known != tier_map.version:
-        return stale(f"the map has version {tier_map.version}, not {command.known}")
+    #   3. DiskIncluded is committed. The other members would now drop entries that X is missing.
+    if command.known_version != tier_map.version:
+        return stale(f"the map has version {tier_map.version}, not {command.known_version}")
     if not (member.serves and has_working_disk(member)):
         return stale(f"{member.id}/cold is not in service")
 
-    after = with_member(tier_map, replace(member, unplaced_in=0))
-    return done(after, f"{member.id}/cold is {PLACED}")
+    after = with_member(tier_map, replace(member, disk_excluded_version=0))
+    return done(after, f"{member.id}/cold is {INCLUDED}")
 
 
-def with_drained_disks_unplaced(tier_map: TierMap, version: int) -> TierMap:
+def with_drained_disks_excluded(tier_map: TierMap, version: int) -> TierMap:
     """Stop counting drained and draining disks as replicas, as long as enough other disks work.
 
     Other members then store their data. ``version`` is the version that the map is about to get.
     """
     for member in tier_map.present:
         is_disk_drained = member.tier(Tier.COLD).admin is not AdminState.IN
-        if not is_disk_drained or not member.is_placed:
+        if not is_disk_drained or not member.disk_counts_as_copy:
             continue
-        if not member.has_usable:
+        if not member.has_usable_tier:
             continue  # A member without any usable tier gives up its keys altogether.
 
-        if guard.refusal_of_unplacing(tier_map, member.id) is None:
-            tier_map = with_member(tier_map, replace(member, unplaced_in=version))
+        if guard.refusal_of_exclusion(tier_map, member.id) is None:
+            tier_map = with_member(tier_map, replace(member, disk_excluded_version=version))
     return tier_map
 
 
@@ -140,33 +141,34 @@ def last_copies(tier_map: TierMap, command: LastCopies) -> Verdict:
     are_copies_away = command.whereabouts is Whereabouts.AWAY
     if are_copies_away == member.keeps_last_copies:
         return noop(f"the map already records where the last copies of {member.id} are")
-    if command.whereabouts is Whereabouts.BACK and member.changed_in > command.known:
-        return stale(f"{member.id} has changed since version {command.known}")
+    if command.whereabouts is Whereabouts.BACK and member.changed_version > command.known_version:
+        return stale(f"{member.id} has changed since version {command.known_version}")
 
     after = with_member(tier_map, replace(member, keeps_last_copies=are_copies_away))
     return done(after, f"the last copies of {member.id} are {command.whereabouts}")
 
 
-def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
+def invalidate_ledger(tier_map: TierMap, command: InvalidateLedger) -> Verdict:
     """Mark a member's ledger (its on-disk table of persistent entries) as no longer trusted.
 
-    This applies only to a ledger that was last written under tier map version ``command.known`` or
-    earlier. So a late duplicate of the command does not affect a newer ledger.
+    This applies only to a ledger that was last written under tier map version
+    ``command.known_version`` or earlier. So a late duplicate of the command does not affect a newer
+    ledger.
     """
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
-    if command.known > tier_map.version:
-        return stale(f"the map has version {tier_map.version}, not {command.known}")
+    if command.known_version > tier_map.version:
+        return stale(f"the map has version {tier_map.version}, not {command.known_version}")
 
     # A stopping node saves the changes that its ledger has missed, together with a ledger header.
     # Accepting the command now would invalidate that header.
     if tier_map.is_stopped:
         return stale(tier_map.why_stopped)
-    if command.known <= member.ledger_void_until:
+    if command.known_version <= member.ledger_invalid_until:
         return noop(
             f"the persistent entries on the disk of {member.id} are already marked as outdated"
         )
 
-    after = with_member(tier_map, replace(member, ledger_void_until=command.known))
+    after = with_member(tier_map, replace(member, ledger_invalid_until=command.known_version))
     return done(after, f"the persistent entries on the disk of {member.id} are marked as outdated")

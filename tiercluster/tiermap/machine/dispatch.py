@@ -34,14 +34,14 @@ _COMMANDS_THAT_MOVE_KEYS = (
     commands.Drain,
     commands.Drained,
     commands.DrainStalled,
-    commands.DiskUnplaced,
-    commands.DiskPlaced,
+    commands.DiskExcluded,
+    commands.DiskIncluded,
     commands.NodeBackfilled,
     commands.Rebalanced,
     commands.HandedOver,
     commands.ReplicaOutOfSync,
     commands.ReplicaInSync,
-    commands.Visit,
+    commands.SetGuestSlots,
 )
 
 
@@ -161,10 +161,10 @@ def _run_handler(tier_map: TierMap, command: Command) -> Verdict:
             return tiers.tier_recovered(tier_map, command)
         case commands.DiskReadOnly():
             return disks.disk_read_only(tier_map, command)
-        case commands.DiskUnplaced():
-            return disks.disk_unplaced(tier_map, command)
-        case commands.DiskPlaced():
-            return disks.disk_placed(tier_map, command)
+        case commands.DiskExcluded():
+            return disks.disk_excluded(tier_map, command)
+        case commands.DiskIncluded():
+            return disks.disk_included(tier_map, command)
         case commands.Drain():
             return tiers.drain(tier_map, command)
         case commands.DrainStalled():
@@ -183,12 +183,12 @@ def _run_handler(tier_map: TierMap, command: Command) -> Verdict:
             return replication.replica_out_of_sync(tier_map, command)
         case commands.ReplicaInSync():
             return replication.replica_in_sync(tier_map, command)
-        case commands.Visit():
-            return replication.visit(tier_map, command)
+        case commands.SetGuestSlots():
+            return replication.set_guest_slots(tier_map, command)
         case commands.UseLedgers():
             return disks.use_ledgers(tier_map)
-        case commands.VoidLedger():
-            return disks.void_ledger(tier_map, command)
+        case commands.InvalidateLedger():
+            return disks.invalidate_ledger(tier_map, command)
         case commands.ValuesLost():
             return done(tier_map)
         case commands.LastCopies():
@@ -215,7 +215,7 @@ def _build_next_version(before: TierMap, verdict: Verdict, command: Command) -> 
         return before
 
     # A forced replacement of the voters makes the version jump ahead.
-    version = max(before.version + 1, verdict.after.recovered_in)
+    version = max(before.version + 1, verdict.after.recovery_version)
 
     # Add the side effects of the change, such as members that go DOWN or must copy entries.
     after = replication.with_backfills(before, verdict.after)
@@ -248,9 +248,11 @@ def _record_slot_movements(before: TierMap, after: TierMap, version: int) -> Tie
     return replace(
         after,
         ring_version=version if _may_change_owners(before, after) else before.ring_version,
-        displaced_in=version if may_displace else before.displaced_in,
-        taken_in=version if may_lose_slot else before.taken_in,
-        returned_after=before.taken_in if may_gain_slot else before.returned_after,
+        displaced_version=version if may_displace else before.displaced_version,
+        slot_taken_version=version if may_lose_slot else before.slot_taken_version,
+        slot_returned_after=before.slot_taken_version
+        if may_gain_slot
+        else before.slot_returned_after,
         holders_version=holders_version,
         previous_holders_version=previous_holders_version,
     )
@@ -292,8 +294,8 @@ def _moves_of_slots(before: TierMap, after: TierMap) -> _SlotMoves:
     """Determine whether a change of the tier map may move slots to or from a serving member."""
     if before.is_stopped:
         # In a stopped cluster, owners change only if a member's saved disk has become invalid.
-        valid_disks_before = {member.id for member in before.members if member.disk_of}
-        valid_disks_after = {member.id for member in after.members if member.disk_of}
+        valid_disks_before = {member.id for member in before.members if member.saved_incarnation}
+        valid_disks_after = {member.id for member in after.members if member.saved_incarnation}
         has_lost_disk = bool(valid_disks_before - valid_disks_after)
         return _SlotMoves(may_lose_slot=False, may_gain_slot=has_lost_disk)
 
@@ -301,7 +303,7 @@ def _moves_of_slots(before: TierMap, after: TierMap) -> _SlotMoves:
     serving_after = {member.id for member in after.serving}
     if after.is_stopped:
         # Only a member with a valid saved disk keeps its slots through the stop.
-        remaining_owners = {member.id for member in after.serving if member.disk_of}
+        remaining_owners = {member.id for member in after.serving if member.saved_incarnation}
     else:
         remaining_owners = serving_after
 
@@ -317,13 +319,13 @@ def _moves_of_slots(before: TierMap, after: TierMap) -> _SlotMoves:
 def _may_displace(before: TierMap, after: TierMap) -> bool:
     """Return whether this map change may take a slot from a member that keeps serving.
 
-    A node that has missed such a change cannot trust its entries (`TierMap.displaced_in`).
+    A node that has missed such a change cannot trust its entries (`TierMap.displaced_version`).
 
     If other members only go DOWN or begin to copy entries, a serving member loses nothing: it can
     only move up in each slot's list of preferred members. A replica that is marked out of sync does
     lose slots, but `Member.out_of_sync_version` records that separately.
     """
-    if before.recovered_in != after.recovered_in:
+    if before.recovery_version != after.recovery_version:
         return True  # The voters were replaced by force.
     if after.is_stopped:
         return False
@@ -337,7 +339,7 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
     spreads_over_hosts = any(host for *_, host in before.ring)
 
     has_placement_changed = before.ring != after.new_ring or before.copies != after.copies
-    has_disk_returned = bool(before.unplaced - after.unplaced)
+    has_disk_returned = bool(before.excluded_disks - after.excluded_disks)
     return (
         is_rebalancing
         or spreads_over_hosts
@@ -367,9 +369,9 @@ def _has_guest_given_up_slot(before: TierMap, after: TierMap) -> bool:
     """
     for node, earlier_slots in before.guests:
         guest = after.member(node)
-        if guest is None or not guest.may_visit:
+        if guest is None or not guest.may_be_guest:
             continue  # It had no choice.
-        if set(earlier_slots) - set(guest.visits):
+        if set(earlier_slots) - set(guest.guest_slots):
             return True
     return False
 
@@ -380,8 +382,8 @@ def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
     A temporary replica substitutes for a regular replica that the slot's owner cannot reach (it is
     out of sync), or that is still catching up on missed writes.
     """
-    old_members = {member.id: member for member in before.members if member.has_tier}
-    new_members = {member.id: member for member in after.members if member.has_tier}
+    old_members = {member.id: member for member in before.members if member.can_hold_entries}
+    new_members = {member.id: member for member in after.members if member.can_hold_entries}
     old_and_new = [(old_members.get(node, new), new) for node, new in new_members.items()]
 
     if any(old.catching_up or new.catching_up for old, new in old_and_new):
@@ -398,7 +400,10 @@ def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
     have_members_changed = old_members.keys() != new_members.keys()
     has_serving_changed = any(old.serves != new.serves for old, new in old_and_new)
     return (
-        is_any_back_in_sync or have_members_changed or has_serving_changed or bool(after.unplaced)
+        is_any_back_in_sync
+        or have_members_changed
+        or has_serving_changed
+        or bool(after.excluded_disks)
     )
 
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from tiercluster.tiermap.commands import (
     Command,
-    DiskPlaced,
+    DiskExcluded,
+    DiskIncluded,
     DiskReadOnly,
-    DiskUnplaced,
     LastCopies,
     LimitNamespace,
     ValuesLost,
@@ -32,7 +32,7 @@ from tiercluster.tiermap.types import (
     brief,
 )
 
-from .disks import PLACED, UNPLACED
+from .disks import EXCLUDED, INCLUDED
 from .voters import describe_voters
 
 _LOSSES = {
@@ -155,7 +155,9 @@ def _stop_event(after: TierMap, command: Command) -> Event:
     else:
         from_state = "STOPPED"
         to_state = "RUNNING"
-        without_disk = ", ".join(member.id for member in after.present if not member.disk_of)
+        without_disk = ", ".join(
+            member.id for member in after.present if not member.saved_incarnation
+        )
         reason = brief(f"without the disks of {without_disk}") if without_disk else "with all disks"
 
     return _create_event(
@@ -208,18 +210,18 @@ def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> E
 
 def placement_events(before: MapState, after: TierMap, command: Command) -> Iterator[Event]:
     """Yield an event if a failed disk has stopped counting as a replica, or counts again."""
-    if not isinstance(command, DiskUnplaced | DiskPlaced) or after is before.map:
+    if not isinstance(command, DiskExcluded | DiskIncluded) or after is before.map:
         return
     member = before.map.member(command.node)
     assert member is not None
 
-    if isinstance(command, DiskUnplaced):
+    if isinstance(command, DiskExcluded):
         code = ReasonCode.DISK_UNPLACED
-        reason = UNPLACED
+        reason = EXCLUDED
         evidence = command.evidence
-    elif _has_unplaced_event(before, member):
+    elif _has_exclusion_event(before, member):
         code = ReasonCode.DISK_PLACED
-        reason = PLACED
+        reason = INCLUDED
         evidence = ()
     else:
         return  # The disk was drained, and the events of the drain and the restore say enough.
@@ -237,10 +239,11 @@ def placement_events(before: MapState, after: TierMap, command: Command) -> Iter
     )
 
 
-def _has_unplaced_event(state: MapState, member: Member) -> bool:
+def _has_exclusion_event(state: MapState, member: Member) -> bool:
     """Return whether an event has announced that the member's disk stopped being a replica."""
     return any(
-        event.version == member.unplaced_in and event.reason_code is ReasonCode.DISK_UNPLACED
+        event.version == member.disk_excluded_version
+        and event.reason_code is ReasonCode.DISK_UNPLACED
         for event in state.events
     )
 

@@ -47,7 +47,7 @@ class Guard:
     `_failed_disks_with_substitutes`.
 
     A slow tier has a stricter rule: `refusal_of_slow`. Whether other members may stand in for a
-    disk is decided by `refusal_of_unplacing`.
+    disk is decided by `refusal_of_exclusion`.
     """
 
     max_unavailable: float = DEFAULT_MAX_UNAVAILABLE
@@ -131,16 +131,16 @@ def _failed_disks_with_substitutes(tier_map: TierMap) -> set[str]:
     return {
         member.id
         for member in tier_map.up
-        if not member.is_placed and not _is_healthy(member.tier(Tier.COLD))
+        if not member.disk_counts_as_copy and not _is_healthy(member.tier(Tier.COLD))
     }
 
 
 def _is_working_replica(member: Member) -> bool:
     """Return whether the member's disk works, and counts as a copy of its entries."""
-    return member.is_placed and has_working_disk(member)
+    return member.disk_counts_as_copy and has_working_disk(member)
 
 
-def refusal_of_unplacing(tier_map: TierMap, node: str) -> str | None:
+def refusal_of_exclusion(tier_map: TierMap, node: str) -> str | None:
     """Check whether other members may store the replicas of a member's failed or drained disk.
 
     At least half of all disks must still work, unless all missing disks are in one host or zone

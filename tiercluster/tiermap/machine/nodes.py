@@ -87,7 +87,7 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
         return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
 
     rejoined_member = _update_rejoining_member(tier_map, member, command)
-    tier_map = record_complete_disk(tier_map, member.id, command.complete_in)
+    tier_map = record_complete_disk(tier_map, member.id, command.complete_version)
     return _accept_join(tier_map, rejoined_member, command)
 
 
@@ -145,7 +145,7 @@ def _accept_join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verd
             tier_map,
             max_unavailable=command.max_unavailable,
             replicas=command.replicas,
-            founded=command.incarnation,
+            cluster_id=command.incarnation,
             hash_secret=command.hash_secret,
         )
         return done(_with_joined_member(founded_map, member, command))
@@ -175,7 +175,7 @@ def _joins_drained_machine(tier_map: TierMap, member: Member) -> bool:
     An operator who drained a machine expects it to hold nothing, even after shards are added.
     """
     # A node can run several members, its shards: n1.3, for example, is a shard of the node n1.
-    node_by_member = with_member(tier_map, member).started_as()
+    node_by_member = with_member(tier_map, member).first_shard_ids()
     node = node_by_member[member.id]
     if node == member.id:
         return False  # It is the node's first shard, or the node has no shards.
@@ -266,9 +266,9 @@ def _update_rejoining_member(tier_map: TierMap, member: Member, command: NodeJoi
         state=NodeState.UP,
         incarnation=command.incarnation,
         unreachable_by=(),
-        lost_by=(),
+        long_unreachable_by=(),
         stopping=False,
-        disk_of=command.disk_of if keeps_disk else "",
+        saved_incarnation=command.saved_incarnation if keeps_disk else "",
         has_crashed=keeps_disk and command.has_crashed,
         reason=reason,
         reason_code=ReasonCode.JOINED,
@@ -288,7 +288,7 @@ def _tiers_after_rejoin(
         # could serve while the probes run.
         records = tuple(_mark_healthy(record) for record in records)
 
-    is_same_process = process_of(command.disk_of) == process_of(command.incarnation)
+    is_same_process = process_of(command.saved_incarnation) == process_of(command.incarnation)
     if keeps_disk and is_same_process:
         return records  # The entries in memory are as current as those on disk.
     return tuple(_reset_after_restart(record, keeps_disk=keeps_disk) for record in records)
@@ -297,13 +297,13 @@ def _tiers_after_rejoin(
 def _is_disk_current(tier_map: TierMap, member: Member, command: NodeJoined) -> bool:
     """Return whether the entries on a rejoining member's disk are still up to date.
 
-    ``command.disk_of`` is the incarnation that wrote the disk, and is empty if none did.
+    ``command.saved_incarnation`` is the incarnation that wrote the disk, and is empty if none did.
     """
-    if not command.disk_of:
+    if not command.saved_incarnation:
         return False
     if tier_map.is_stopped:
         # The map has recorded which disk the stopped cluster waits for.
-        return command.disk_of == member.disk_of
+        return command.saved_incarnation == member.saved_incarnation
     if command.has_crashed:
         return False
 
@@ -311,7 +311,7 @@ def _is_disk_current(tier_map: TierMap, member: Member, command: NodeJoined) -> 
     #   1. A stops, with a key on its disk. B owns the key from then on, and overwrites it.
     #   2. A comes back, and gets the key back. If it kept its disk, the old value would be there.
     # But while the map still shows A as serving, no other member has taken over A's keys.
-    return member.serves and command.disk_of == member.incarnation
+    return member.serves and command.saved_incarnation == member.incarnation
 
 
 def _reset_after_restart(record: TierRecord, *, keeps_disk: bool) -> TierRecord:
@@ -376,7 +376,7 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
     if member.state is NodeState.UP and not command.force:
         return refused(f"{member.id} is UP: stop it first, or pass --force")
 
-    if member.has_tier:
+    if member.can_hold_entries:
         code = ReasonCode.REMOVED_BY_FORCE
         reason = "removed while UP"
     else:
@@ -414,7 +414,7 @@ def readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
         member,
         state=NodeState.DOWN,
         incarnation="",
-        unplaced_in=0,
+        disk_excluded_version=0,
         keeps_last_copies=False,
         reason=reason,
         reason_code=ReasonCode.READMITTED,

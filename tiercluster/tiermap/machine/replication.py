@@ -33,7 +33,7 @@ from tiercluster.tiermap.commands import (
     Rebalanced,
     ReplicaInSync,
     ReplicaOutOfSync,
-    Visit,
+    SetGuestSlots,
 )
 from tiercluster.tiermap.types import (
     Member,
@@ -43,7 +43,7 @@ from tiercluster.tiermap.types import (
     TierMap,
 )
 
-from .disks import with_drained_disks_unplaced
+from .disks import with_drained_disks_excluded
 from .verdicts import (
     OWNERS_CHANGED,
     Verdict,
@@ -61,7 +61,7 @@ def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
     """Record that a joining or lagging member has copied all the entries that it was missing.
 
     The member then counts as a full owner and replica. The command is rejected as stale if the
-    member may have missed further writes since its map version ``command.known``.
+    member may have missed further writes since its map version ``command.known_version``.
     """
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
@@ -74,13 +74,13 @@ def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
     #   2. Before that is committed, an owner loses touch with C, and ReplicaOutOfSync is committed.
     #   3. That owner acknowledges writes that C does not get.
     #   4. NodeBackfilled is committed. C would now own those keys with their older values.
-    if member.out_of_sync_version > command.known:
+    if member.out_of_sync_version > command.known_version:
         return stale(
             f"{member.id} may have missed writes: it lost contact with the owner of some keys "
             f"in map version {member.out_of_sync_version}"
         )
     # If keys have changed owner, their replicas may have had to start over.
-    if tier_map.ring_version > command.known:
+    if tier_map.ring_version > command.known_version:
         return stale(OWNERS_CHANGED.format(tier_map.ring_version))
 
     after = with_member(tier_map, replace(member, backfilling=False, catching_up=()))
@@ -91,15 +91,15 @@ def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
 def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
     """End a rebalance: switch to the new hash ring, and let the new members serve.
 
-    The command is stale if a member or the ring has changed since map version ``command.known``, in
-    which the proposer saw that all copies were complete.
+    The command is stale if a member or the ring has changed since map version
+    ``command.known_version``, in which the proposer saw that all copies were complete.
     """
     if not tier_map.old_ring:
         return noop("all keys are already assigned to the current members")
     for member in tier_map.members:
-        if member.changed_in > command.known:
-            return stale(f"{member.id} has changed since version {command.known}")
-    if tier_map.ring_version > command.known:
+        if member.changed_version > command.known_version:
+            return stale(f"{member.id} has changed since version {command.known_version}")
+    if tier_map.ring_version > command.known_version:
         return stale(OWNERS_CHANGED.format(tier_map.ring_version))
 
     in_old_ring = {node for node, *_ in tier_map.old_ring}
@@ -158,7 +158,7 @@ def _find_handover_obstacle(
 ) -> str | None:
     """Explain why the remaining members may be missing entries of the leaving ones, or return None.
 
-    The proposer saw that they had all entries in map version ``command.known``.
+    The proposer saw that they had all entries in map version ``command.known_version``.
     """
     remaining = after.serving
     if not remaining:
@@ -168,8 +168,8 @@ def _find_handover_obstacle(
 
     last_change = before.ring_version
     for member in remaining:
-        last_change = max(last_change, member.out_of_sync_version, member.unplaced_in)
-    if last_change > command.known:
+        last_change = max(last_change, member.out_of_sync_version, member.disk_excluded_version)
+    if last_change > command.known_version:
         return OWNERS_CHANGED.format(last_change)
 
     # Without replicas, the next owners have copies only for as long as the member is leaving:
@@ -178,7 +178,9 @@ def _find_handover_obstacle(
     #   3. The proposal is committed. B would now own the keys without their entries.
     if before.copies == 1:
         for member in before.serving:
-            was_interrupted = member.changed_in > command.known or not member.is_leaving
+            was_interrupted = (
+                member.changed_version > command.known_version or not member.is_leaving
+            )
             if member.id in leaving_owners and was_interrupted:
                 return f"the next owners may lack entries of {member.id}"
     return None
@@ -199,7 +201,7 @@ def _member_to_hand_over(
     if member.lifecycle is MemberState.HANDED_OVER:
         return noop(f"{member.id} has handed over already")
 
-    is_being_drained = member.is_going
+    is_being_drained = member.is_draining_all_tiers
     if not is_stopping and not is_being_drained:
         return stale(f"{member.id} is in service again")
     return member
@@ -243,7 +245,7 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
     return done(after, f"{replica.id} is replicating the keys of {owner}")
 
 
-def visit(tier_map: TierMap, command: Visit) -> Verdict:
+def set_guest_slots(tier_map: TierMap, command: SetGuestSlots) -> Verdict:
     """Record the slots of which a returning member is temporarily an extra replica (it visits).
 
     If an outdated command arrives late, the member corrects the map with another command.
@@ -251,12 +253,12 @@ def visit(tier_map: TierMap, command: Visit) -> Verdict:
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
-    if member.visits == command.slots:
+    if member.guest_slots == command.slots:
         return noop(f"{member.id} is already passing on its values in those slots")
-    if not member.may_visit:
+    if not member.may_be_guest:
         return stale(f"{member.id} does not serve, or is out of sync")
 
-    after = with_member(tier_map, replace(member, visits=command.slots))
+    after = with_member(tier_map, replace(member, guest_slots=command.slots))
     return done(after, f"{member.id} is passing on its values in {len(command.slots)} slots")
 
 
@@ -304,7 +306,7 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
 
     old_ring = _old_ring(before, after, tuple(members))
     after = replace(after, members=tuple(members), old_ring=old_ring)
-    return with_drained_disks_unplaced(after, version)
+    return with_drained_disks_excluded(after, version)
 
 
 def _skip_backfill(member: Member, before: TierMap, after: TierMap) -> Member:
@@ -317,7 +319,7 @@ def _skip_backfill(member: Member, before: TierMap, after: TierMap) -> Member:
     # its entries as invalid, so undo that.
     original = after.member(member.id)
     assert original is not None
-    return replace(member, emptied_in=original.emptied_in)
+    return replace(member, emptied_version=original.emptied_version)
 
 
 def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> RingEntries:
@@ -344,8 +346,8 @@ def _clear_handover_if_back(previous: Member | None, member: Member) -> Member:
     if not member.handed_over:
         return member
 
-    had_usable_tier = previous is not None and previous.has_usable
-    is_restored = member.has_usable and not had_usable_tier and not member.stopping
+    had_usable_tier = previous is not None and previous.has_usable_tier
+    is_restored = member.has_usable_tier and not had_usable_tier and not member.stopping
     if is_restored or _has_rejoined_or_left(previous, member):
         return replace(member, handed_over=False)
     return member
@@ -360,9 +362,11 @@ def _has_rejoined_or_left(previous: Member | None, member: Member) -> bool:
 
 def _begins_backfill(previous: Member | None, member: Member) -> bool:
     """Return whether a member must copy its entries, as it has just joined or regained a tier."""
-    if not member.has_tier:
+    if not member.can_hold_entries:
         return False
-    return previous is None or not previous.has_tier or _has_rejoined_or_left(previous, member)
+    return (
+        previous is None or not previous.can_hold_entries or _has_rejoined_or_left(previous, member)
+    )
 
 
 def with_backfills(before: TierMap, after: TierMap) -> TierMap:
@@ -414,10 +418,10 @@ def _with_replication_state(
     begins_backfill = _begins_backfill(previous, member)
     return replace(
         member,
-        backfilling=member.has_tier and (begins_backfill or member.backfilling),
+        backfilling=member.can_hold_entries and (begins_backfill or member.backfilling),
         out_of_sync=tuple(out_of_sync),
         catching_up=tuple(catching_up),
         out_of_sync_version=version if is_newly_out_of_sync else member.out_of_sync_version,
-        emptied_in=version if begins_backfill else member.emptied_in,
-        visits=member.visits if member.may_visit and not begins_backfill else (),
+        emptied_version=version if begins_backfill else member.emptied_version,
+        guest_slots=member.guest_slots if member.may_be_guest and not begins_backfill else (),
     )

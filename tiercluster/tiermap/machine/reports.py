@@ -89,13 +89,15 @@ def _add_report(
         return stale(f"{reporter} is not another member that is UP")
 
     # "Lost" is a second, stronger report: the silence has lasted several timeouts.
-    earlier_reporters = member.lost_by if command.lost else member.unreachable_by
+    earlier_reporters = member.long_unreachable_by if command.lost else member.unreachable_by
     if reporter in earlier_reporters:
         return noop(f"{reporter} has reported {member.id} already")
 
     member = replace(member, unreachable_by=tuple(sorted({*member.unreachable_by, reporter})))
     if command.lost:
-        member = replace(member, lost_by=tuple(sorted({*member.lost_by, reporter})))
+        member = replace(
+            member, long_unreachable_by=tuple(sorted({*member.long_unreachable_by, reporter}))
+        )
     return member
 
 
@@ -208,7 +210,7 @@ def _is_voted_out(member: Member, grantor_count: int, tier_map: TierMap) -> bool
         return False
 
     # A silence of several timeouts always counts.
-    if len(member.lost_by) >= required_reports:
+    if len(member.long_unreachable_by) >= required_reports:
         return True
 
     # After a shorter silence, the member may only be busy. In a cluster stop, all hosts are busy
@@ -255,5 +257,5 @@ def _without_reports_by(nodes: set[str], member: Member) -> Member:
     return replace(
         member,
         unreachable_by=tuple(r for r in member.unreachable_by if r not in nodes),
-        lost_by=tuple(r for r in member.lost_by if r not in nodes),
+        long_unreachable_by=tuple(r for r in member.long_unreachable_by if r not in nodes),
     )

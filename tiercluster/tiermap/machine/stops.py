@@ -1,4 +1,4 @@
-"""Stops the whole cluster, and resumes it from the disks that are still valid (`Member.disk_of`).
+"""Stops the whole cluster, and resumes it from the disks that are still valid.
 
 See docs/design/persistence.md#cluster-stops.
 
@@ -76,7 +76,7 @@ def await_disks(tier_map: TierMap, command: AwaitDisks) -> Verdict:
     """
     if tier_map.is_stopped:
         return noop(tier_map.why_stopped)
-    if tier_map.ring_version > command.known:
+    if tier_map.ring_version > command.known_version:
         return stale(OWNERS_CHANGED.format(tier_map.ring_version))
     return done(with_stop(tier_map))
 
@@ -84,7 +84,7 @@ def await_disks(tier_map: TierMap, command: AwaitDisks) -> Verdict:
 def with_stop(tier_map: TierMap) -> TierMap:
     """Return the tier map with the whole cluster marked as stopped, unless it already is.
 
-    For each member that holds entries, ``disk_of`` records the id of its current run (its
+    For each member that holds entries, ``saved_incarnation`` records the id of its current run (its
     incarnation), so that the next start waits for the disk of that run.
     """
     if tier_map.is_stopped:
@@ -92,8 +92,8 @@ def with_stop(tier_map: TierMap) -> TierMap:
 
     members = []
     for member in tier_map.members:
-        disk_of = member.incarnation if member.has_tier else ""
-        members.append(replace(member, disk_of=disk_of))
+        saved_incarnation = member.incarnation if member.can_hold_entries else ""
+        members.append(replace(member, saved_incarnation=saved_incarnation))
     return replace(tier_map, members=tuple(members), stop=ClusterStop(since=tier_map.version + 1))
 
 
@@ -128,19 +128,19 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
         stop = replace(stop, replicated=tuple(sorted({*stop.replicated, member.id})))
 
     after = replace(tier_map, stop=stop)
-    after = record_complete_disk(after, member.id, command.complete_in)
+    after = record_complete_disk(after, member.id, command.complete_version)
     return done(after, f"{member.id} has closed its disk")
 
 
-def record_complete_disk(tier_map: TierMap, node: str, complete_in: int) -> TierMap:
+def record_complete_disk(tier_map: TierMap, node: str, complete_version: int) -> TierMap:
     """Return the map with a note that a member had all its entries when the cluster stopped.
 
-    The member claims that for map version ``complete_in``. The claim counts only if that is the
-    last version before the stop, and the member was serving then.
+    The member claims that for map version ``complete_version``. The claim counts only if that is
+    the last version before the stop, and the member was serving then.
     """
     stop = tier_map.stop
     last_running_version = stop.since - 1
-    if node not in stop.served or complete_in != last_running_version:
+    if node not in stop.served or complete_version != last_running_version:
         return tier_map
 
     complete = tuple(sorted({*stop.complete, node}))
@@ -181,7 +181,7 @@ def _as_if_diskless_members_were_new(tier_map: TierMap) -> TierMap:
     """
     members = []
     for member in tier_map.members:
-        if member.state is NodeState.UP and not member.disk_of:
+        if member.state is NodeState.UP and not member.saved_incarnation:
             members.append(replace(member, incarnation=""))
         else:
             members.append(member)
@@ -195,11 +195,13 @@ def _give_up_if_absent(member: Member) -> Member:
     """
     if member.state is NodeState.UP:
         return member
-    if not member.disk_of:
+    if not member.saved_incarnation:
         return take_out_of_service(member, member.state, member.reason_code, member.reason)
 
     reason = "not back in time when the cluster started"
-    return take_out_of_service(replace(member, disk_of=""), member.state, ReasonCode.LATE, reason)
+    return take_out_of_service(
+        replace(member, saved_incarnation=""), member.state, ReasonCode.LATE, reason
+    )
 
 
 def _discard_needless_disks(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
@@ -214,7 +216,7 @@ def _discard_needless_disks(tier_map: TierMap, members: tuple[Member, ...]) -> t
     if not (_have_replicas_survived(tier_map, members) or _are_others_complete(tier_map, members)):
         return members
 
-    return tuple(replace(m, disk_of="") if m.has_crashed else m for m in members)
+    return tuple(replace(m, saved_incarnation="") if m.has_crashed else m for m in members)
 
 
 def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
@@ -222,7 +224,7 @@ def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> b
     # A new member is not in the hash ring yet, and has had nothing to lose.
     nodes_in_ring = {node for node, *_ in tier_map.ring}
     holders = [m for m in members if m.state is not NodeState.LEFT and m.id in nodes_in_ring]
-    incomplete = [m for m in holders if m.has_crashed or m.backfilling or not m.disk_of]
+    incomplete = [m for m in holders if m.has_crashed or m.backfilling or not m.saved_incarnation]
 
     # `is_one_fault` counts votes, which is not enough here: while a single server grows into a
     # cluster, new members have votes before they have copies.
@@ -237,16 +239,16 @@ def _mark_intact_members(tier_map: TierMap, members: tuple[Member, ...]) -> tupl
     """Mark the members that kept all their entries through a stop in which other members crashed.
 
     Their replicas are better copies than those on the disks of the crashed owners, which have only
-    the persistent entries. The mark is `Member.whole_in`, and is 0 for all other members.
+    the persistent entries. The mark is `Member.intact_version`, and is 0 for all other members.
     """
-    has_any_crashed = any(member.disk_of and member.has_crashed for member in members)
+    has_any_crashed = any(member.saved_incarnation and member.has_crashed for member in members)
     next_version = tier_map.version + 1
 
     marked_members = []
     for member in members:
         is_intact = member.id in tier_map.stop.complete and _has_current_replicas(member)
-        whole_in = next_version if has_any_crashed and is_intact else 0
-        marked_members.append(replace(member, whole_in=whole_in))
+        intact_version = next_version if has_any_crashed and is_intact else 0
+        marked_members.append(replace(member, intact_version=intact_version))
     return tuple(marked_members)
 
 
@@ -260,7 +262,7 @@ def _have_others_saved(tier_map: TierMap, holders: list[Member], incomplete: lis
     reported_disks = {(report.node, report.incarnation) for report in tier_map.stop.saved}
     incomplete_ids = {member.id for member in incomplete}
     others = [member for member in holders if member.id not in incomplete_ids]
-    return all((member.id, member.disk_of) in reported_disks for member in others)
+    return all((member.id, member.saved_incarnation) in reported_disks for member in others)
 
 
 def _are_others_complete(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
@@ -281,7 +283,7 @@ def _has_current_replicas(member: Member) -> bool:
     The disk must be valid and readable, and the member must not have crashed or missed any writes.
     """
     is_behind = member.has_crashed or member.out_of_sync or member.catching_up
-    return bool(member.disk_of) and member.tier(Tier.COLD).is_readable and not is_behind
+    return bool(member.saved_incarnation) and member.tier(Tier.COLD).is_readable and not is_behind
 
 
 def _are_in_one_domain(affected: list[Member], all_members: list[Member]) -> bool:
@@ -340,13 +342,13 @@ def _update_stopped_members(before: TierMap, after: TierMap) -> TierMap:
 
 
 def _check_saved_disk(previous: Member, member: Member, *, has_ledgers: bool) -> Member:
-    """Return a member of a stopped cluster, with ``disk_of`` cleared if its disk became invalid.
+    """Return a member of a stopped cluster, no longer awaited if its disk has become invalid.
 
     ``has_ledgers`` says that the members keep persistent entries on their disks.
     """
     # Going DOWN normally completes a drain. With a valid disk, the drain continues after the start.
     has_gone_down = previous.state is NodeState.UP and member.state is NodeState.DOWN
-    if has_gone_down and member.disk_of:
+    if has_gone_down and member.saved_incarnation:
         member = replace(member, tiers=previous.tiers)
 
     disk = member.tier(Tier.COLD)
@@ -355,5 +357,5 @@ def _check_saved_disk(previous: Member, member: Member, *, has_ledgers: bool) ->
     is_useful = disk.is_readable or (has_ledgers and disk.admin is AdminState.IN)
 
     if was_emptied or not is_useful or member.state is NodeState.LEFT:
-        return replace(member, disk_of="")
+        return replace(member, saved_incarnation="")
     return member

@@ -220,7 +220,7 @@ def _start_member_drain(tier_map: TierMap, member: Member, command: Drain) -> Me
     if command.tiers == (Tier.COLD,):
         can_move_data = any(has_working_disk(other) for other in other_members)
     else:
-        can_move_data = any(other.has_usable for other in other_members)
+        can_move_data = any(other.has_usable_tier for other in other_members)
 
     if command.force and not can_move_data:
         return _stop_waiting_for_copies(draining_member, command.tiers)
@@ -231,7 +231,7 @@ def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
     """Let a member's stalled forced drains finish without waiting for their data to be copied.
 
     Data that no other member has copied by then is lost. A drain that was forced after the sender's
-    map version (``command.known``) keeps waiting.
+    map version (``command.known_version``) keeps waiting.
     """
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
@@ -240,10 +240,12 @@ def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
     stalled_tiers = tuple(
         record.tier
         for record in member.tiers
-        if record.is_forced and record.since_version <= command.known
+        if record.is_forced and record.since_version <= command.known_version
     )
     if not stalled_tiers:
-        return stale(f"no forced drain of {member.id} has waited since version {command.known}")
+        return stale(
+            f"no forced drain of {member.id} has waited since version {command.known_version}"
+        )
     return done(with_member(tier_map, _stop_waiting_for_copies(member, stalled_tiers)))
 
 
@@ -265,7 +267,7 @@ def _stop_waiting_for_copies(member: Member, tiers: tuple[Tier, ...]) -> Member:
     ]
     member = with_records(member, *given_up_records)
 
-    if given_up_records and member.is_going:
+    if given_up_records and member.is_draining_all_tiers:
         return replace(member, handed_over=True)  # Entries that only this node has are lost.
     return member
 
@@ -281,7 +283,7 @@ def _refusal_of_drain(before: TierMap, after: TierMap, draining: list[Member]) -
     if too_many_out is not None:
         reasons.append(too_many_out)
 
-    fully_drained = [member.id for member in draining if member.is_going]
+    fully_drained = [member.id for member in draining if member.is_draining_all_tiers]
     if fully_drained and len(before.present) == 1:
         node = fully_drained[0]
         reasons.append(f"all entries of {node} would be lost, because no other node has replicas")

@@ -180,7 +180,7 @@ def take_out_of_service(
         reason=reason,
         reason_code=code,
         unreachable_by=(),
-        lost_by=(),
+        long_unreachable_by=(),
         stopping=False,
     )
     return with_records(member, *drained_records)

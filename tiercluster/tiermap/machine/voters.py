@@ -162,7 +162,7 @@ def _refusal_of_pending_change(tier_map: TierMap) -> str | None:
     if len(next_voters) > MAX_VOTERS:
         return f"there are {MAX_VOTERS} voters, which is the limit"
 
-    node_by_member = tier_map.started_as()
+    node_by_member = tier_map.first_shard_ids()
     new_voter = tier_map.voter_change.learner
     for voter in next_voters:
         is_on_same_node = node_by_member[voter.id] == node_by_member.get(new_voter)
@@ -265,8 +265,8 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
         return refused("the map is on etcd, so there are no voters")
     if not command.raft:
         return refused(f"{new_voter.id} needs a Raft address")
-    if tier_map.version != command.known:
-        return stale(f"the map has version {tier_map.version}, not {command.known}")
+    if tier_map.version != command.known_version:
+        return stale(f"the map has version {tier_map.version}, not {command.known_version}")
 
     # A member without a Raft address has no vote.
     non_voters = tuple(replace(member, raft="") for member in tier_map.members)
@@ -287,10 +287,10 @@ def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdic
 
     Each side has missed the other's writes, so all members go DOWN and rejoin without entries.
     """
-    if not tier_map.raft_voters or command.since != tier_map.recovered_in:
-        return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
+    if not tier_map.raft_voters or command.since != tier_map.recovery_version:
+        return stale(f"the voters were last recovered in version {tier_map.recovery_version}")
 
-    rival_version = command.known
+    rival_version = command.known_version
     if rival_version > MAX_SPLIT_BRAIN_VERSION:
         return refused(
             "the split brain cannot be resolved, because the other side's map version is above "
@@ -328,13 +328,13 @@ def _force_reconfiguration(
             members.append(_abandon_member(member, reason))
 
     version = highest_version + FORCED_RECONFIGURATION_GAP
-    after = replace(tier_map, members=tuple(members), recovered_in=version, recovery=command_id)
+    after = replace(tier_map, members=tuple(members), recovery_version=version, recovery=command_id)
     return done(_with_new_voters(after, since=version), describe_voters(after))
 
 
 def _abandon_member(member: Member, reason: str) -> Member:
     """Invalidate a member's saved disk and mark the member DOWN, as its entries may be outdated."""
-    member = replace(member, disk_of="")
+    member = replace(member, saved_incarnation="")
     if member.state is not NodeState.UP:
         return member
     return take_out_of_service(member, NodeState.DOWN, ReasonCode.ABANDONED, reason)

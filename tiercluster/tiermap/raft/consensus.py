@@ -94,8 +94,8 @@ class Application(Generic[S]):
         digest: Returns a hash by which members compare their states.
         version: Returns the state's version, which never falls.
         voters_since: Returns the version that set the current voters; 0 for the configured voters.
-        founded: Returns the id that distinguishes the cluster from others of the same name; empty
-            until the cluster has been founded.
+        cluster_id: Returns the id that distinguishes the cluster from others of the same name;
+            empty until the cluster has been founded.
     """
 
     initial: S
@@ -105,7 +105,7 @@ class Application(Generic[S]):
     digest: Callable[[S], str]
     version: Callable[[S], int]
     voters_since: Callable[[S], int] = lambda state: 0
-    founded: Callable[[S], str] = lambda state: ""
+    cluster_id: Callable[[S], str] = lambda state: ""
 
     def until_succeeded(self, since: int) -> Application[S]:
         """Return a state machine that ignores all commands after the next change of voters.
@@ -414,7 +414,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             last_index=self._journal.last_index,
             applied=self.raftLastApplied,
             digest=self._application.digest(self.state),
-            founded=self._application.founded(self.state),
+            cluster_id=self._application.cluster_id(self.state),
         )
 
     # H4. The library changes its members when such an entry is appended, and takes a second change

@@ -195,7 +195,7 @@ class RaftDriver(Generic[S]):
         entries needs. A reopened member replays its log, so older versions are skipped.
         """
         version_of = self._application.version
-        cluster_of = self._application.founded
+        cluster_of = self._application.cluster_id
         events = []
 
         intermediate_states = member.consensus.passed

@@ -112,7 +112,7 @@ class Participation:
         A forced replacement is not recorded in the old log, so the old voters could elect a leader
         again at each start. The node must use ``tier_map`` instead of that log.
         """
-        return self.is_voter and tier_map.recovered_in > self.group
+        return self.is_voter and tier_map.recovery_version > self.group
 
 
 def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool:

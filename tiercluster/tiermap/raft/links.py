@@ -63,7 +63,7 @@ class OwnStatus:
     last_index: int
     applied: int
     digest: str
-    founded: str = ""
+    cluster_id: str = ""
 
 
 @dataclass(slots=True)
@@ -195,7 +195,7 @@ class Links(Transport):  # type: ignore[misc]
         if hello.cluster != self._cluster or not is_addressed_correctly:
             self.refused += 1
             return
-        if are_different_clusters(hello.founded, self.status().founded):
+        if are_different_clusters(hello.cluster_id, self.status().cluster_id):
             self._refuse_peer(
                 peer, "that node belongs to a different cluster that has the same name"
             )
@@ -353,7 +353,7 @@ class Links(Transport):  # type: ignore[misc]
             applied=status.applied,
             digest=status.digest,
             group=self._group,
-            founded=status.founded,
+            cluster_id=status.cluster_id,
             voters=self._voters_checksum,
             address=self._address,
             to=peer.node.id,

@@ -53,7 +53,7 @@ class PeerHello:
         applied: The index of the last entry that the sender has applied.
         digest: The hash of the state at ``applied``, by which members compare their states.
         group: The number of the sender's set of voters, which rises when the voters change.
-        founded: Distinguishes clusters of the same name; see `Application`.
+        cluster_id: Distinguishes clusters of the same name; see `Application`.
         voters: A checksum of the ids of the voters that the sender counts.
         address: Where the sender can be reached; may be empty.
         to: The id of the node that the message is meant for.
@@ -68,7 +68,7 @@ class PeerHello:
     applied: Unsigned = 0
     digest: Text = ""
     group: Unsigned = 0
-    founded: Text = ""
+    cluster_id: Text = ""
     voters: Unsigned = 0
     address: Text = ""
     to: Text = ""

@@ -15,7 +15,7 @@ from tiercluster.cli.admin import goals, proposals
 from tiercluster.errors import NoQuorum
 from tiercluster.tiermap import (
     ChangeVoters,
-    DiskPlaced,
+    DiskIncluded,
     Drain,
     Member,
     NodeState,
@@ -113,9 +113,11 @@ def let_n2_work(cluster: StagedCluster) -> None:
                 id=name, by="n2", ref=TierRef.parse(ref), generation=record.generation, keep=False
             )
             cluster.commit(back)
-    if "n2" not in cluster.silent and not n2(cluster).is_placed:
+    if "n2" not in cluster.silent and not n2(cluster).disk_counts_as_copy:
         version = cluster.map.version
-        cluster.commit(DiskPlaced(id=f"placed@{version}", by="n2", node="n2", known=version))
+        cluster.commit(
+            DiskIncluded(id=f"placed@{version}", by="n2", node="n2", known_version=version)
+        )
 
 
 @pytest.fixture

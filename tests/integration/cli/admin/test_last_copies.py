@@ -103,7 +103,9 @@ def test_a_removal_that_ends_replication_needs_force_while_values_are_at_risk(
 
 def stop_with_last_copies(cluster: StagedCluster) -> None:
     known = cluster.map.version
-    handed = HandedOver(id="h", by="n2", node="n2", incarnation="n2-a", known=known, stops=True)
+    handed = HandedOver(
+        id="h", by="n2", node="n2", incarnation="n2-a", known_version=known, stops=True
+    )
     cluster.commit(replace(handed, keeping=("n2",)))
     cluster.commit(stopped("n2"))
 

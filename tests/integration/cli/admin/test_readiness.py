@@ -92,7 +92,11 @@ def test_a_stopped_cluster_is_one_reason_and_not_one_for_each_node(
     run: Run, cluster: StagedCluster, wait: tuple[str, ...]
 ) -> None:
     change(
-        cluster, state=NodeState.DOWN, reason="stopped", reason_code=ReasonCode.STOPPED, disk_of="i"
+        cluster,
+        state=NodeState.DOWN,
+        reason="stopped",
+        reason_code=ReasonCode.STOPPED,
+        saved_incarnation="i",
     )
     cluster.state = replace(cluster.state, map=replace(cluster.map, stop=ClusterStop(1)))
     cluster.said = {"n1": {"serving": False, "serving_reason": cluster.map.why_stopped}}

@@ -9,7 +9,7 @@ import pytest
 from tests.harness.memory_cluster import failed, joined
 from tests.integration.cli.conftest import Run
 from tests.integration.cli.staged import StagedCluster, drained, stopped
-from tiercluster.tiermap import DiskUnplaced, TierRecovered, TierRef, apply
+from tiercluster.tiermap import DiskExcluded, TierRecovered, TierRef, apply
 
 
 def recovered(ref: str, generation: int) -> TierRecovered:
@@ -194,7 +194,7 @@ def test_why_and_status_tell_that_a_disk_has_left_the_placement(
     run: Run, cluster: StagedCluster
 ) -> None:
     cluster.commit(failed("n2/cold"))
-    cluster.commit(DiskUnplaced(id="out", by="n2", node="n2", incarnation="n2-a"))
+    cluster.commit(DiskExcluded(id="out", by="n2", node="n2", incarnation="n2-a"))
     said = run("tier", "why", "n2/cold").out
     assert f"since version {cluster.map.version}: other nodes store its values" in said
     assert "for too long, or too often: other nodes now store its values instead" in said

@@ -499,9 +499,9 @@ def test_a_store_has_no_more_bytes_than_the_largest_value() -> None:
         decode_request(encode_request(Request(Kind.STORE, 1, 1, 0, bytes(8), False, store, body)))
 
 
-@pytest.mark.parametrize(("recovered_in", "version"), [(-1, 1), (1, -1)])
-def test_a_history_has_no_negative_versions(recovered_in: int, version: int) -> None:
-    told = wire.ClusterInfo("a:1", "", recovered_in, "", version)
+@pytest.mark.parametrize(("recovery_version", "version"), [(-1, 1), (1, -1)])
+def test_a_history_has_no_negative_versions(recovery_version: int, version: int) -> None:
+    told = wire.ClusterInfo("a:1", "", recovery_version, "", version)
     frames = encode_request(Request(Kind.PEER_CLUSTER, 1, 0, 0, bytes(8), False, told))
     with pytest.raises(WireError):
         decode_request(frames)

@@ -159,9 +159,11 @@ def test_a_node_in_another_zone_changes_the_ring_only_once_the_copies_are_made()
     )
     state = apply(MapState(before), joined)
     known = state.map.version
-    state = apply(state, NodeBackfilled(id="2", by="n0", node="n0", incarnation="q#1", known=known))
+    state = apply(
+        state, NodeBackfilled(id="2", by="n0", node="n0", incarnation="q#1", known_version=known)
+    )
     moving = decode_map(encode_map(state.map))
-    after = apply(state, Rebalanced(id="3", by="n0", known=moving.version)).map
+    after = apply(state, Rebalanced(id="3", by="n0", known_version=moving.version)).map
     assert moving.ring == before.ring != after.ring
     assert after.ring_version > moving.ring_version
     assert spread(after) == {(2, 2)}

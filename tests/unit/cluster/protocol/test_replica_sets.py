@@ -240,7 +240,7 @@ def test_without_a_serving_member_no_slot_has_holders() -> None:
 
 
 def without_disk(members: list[Member], node: str = "n2") -> list[Member]:
-    return [replace(m, unplaced_in=1) if m.id == node else m for m in members]
+    return [replace(m, disk_excluded_version=1) if m.id == node else m for m in members]
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])

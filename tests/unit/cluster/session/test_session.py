@@ -90,7 +90,7 @@ def test_a_member_that_had_no_map_when_it_was_greeted_is_greeted_again() -> None
 
     welcome(TierMap(), 9.1)
     session.pump(9.5)
-    recreated = TierMap("c", 1, 1, MEMBERS, founded="z#1")
+    recreated = TierMap("c", 1, 1, MEMBERS, cluster_id="z#1")
     welcome(recreated, 9.6)
     assert session.feed.router is not None
     assert session.feed.router.tier_map == recreated

@@ -149,7 +149,7 @@ class CoordinatorUnderTest:
                 turn = replace(turn, progress=self.progress.get("n1", 0))
                 if self.state.map.is_stopped:
                     sealed_in = self.state.map.stop.since - 1
-                    turn = replace(turn, version=self.state.map.version, complete_in=sealed_in)
+                    turn = replace(turn, version=self.state.map.version, complete_version=sealed_in)
                 self.tell(turn)
             for node in self.others:
                 member = self.state.map.member(node)

@@ -175,7 +175,7 @@ def test_recovered_voters_are_left_to_the_operator() -> None:
     cluster = Cluster(voters=3)
     survivors = ("n1", "n2", "n3")
     cluster.commit(
-        RecoverVoters(id="", by="op", node="n1", raft="a:2", known=7, survivors=survivors)
+        RecoverVoters(id="", by="op", node="n1", raft="a:2", known_version=7, survivors=survivors)
     )
     cluster.run(20 * STABLE_S)
     assert cluster.voters == "n1"

@@ -395,7 +395,7 @@ def test_a_node_that_has_just_joined_hands_over_before_it_is_told_of_the_quorum(
 def test_an_abandoned_voter_yields_to_its_successor_however_it_learns_of_the_recovery() -> None:
     world = CoordinatorUnderTest("n2", cold=None)
     successor = apply(world.state, replace(join("n1"), address="elsewhere:7701"))
-    recovered = replace(successor.map, version=10_005, recovered_in=10_001)
+    recovered = replace(successor.map, version=10_005, recovery_version=10_001)
     world.tell(Applied(replace(successor, map=recovered)))
     assert "another n1 is now running at elsewhere:7701" in str(world.logged("superseded"))
 

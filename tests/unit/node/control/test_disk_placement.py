@@ -14,9 +14,9 @@ from tiercluster.node.control.disk_placement import (
     DiskPlacement,
 )
 from tiercluster.tiermap import (
-    DiskPlaced,
+    DiskExcluded,
+    DiskIncluded,
     DiskReadOnly,
-    DiskUnplaced,
     MapState,
     Member,
     TierMap,
@@ -25,10 +25,10 @@ from tiercluster.tiermap import (
 
 
 def proposed(
-    works_at: Callable[[int], bool], unplaced_in: int = 0, has_all: bool = False
+    works_at: Callable[[int], bool], disk_excluded_version: int = 0, has_all: bool = False
 ) -> tuple[int, type] | None:
     """The first proposal within ten minutes, and its second."""
-    me = Member("n1", "a:1", incarnation="i", unplaced_in=unplaced_in)
+    me = Member("n1", "a:1", incarnation="i", disk_excluded_version=disk_excluded_version)
     tier_map = TierMap("c", 9, 9, (me, Member("n2", "b:1"), Member("n3", "c:1")))
     placement = DiskPlacement()
     for now in range(600):
@@ -39,7 +39,7 @@ def proposed(
 
 
 def test_a_disk_that_takes_no_writes_leaves_after_a_while() -> None:
-    assert proposed(lambda now: now < 100) == (100 + LONG_OUTAGE_S, DiskUnplaced)
+    assert proposed(lambda now: now < 100) == (100 + LONG_OUTAGE_S, DiskExcluded)
 
 
 def test_the_map_is_told_at_once_and_only_once_whether_a_disk_is_read_only() -> None:
@@ -55,7 +55,7 @@ def test_the_map_is_told_at_once_and_only_once_whether_a_disk_is_read_only() -> 
 
 
 def test_a_disk_that_flaps_leaves_as_soon() -> None:
-    assert proposed(lambda now: now % 8 >= 2) == (16, DiskUnplaced)
+    assert proposed(lambda now: now % 8 >= 2) == (16, DiskExcluded)
 
 
 def test_short_outages_far_apart_move_nothing() -> None:
@@ -65,5 +65,5 @@ def test_short_outages_far_apart_move_nothing() -> None:
 @pytest.mark.parametrize("has_all", [True, False])
 @pytest.mark.parametrize("works", [True, False])
 def test_a_disk_returns_when_it_works_and_has_all_its_copies(works: bool, has_all: bool) -> None:
-    expected = (0, DiskPlaced) if works and has_all else None
+    expected = (0, DiskIncluded) if works and has_all else None
     assert proposed(lambda now: works, 5, has_all) == expected

@@ -154,13 +154,13 @@ def test_a_node_that_only_remembers_a_cluster_of_another_name_stops_no_founder()
 
 def test_a_founder_may_hear_of_its_own_cluster_before_it_has_applied_its_join() -> None:
     world = CoordinatorUnderTest(settings=WAITS)
-    world.tell(ClusterHeard(replace(OTHER, founded="t#1")))
+    world.tell(ClusterHeard(replace(OTHER, cluster_id="t#1")))
     assert not refusal_of(world)
 
 
 def test_a_non_voter_founds_no_cluster_and_may_lag_behind_its_own_join() -> None:
     world = CoordinatorUnderTest(settings=replace(SETTINGS, join="seed:1"))
-    world.tell(ClusterHeard(replace(OTHER, founded=THREE.map.founded)))
+    world.tell(ClusterHeard(replace(OTHER, cluster_id=THREE.map.cluster_id)))
     assert not world.of(NodeJoined)
     world.state = cluster_of("n1", "n2")
     world.tell(Applied(world.state))
@@ -214,7 +214,7 @@ def test_a_stranger_is_reported_until_its_member_is_back_or_removed(end: str) ->
 def ahead_of(world: CoordinatorUnderTest, versions: int, voters_since: int = 0) -> ClusterHeard:
     ours = world.state.map
     return ClusterHeard(
-        ClusterInfo("n2:1", ours.founded, 0, "", ours.version + versions, voters_since)
+        ClusterInfo("n2:1", ours.cluster_id, 0, "", ours.version + versions, voters_since)
     )
 
 
@@ -222,8 +222,8 @@ def test_a_log_that_lacks_what_a_member_has_seen_skips_past_it() -> None:
     world = CoordinatorUnderTest(state=ALONE)
     seen = world.state.map.version + 5
     world.tell(ahead_of(world, 5))
-    assert [command.known for command in world.of(ResolveSplitBrain)] == [seen]
-    assert world.state.map.recovered_in == seen + FORCED_RECONFIGURATION_GAP
+    assert [command.known_version for command in world.of(ResolveSplitBrain)] == [seen]
+    assert world.state.map.recovery_version == seen + FORCED_RECONFIGURATION_GAP
 
 
 def test_a_log_that_lacks_what_this_node_has_saved_skips_past_it_before_the_node_joins() -> None:

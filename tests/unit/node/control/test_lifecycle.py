@@ -64,9 +64,9 @@ def test_a_node_does_not_join_while_its_shard_is_busy_with_the_index_of_its_disk
 
 
 def test_only_a_join_that_may_found_the_cluster_offers_a_secret() -> None:
-    def offered(founded: str) -> bytes:
+    def offered(cluster_id: str) -> bytes:
         lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0, b"secret")
-        [join], _ = lifecycle.proposals(MapState(TierMap(founded=founded)), True, 9.0, 0)
+        [join], _ = lifecycle.proposals(MapState(TierMap(cluster_id=cluster_id)), True, 9.0, 0)
         return join.command.hash_secret
 
     assert (offered(""), offered("other#1")) == (b"secret", b"")

@@ -44,9 +44,9 @@ from tiercluster.tiermap import (
 from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus, Superseded
 
 MEMBERS = (Member("n1", "127.0.0.1:1"), Member("n2", "127.0.0.1:2"), Member("n3", "127.0.0.1:3"))
-OURS = TierMap("c", 50, 9, MEMBERS, founded="n1#1")
+OURS = TierMap("c", 50, 9, MEMBERS, cluster_id="n1#1")
 NEWER = replace(OURS, version=51)
-FOREIGN = replace(OURS, version=80, founded="z#1")
+FOREIGN = replace(OURS, version=80, cluster_id="z#1")
 
 
 class SubscriptionUnderTest:

@@ -13,7 +13,7 @@ from tiercluster.tiermap.raft import Applied, ConsensusEvent, Superseded
 
 from .coordinator_world import CoordinatorUnderTest
 
-OTHER = TierMap("default", 1, founded="z#1")
+OTHER = TierMap("default", 1, cluster_id="z#1")
 
 
 @pytest.mark.parametrize(

@@ -65,11 +65,13 @@ def test_an_unplaced_member_is_waited_for_only_if_no_other_is_left(
     others: tuple[str, ...], hands_over: bool
 ) -> None:
     stopping = Member("n1", "a:1", stopping=True)
-    members = [Member(node, "b:1", unplaced_in=5 if node == "n2" else 0) for node in others]
+    members = [
+        Member(node, "b:1", disk_excluded_version=5 if node == "n2" else 0) for node in others
+    ]
     rebalancer = Rebalancer("n1")
     for member in members:
         rebalancer.record_sync_state(
-            member.id, member.incarnation, 9, is_fully_synced=member.is_placed
+            member.id, member.incarnation, 9, is_fully_synced=member.disk_counts_as_copy
         )
     tier_map = TierMap("c", 9, 9, (stopping, *members))
     assert bool(rebalancer.hand_over_proposals(tier_map, is_stopping=True)) is hands_over

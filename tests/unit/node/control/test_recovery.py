@@ -24,7 +24,9 @@ from .coordinator_world import LOST, CoordinatorUnderTest, ask
 
 
 def recovery(world: CoordinatorUnderTest, node: str) -> RecoverVoters:
-    command = RecoverVoters(id="r", by="op", node=node, raft="r:1", known=world.state.map.version)
+    command = RecoverVoters(
+        id="r", by="op", node=node, raft="r:1", known_version=world.state.map.version
+    )
     return replace(command, survivors=("n1", "n2"))
 
 
@@ -72,10 +74,10 @@ def test_a_node_that_detects_a_split_brain_resolves_it_once_and_joins_again() ->
     world.commit(recovery(world, "n1"))
     before = world.state.map
     for _ in range(2):
-        world.tell(SplitBrainDetected(before.recovered_in, before.version + 50))
+        world.tell(SplitBrainDetected(before.recovery_version, before.version + 50))
         world.run(2)
     assert len(world.of(ResolveSplitBrain)) == 1
-    assert world.state.map.recovered_in > before.version + 50
+    assert world.state.map.recovery_version > before.version + 50
     assert [m.incarnation for m in world.state.map.serving] == ["t#2"]
 
 

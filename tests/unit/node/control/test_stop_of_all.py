@@ -78,8 +78,8 @@ def member(state: MapState, node: str) -> Member:
 
 def running() -> MapState:
     state = after(MapState(), *map(join, NODES))
-    state = after(state, command(NodeBackfilled, "n3", known=state.map.version))
-    return after(state, command(Rebalanced, known=state.map.version))
+    state = after(state, command(NodeBackfilled, "n3", known_version=state.map.version))
+    return after(state, command(Rebalanced, known_version=state.map.version))
 
 
 def stopped(state: MapState) -> MapState:
@@ -88,7 +88,9 @@ def stopped(state: MapState) -> MapState:
 
 
 def back(node: str, has_disk: bool = True) -> Command:
-    return replace(join(node, 2, f"{node}-t#1"), disk_of=f"{node}-t#1" if has_disk else "")
+    return replace(
+        join(node, 2, f"{node}-t#1"), saved_incarnation=f"{node}-t#1" if has_disk else ""
+    )
 
 
 def resumed(state: MapState, *late: str) -> MapState:
@@ -129,7 +131,7 @@ def test_a_member_that_saves_is_voted_out_only_after_a_long_silence(lost: bool) 
     reports = [command(ReportUnreachable, "n1", by=by, lost=lost) for by in NODES[1:]]
     state = after(running(), command(StopCluster), *reports)
     assert (member(state, "n1").state is NodeState.DOWN) is lost
-    assert member(state, "n1").disk_of == "n1-t#1"
+    assert member(state, "n1").saved_incarnation == "n1-t#1"
 
 
 def test_members_with_their_disks_go_on_as_they_were() -> None:
@@ -152,7 +154,11 @@ def test_the_disk_of_a_late_member_does_not_count_afterwards() -> None:
     state = after(stopped(running()), back("n1"), back("n2"))
     assert resumed(state).outcomes[-1].code is OutcomeCode.STALE
     late = member(after(resumed(state, "n3"), back("n3")), "n3")
-    assert (late.is_backfilling, late.disk_of, late.tier(Tier.COLD).generation) == (True, "", 2)
+    assert (late.is_backfilling, late.saved_incarnation, late.tier(Tier.COLD).generation) == (
+        True,
+        "",
+        2,
+    )
 
 
 def test_a_member_that_is_removed_is_not_waited_for() -> None:
@@ -170,7 +176,7 @@ def test_keys_stay_where_they_were_if_a_member_comes_back_with_another_weight() 
 
 def test_no_key_moves_while_the_cluster_is_stopped() -> None:
     state = after(running(), command(StopCluster))
-    state = after(state, command(HandedOver, "n1", known=state.map.version, stops=True))
+    state = after(state, command(HandedOver, "n1", known_version=state.map.version, stops=True))
     assert (state.outcomes[-1].code, state.outcomes[-1].reason) == (
         OutcomeCode.STALE,
         "the cluster is stopping",
@@ -241,8 +247,8 @@ def test_a_member_waits_until_another_of_its_machine_could_repeat_a_lost_announc
     world.others = ["n2", "n3"]
     world.fully_synced = {"n2", "n3"}
     for node in NODES:
-        world.commit(command(NodeBackfilled, node, known=world.state.map.version))
-    world.commit(command(Rebalanced, known=world.state.map.version))
+        world.commit(command(NodeBackfilled, node, known_version=world.state.map.version))
+    world.commit(command(Rebalanced, known_version=world.state.map.version))
     world.tell(StopRequested())
     world.run(RESEND_INTERVAL_S + 0.2)
     assert bool(world.of(HandedOver)) is not waits
@@ -326,7 +332,7 @@ def test_the_last_member_keeps_its_keys_if_it_has_the_map_before_its_disk_is_ope
     world.tell(DISK)
     world.run(3.0)
     assert [m.id for m in world.state.map.serving] == ["n1"]
-    assert member(world.state, "n1").disk_of == DISK.incarnation
+    assert member(world.state, "n1").saved_incarnation == DISK.incarnation
 
 
 @pytest.mark.slow
@@ -353,7 +359,7 @@ def test_the_few_that_run_on_await_a_member_that_stopped_without_a_quorum(
     stopped_before: bool, has_quorum: bool, is_awaited: bool
 ) -> None:
     world = CoordinatorUnderTest("n2", "n3", "n4")
-    world.commit(command(Rebalanced, known=world.state.map.version))
+    world.commit(command(Rebalanced, known_version=world.state.map.version))
     assert len(world.state.map.serving) == 4
     for node in ("n3", "n4") * stopped_before:
         world.commit(command(NodeStopped, node))
@@ -378,7 +384,7 @@ def test_a_member_that_stopped_without_a_quorum_keeps_its_disk_although_a_few_ra
     world.tell(LEADS)
     world.run(3.0)
     me = member(world.state, "n1")
-    assert (me.process, me.serves, me.disk_of) == ("t", True, "n1-t#1")
+    assert (me.process, me.serves, me.saved_incarnation) == ("t", True, "n1-t#1")
 
 
 def test_a_sleep_does_not_end_the_wait_for_a_late_member() -> None:
@@ -435,14 +441,14 @@ def test_half_of_the_grantors_do_not_void_the_ledgers_of_the_others(
 
 def test_a_member_that_ran_on_is_the_better_copy_of_what_it_replicates() -> None:
     world = CoordinatorUnderTest("n2", "n3")
-    world.commit(command(Rebalanced, known=world.state.map.version))
+    world.commit(command(Rebalanced, known_version=world.state.map.version))
     world.commit(command(UseLedgers))
-    world.commit(command(AwaitDisks, known=world.state.map.version))
+    world.commit(command(AwaitDisks, known_version=world.state.map.version))
     for node in NODES[1:]:
         world.commit(replace(back(node), has_crashed=True))
     world.run(3.0)
     assert not world.state.map.is_stopped
-    assert [m.id for m in world.state.map.members if m.whole_in] == ["n1"]
+    assert [m.id for m in world.state.map.members if m.intact_version] == ["n1"]
 
 
 def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_crash() -> None:
@@ -450,7 +456,7 @@ def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_crash() -> None:
     world.commit(command(TierFailed, ref=TierRef("n1", Tier.COLD), generation=1, reason="full"))
     world.answer_probes(10)
     assert [one.keep for one in world.of(TierRecovered)] == [True]
-    assert member(world.state, "n1").disk_of == "n1-t#1"
+    assert member(world.state, "n1").saved_incarnation == "n1-t#1"
 
 
 @pytest.mark.parametrize("others", [[], ["n3"]], ids=["silent", "running"])

@@ -30,9 +30,12 @@ class Committed:
             if member.backfilling:
                 known = self.map.version
                 self.commit(
-                    NodeBackfilled, node=member.id, incarnation=member.incarnation, known=known
+                    NodeBackfilled,
+                    node=member.id,
+                    incarnation=member.incarnation,
+                    known_version=known,
                 )
-        self.commit(Rebalanced, known=self.map.version)
+        self.commit(Rebalanced, known_version=self.map.version)
 
     @property
     def map(self) -> TierMap:
@@ -54,7 +57,7 @@ class Committed:
             address="a:1",
             incarnation=incarnation,
             expected=expected,
-            disk_of=expected if keep else "",
+            saved_incarnation=expected if keep else "",
             replicas=2,
         )
 

@@ -199,7 +199,9 @@ def test_a_node_that_has_handed_over_saves_the_slots_that_it_owned_and_replicate
     world.step(HandOver())
     known = committed.map.version
     world.use(
-        committed.commit(HandedOver, node="n1", incarnation="boot#1", known=known, stops=True)
+        committed.commit(
+            HandedOver, node="n1", incarnation="boot#1", known_version=known, stops=True
+        )
     )
     world.step(StopServing(5.0))
     world.run(200)
@@ -217,19 +219,19 @@ def test_a_drained_node_that_is_restored_after_its_signal_takes_copies_and_maps_
     me = {"node": "n1", "incarnation": "boot#1"}
     world.use(committed.commit(Drain, node="n1", tiers=TIERS))
     world.step(HandOver())
-    world.use(committed.commit(HandedOver, known=committed.map.version, **me))
+    world.use(committed.commit(HandedOver, known_version=committed.map.version, **me))
     world.use(committed.commit(Restore, node="n1", tiers=TIERS))
     world.use(committed.commit(TierRecovered, ref=TierRef("n1", Tier.HOT), generation=2))
     world.use(committed.commit(NodeStopping, **me))
     assert world.told(1, name, 5, b"theirs").applied == 1
-    world.use(committed.commit(NodeBackfilled, known=committed.map.version, **me))
+    world.use(committed.commit(NodeBackfilled, known_version=committed.map.version, **me))
     assert world.core.view.map == committed.map
 
 
 def test_a_hand_over_for_a_stop_is_final_even_if_the_stop_was_not_announced() -> None:
     committed, refs = Committed(), [TierRef("n1", tier) for tier in TIERS]
     known = committed.map.version
-    committed.commit(HandedOver, node="n1", incarnation="boot#1", known=known, stops=True)
+    committed.commit(HandedOver, node="n1", incarnation="boot#1", known_version=known, stops=True)
     for ref in refs:
         committed.commit(TierFailed, ref=ref, generation=1, reason="errors")
     me = committed.commit(TierRecovered, ref=refs[0], generation=1).member("n1")
@@ -298,7 +300,7 @@ def test_a_copy_on_disk_outlives_its_owner_unless_that_has_served_again(
     world.run(200)
     known = committed.join("n3", "i3b", "i3").version
     if is_backfilled:
-        committed.commit(NodeBackfilled, node="n3", incarnation="i3b", known=known)
+        committed.commit(NodeBackfilled, node="n3", incarnation="i3b", known_version=known)
     committed.commit(NodeStopped, node="n3", incarnation="i3b")
     committed.stop("n2", "n1")
     assert found_after_a_start(committed, world.disk, name) == found
@@ -311,7 +313,7 @@ def test_a_node_that_was_taken_for_stopped_keeps_what_it_has_in_memory() -> None
     world.begin(1, put(name, b"mine"), b"mine")
     world.confirm()
     committed.stop("n2", "n3")
-    world.use(committed.commit(AwaitDisks, known=committed.map.version))
+    world.use(committed.commit(AwaitDisks, known_version=committed.map.version))
     world.use(committed.join("n1", "boot#2", "boot#1", keep=True))
     world.use(committed.commit(ResumeCluster, since=committed.map.stop.since))
     assert world.core.engine.store.held == 1
@@ -346,7 +348,7 @@ def test_a_replica_that_skips_a_hand_over_keeps_the_slot_or_counts_it(is_displac
             ReplicaOutOfSync, "n2", node="n1", incarnation="boot#1", by_incarnation="i2"
         )
     known = committed.map.version
-    committed.commit(HandedOver, node="n3", incarnation="i3", known=known, stops=True)
+    committed.commit(HandedOver, node="n3", incarnation="i3", known_version=known, stops=True)
     committed.stop("n3")
     state.use_map(committed.map)
     assert (state.min_epochs[slots[0]] > 0, state.slots_lost) == (

@@ -110,7 +110,7 @@ def test_orders_and_replies_come_before_requests_and_none_takes_the_whole_turn(
 
 
 @pytest.mark.parametrize(
-    ("founded", "to", "is_handled"),
+    ("cluster_id", "to", "is_handled"),
     [
         ("ours", ("n1", "ours"), True),
         ("ours", ANY_MEMBER, True),
@@ -121,9 +121,9 @@ def test_orders_and_replies_come_before_requests_and_none_takes_the_whole_turn(
     ],
 )
 def test_a_request_for_another_node_is_refused_before_the_core_sees_it(
-    world: LoopUnderTest, founded: str, to: Recipient, is_handled: bool
+    world: LoopUnderTest, cluster_id: str, to: Recipient, is_handled: bool
 ) -> None:
-    world.core.view.advance(MapState(TierMap(founded=founded)), world.now)
+    world.core.view.advance(MapState(TierMap(cluster_id=cluster_id)), world.now)
     world.requests.append(replace(request(), to=to))
     assert world.turn() == [Requested if is_handled else Intercepted]
     refusals = [event.status for event in world.events if isinstance(event, Intercepted)]

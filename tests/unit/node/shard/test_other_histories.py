@@ -24,9 +24,11 @@ from tiercluster.tiermap import Member, NodeState, TierMap
 from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP
 
 N1, N2 = WITH_N2.members
-OURS = replace(WITH_N2, founded="n1#1")
+OURS = replace(WITH_N2, cluster_id="n1#1")
 LOST = Member("n3", "c:1", state=NodeState.DOWN)
-RECOVERED = replace(OURS, members=(replace(N1, raft="a:2"), N2, LOST), recovered_in=OURS.version)
+RECOVERED = replace(
+    OURS, members=(replace(N1, raft="a:2"), N2, LOST), recovery_version=OURS.version
+)
 
 
 class ShardWithHistory(CoreWorld):
@@ -42,16 +44,16 @@ class ShardWithHistory(CoreWorld):
             self.pinged += (node,)
         return True
 
-    def pong(self, version: int, founded: str, digest: str = OURS.digest) -> None:
-        pong = Pong("n2", "x", int(self.now * 1000), version, digest, 400, 0, founded)
+    def pong(self, version: int, cluster_id: str, digest: str = OURS.digest) -> None:
+        pong = Pong("n2", "x", int(self.now * 1000), version, digest, 400, 0, cluster_id)
         self.step(PeerReplied("n2", Reply(Kind.PEER_PING, 0, version, 0, Status.OK, pong)))
 
 
-@pytest.mark.parametrize(("founded", "counts"), [("n1#1", True), ("z#1", False)])
-def test_an_answer_of_another_cluster_counts_for_nothing(founded: str, counts: bool) -> None:
+@pytest.mark.parametrize(("cluster_id", "counts"), [("n1#1", True), ("z#1", False)])
+def test_an_answer_of_another_cluster_counts_for_nothing(cluster_id: str, counts: bool) -> None:
     world = ShardWithHistory(OURS)
     world.pass_by(1.0)
-    world.pong(OURS.version, founded)
+    world.pong(OURS.version, cluster_id)
     _, reason = world.core.serving_state(world.now)
     assert reason.startswith("lease held") is counts
 
@@ -108,7 +110,7 @@ AT = FORCED_RECONFIGURATION_GAP + 4
 def test_control_is_told_of_a_split_brain_that_we_have_lost_or_must_resolve(
     told: ClusterInfo, news: list[object], is_answer: bool
 ) -> None:
-    world = ShardWithHistory(replace(OURS, version=AT + 5, recovered_in=AT, recovery="m"))
+    world = ShardWithHistory(replace(OURS, version=AT + 5, recovery_version=AT, recovery="m"))
     if is_answer:
         world.step(PeerReplied("n2", Reply(Kind.PEER_CLUSTER, 0, 0, 0, Status.OK, told)))
     else:
@@ -177,12 +179,15 @@ def test_many_missing_members_are_called_in_turn() -> None:
 
 
 @pytest.mark.parametrize(
-    ("founded", "ahead", "is_news"), [("z#1", -1, True), ("n1#1", 1, True), ("n1#1", 0, False)]
+    ("cluster_id", "ahead", "is_news"), [("z#1", -1, True), ("n1#1", 1, True), ("n1#1", 0, False)]
 )
 def test_control_is_told_of_another_cluster_and_of_a_newer_map(
-    founded: str, ahead: int, is_news: bool
+    cluster_id: str, ahead: int, is_news: bool
 ) -> None:
-    world, info = ShardWithHistory(OURS), ClusterInfo("b:1", founded, 0, "", OURS.version + ahead)
+    world, info = (
+        ShardWithHistory(OURS),
+        ClusterInfo("b:1", cluster_id, 0, "", OURS.version + ahead),
+    )
     world.step(PeerReplied("n2", Reply(Kind.PEER_CLUSTER, 0, 0, 0, Status.OK, info)))
     heard = [one for one in world.reports if isinstance(one, ClusterHeard)]
     assert heard == [ClusterHeard(info, "n2")] * is_news

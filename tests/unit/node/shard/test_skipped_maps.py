@@ -64,7 +64,9 @@ class Cluster(MemoryCluster):
 
     def backfilled(self, node: str) -> None:
         incarnation = self.member(node).incarnation
-        self.only(NodeBackfilled, node=node, incarnation=incarnation, known=self.map.version)
+        self.only(
+            NodeBackfilled, node=node, incarnation=incarnation, known_version=self.map.version
+        )
 
     def jump(self, node: str) -> None:
         self[node].skip_maps()
@@ -142,4 +144,4 @@ def test_a_map_that_calls_off_a_change_of_the_ring_takes_slots_away() -> None:
     cluster.rejoin("n1")
     changes = zip(holders(before), holders(cluster.map), strict=True)
     assert any("n2" in was and "n2" not in now for was, now in changes)
-    assert not cluster.map.leaves_slots_with("n2", before)
+    assert not cluster.map.has_kept_slots("n2", before)

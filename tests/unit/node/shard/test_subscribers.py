@@ -41,10 +41,10 @@ class SubscribersUnderTest:
         request = Request(Kind.SUBSCRIBE, 1, 0, 0, bytes(8), False, args or Subscribe(0))
         self.subscribers.subscribe(Origin(identity, 1, Kind.SUBSCRIBE), request, now)
 
-    def change_map(self, recovered_in: int = 0) -> list[bytes]:
+    def change_map(self, recovery_version: int = 0) -> list[bytes]:
         """The connections that are told of the change."""
         self.outbox.clear()
-        tier_map = TierMap("c", self.view.version + 1, recovered_in=recovered_in)
+        tier_map = TierMap("c", self.view.version + 1, recovery_version=recovery_version)
         event = Event(tier_map.version, 0.0, "n2", "DOWN", "UP", "", "n2")
         self.view.advance(MapState(tier_map, (*self.view.state.events, event)[-MAX_EVENTS:]), 0.0)
         self.subscribers.push_change(0.0)
@@ -53,7 +53,7 @@ class SubscribersUnderTest:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("args", "recovered_in", "bases"),
+    ("args", "recovery_version", "bases"),
     [
         (Subscribe(NEWEST - 3, replay=True), NEWEST, [NEWEST - 3, NEWEST - 2, NEWEST - 1, 0]),
         (Subscribe(10, replay=True), 10, [*range(10, 10 + REPLAYED_CHANGES), NEWEST - 1]),
@@ -65,11 +65,11 @@ class SubscribersUnderTest:
     ],
 )
 def test_missed_changes_come_in_order_before_the_whole_map(
-    args: Subscribe, recovered_in: int, bases: list[int]
+    args: Subscribe, recovery_version: int, bases: list[int]
 ) -> None:
     world = SubscribersUnderTest()
     for _ in range(NEWEST):
-        world.change_map(recovered_in)
+        world.change_map(recovery_version)
     world.subscribe(b"subscriber", 0.0, args)
     assert bases == [sent.reply.fields.base for sent in world.outbox]
 

@@ -23,7 +23,7 @@ from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.tables.key_hashes import SHARED
 from tiercluster.node.usage import quotas
 from tiercluster.operations.parts import Part
-from tiercluster.tiermap import DiskUnplaced, Drain, LimitNamespace, Tier
+from tiercluster.tiermap import DiskExcluded, Drain, LimitNamespace, Tier
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT, cost_flags
 
@@ -277,7 +277,7 @@ def test_entries_get_a_larger_share_only_when_another_disk_has_left_the_placemen
         assert nodes.set(name, value(0, LARGE // 40))
     nodes.wait(2)
     assert 15 <= sum(map(nodes.has, keys)) <= 21
-    nodes.cluster.commit(DiskUnplaced(id="u", by="n1", node="n1", incarnation="n1-a"))
+    nodes.cluster.commit(DiskExcluded(id="u", by="n1", node="n1", incarnation="n1-a"))
     for name in keys:
         assert nodes.set(name, value(0, LARGE // 40))
     nodes.wait(2)

@@ -40,7 +40,7 @@ def test_a_request_names_its_member_and_the_refusal_of_another_node_is_no_answer
     node.bind(f"tcp://127.0.0.1:{port}")
     poller, bad, replies = Poller(), list[str](), Mock()
     links = PeerLinks(context, poller, "n1", None, replies, lambda: bad.append("bad"))
-    links.use_map(TierMap(founded="p#1", members=(Member("n2", f"127.0.0.1:{port}"),)))
+    links.use_map(TierMap(cluster_id="p#1", members=(Member("n2", f"127.0.0.1:{port}"),)))
     wait_until(lambda: links.send("n2", Kind.STATUS, 1, 1, StatusQuery()), "connected")
     sender, *frames = node.recv_multipart()
     assert decode_request(frames).to == ("n2", "p#1")

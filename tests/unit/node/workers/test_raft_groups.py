@@ -174,7 +174,7 @@ def test_a_group_is_entered_although_the_earlier_log_is_on_another_disk(
 
 def test_a_voter_that_was_given_up_replaces_its_log_by_the_map(tmp_path: Path) -> None:
     state = apply(MapState(), replace(join("n1"), voters=FIRST))
-    state = apply(state, RecoverVoters(id="r", by="op", node="n1", raft="n1:2", known=1))
+    state = apply(state, RecoverVoters(id="r", by="op", node="n1", raft="n1:2", known_version=1))
     settings = NodeSettings("n3", data=tmp_path, peers=FIRST[:2])
     (tmp_path / "raft").mkdir()
     workers = RaftWorkers(settings, "t", None, print)

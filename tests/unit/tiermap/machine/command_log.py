@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tiercluster.tiermap import (
-    DiskUnplaced,
+    DiskExcluded,
     MapState,
     Member,
     OutcomeCode,
@@ -40,7 +40,7 @@ class Log:
         return self.commit(TierRecovered, ref=TierRef(node, Tier.COLD), generation=1, keep=True)
 
     def unplace(self, node: str) -> OutcomeCode:
-        return self.commit(DiskUnplaced, node=node, incarnation="i")
+        return self.commit(DiskExcluded, node=node, incarnation="i")
 
     def lose(self, node: str) -> None:
         self.fail(node)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from tiercluster.tiermap import (
     AwaitDisks,
-    DiskUnplaced,
+    DiskExcluded,
+    InvalidateLedger,
     NodeBackfilled,
     NodeJoined,
     NodeSaved,
     NodeStopped,
     OutcomeCode,
-    VoidLedger,
 )
 
 from .command_log import DONE, STALE, Log
@@ -26,34 +26,37 @@ def test_a_late_void_does_not_make_a_void_ledger_valid_again() -> None:
     first = log.map
     log.fail("n1")
     second = log.map
-    assert log.commit(VoidLedger, node="n1", known=second.version) is DONE
+    assert log.commit(InvalidateLedger, node="n1", known_version=second.version) is DONE
 
-    assert log.commit(VoidLedger, node="n1", known=first.version) is OutcomeCode.NOOP
-    assert log.map.voids_ledger("n1", second)
+    assert log.commit(InvalidateLedger, node="n1", known_version=first.version) is OutcomeCode.NOOP
+    assert log.map.invalidates_ledger("n1", second)
 
 
 def test_a_ledger_cannot_be_voided_for_a_map_that_does_not_exist_yet() -> None:
     log = Log()
-    assert log.commit(VoidLedger, node="n1", known=log.map.version + 1) is STALE
-    assert not log.map.voids_ledger("n1", log.map)
+    assert log.commit(InvalidateLedger, node="n1", known_version=log.map.version + 1) is STALE
+    assert not log.map.invalidates_ledger("n1", log.map)
 
 
 def test_a_backfill_does_not_count_if_slots_have_changed_owner_since() -> None:
     log = Log(count=4)
     restart(log, "n1")
-    known = log.map.version
+    known_version = log.map.version
     assert log.commit(NodeStopped, node="n2", incarnation="i") is DONE
 
-    assert log.commit(NodeBackfilled, node="n1", incarnation="next", known=known) is STALE
+    assert (
+        log.commit(NodeBackfilled, node="n1", incarnation="next", known_version=known_version)
+        is STALE
+    )
     assert log.map.member("n1").is_backfilling
 
 
 def test_a_late_report_of_a_crash_does_not_stop_a_cluster_that_has_gone_on() -> None:
     log = Log()
-    known = log.map.version
+    known_version = log.map.version
     restart(log, "n1")
 
-    assert log.commit(AwaitDisks, known=known) is STALE
+    assert log.commit(AwaitDisks, known_version=known_version) is STALE
     assert not log.map.is_stopped
 
 
@@ -67,5 +70,5 @@ def test_an_earlier_process_cannot_take_the_disk_out_of_the_placement() -> None:
     log = Log()
     restart(log, "n1")
 
-    assert log.commit(DiskUnplaced, node="n1", incarnation="i") is STALE
-    assert log.map.member("n1").is_placed
+    assert log.commit(DiskExcluded, node="n1", incarnation="i") is STALE
+    assert log.map.member("n1").disk_counts_as_copy

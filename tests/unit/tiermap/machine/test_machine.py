@@ -93,7 +93,11 @@ def test_only_the_last_readable_tier_of_a_node_moves_the_ring() -> None:
     for tier in TIERS:
         state = apply(state, replace(DRAIN, id=f"drain {tier}", tiers=(tier,), force=True))
         stalled = DrainStalled(
-            id=tier, by=DRAIN.node, node=DRAIN.node, incarnation="i", known=state.map.version
+            id=tier,
+            by=DRAIN.node,
+            node=DRAIN.node,
+            incarnation="i",
+            known_version=state.map.version,
         )
         state = apply(state, stalled)
         moved.append(state.map.ring_version == state.map.version)

@@ -37,7 +37,7 @@ def joined(**fields: object) -> NodeJoined:
         address="b:1",
         expected="i",
         incarnation="j",
-        disk_of="i",
+        saved_incarnation="i",
         replicas=1,
     )
     return replace(base, **fields)  # type: ignore[arg-type]
@@ -207,14 +207,14 @@ def test_a_restart_keeps_only_cold_and_only_if_nobody_else_owned_the_keys(
     state: NodeState, keep: bool, expected: tuple[int, ...]
 ) -> None:
     tiers = tuple(TierRecord(t, generation=5) for t in Tier)
-    after = apply(world(n1(state, tiers=tiers)), joined(disk_of="i" if keep else ""))
+    after = apply(world(n1(state, tiers=tiers)), joined(saved_incarnation="i" if keep else ""))
     assert tuple(t.generation for t in after.map.members[0].tiers) == expected
 
 
 N1_STOPS = replace(COMMANDS["stopped"], id="stop")
 N2_JOINS = joined(id="other", node="n2", expected="", incarnation="k")
 N2_STOPS = NodeStopped(id="stop2", by="n2", node="n2", incarnation="k")
-N2_RETURNS = joined(id="back", node="n2", expected="k", incarnation="l", disk_of="k")
+N2_RETURNS = joined(id="back", node="n2", expected="k", incarnation="l", saved_incarnation="k")
 
 
 @pytest.mark.parametrize(
@@ -323,7 +323,7 @@ def test_a_full_cluster_refuses_newcomers_but_forgets_the_member_that_left_first
 def test_the_first_node_that_ever_joined_identifies_the_cluster() -> None:
     first = apply(MapState(), joined(node="n1", expected="", incarnation="a#1"))
     second = apply(first, joined(id="d", node="n2", expected="", incarnation="b#1"))
-    assert first.map.founded == second.map.founded == "a#1"
+    assert first.map.cluster_id == second.map.cluster_id == "a#1"
     recreated = apply(MapState(), joined(node="n1", expected="", incarnation="z#1"))
     assert recreated.map.identity != first.map.identity
     assert recreated.map.cluster == first.map.cluster

@@ -8,7 +8,7 @@ import pytest
 
 from tiercluster.tiermap import (
     TIERS,
-    DiskPlaced,
+    DiskIncluded,
     DiskReadOnly,
     Drain,
     HandedOver,
@@ -36,50 +36,50 @@ def test_the_events_tell_that_a_disk_left_the_placement_and_returned() -> None:
     generation = cold_generation(log)
     log.recover("n2")
     assert cold_generation(log) == generation, "its data is kept"
-    assert log.map.unplaced == {"n2"}, "the stand-ins stay until it is complete"
-    assert log.commit(DiskPlaced, node="n2", known=log.map.version) is DONE
-    assert not log.map.unplaced
+    assert log.map.excluded_disks == {"n2"}, "the stand-ins stay until it is complete"
+    assert log.commit(DiskIncluded, node="n2", known_version=log.map.version) is DONE
+    assert not log.map.excluded_disks
     assert [(e.ref, e.to_state, e.reason.partition(":")[0]) for e in log.state.events] == [
         ("n2/cold", "DOWN", "eio"),
         ("n2/cold", "DOWN", "out of service for too long, or too often"),
         ("n2/cold", "UP", "probes succeeded"),
         ("n2/cold", "UP", "refilled"),
     ]
-    assert log.map.displaced_in == log.map.version
+    assert log.map.displaced_version == log.map.version
 
 
 def test_a_disk_returns_only_in_service_and_under_the_map_in_which_it_was_complete() -> None:
     log = Log()
     log.lose("n2")
-    known = log.map.version
-    assert log.commit(DiskPlaced, node="n2", known=known) is STALE
+    known_version = log.map.version
+    assert log.commit(DiskIncluded, node="n2", known_version=known_version) is STALE
     log.recover("n2")
-    assert log.commit(DiskPlaced, node="n2", known=known) is STALE
+    assert log.commit(DiskIncluded, node="n2", known_version=known_version) is STALE
 
 
 @pytest.mark.parametrize(
-    ("count", "failed", "unplaced"), [(1, 1, 0), (3, 2, 0), (4, 2, 2), (5, 3, 0)]
+    ("count", "failed", "excluded_disks"), [(1, 1, 0), (3, 2, 0), (4, 2, 2), (5, 3, 0)]
 )
 def test_no_disk_leaves_the_placement_if_most_have_failed(
-    count: int, failed: int, unplaced: int
+    count: int, failed: int, excluded_disks: int
 ) -> None:
     log = Log(count)
     nodes = [member.id for member in log.map.members[:failed]]
     for step in log.fail, log.unplace:
         for node in nodes:
             step(node)
-    assert len(log.map.unplaced) == unplaced
+    assert len(log.map.excluded_disks) == excluded_disks
 
 
 @pytest.mark.parametrize(
-    ("tiers", "unplaced"), [((Tier.COLD,), {"n2"}), ((Tier.HOT,), set()), (TIERS, set())]
+    ("tiers", "excluded_disks"), [((Tier.COLD,), {"n2"}), ((Tier.HOT,), set()), (TIERS, set())]
 )
 def test_a_drain_of_the_disk_alone_takes_it_out_of_the_placement(
-    tiers: tuple[Tier, ...], unplaced: set[str]
+    tiers: tuple[Tier, ...], excluded_disks: set[str]
 ) -> None:
     log = Log()
     log.commit(Drain, node="n2", tiers=tiers)
-    assert log.map.unplaced == unplaced
+    assert log.map.excluded_disks == excluded_disks
 
 
 @pytest.mark.parametrize("tiers", [(Tier.COLD,), TIERS], ids=["disk", "node"])
@@ -124,17 +124,20 @@ def test_the_guard_counts_a_read_only_disk_like_a_dead_one(count: int, code: Out
     log.commit(DiskReadOnly, node="n2", incarnation="i", is_read_only=True)
     assert log.commit(Drain, node="n1", tiers=(Tier.COLD,)) is REFUSED
     assert log.unplace("n2") is DONE
-    assert log.commit(DiskPlaced, node="n2", known=log.map.version) is STALE
+    assert log.commit(DiskIncluded, node="n2", known_version=log.map.version) is STALE
     assert log.commit(Drain, node="n1", tiers=(Tier.COLD,)) is code
 
 
 def test_keys_do_not_move_on_the_word_of_members_that_have_become_stand_ins_since() -> None:
     log = Log(4)
     log.state = MapState(replace(log.map, old_ring=log.map.new_ring[:3]))
-    known = log.map.version
+    known_version = log.map.version
     log.unplace("n2")
-    assert log.commit(Rebalanced, known=known) is STALE
-    assert log.commit(HandedOver, node="n1", incarnation="i", known=known, stops=True) is STALE
+    assert log.commit(Rebalanced, known_version=known_version) is STALE
+    assert (
+        log.commit(HandedOver, node="n1", incarnation="i", known_version=known_version, stops=True)
+        is STALE
+    )
 
 
 def test_the_failover_of_a_frozen_node_displaces_only_that_node() -> None:
@@ -142,11 +145,11 @@ def test_the_failover_of_a_frozen_node_displaces_only_that_node() -> None:
     log = Log()
     log.lose("n2")
     log.recover("n2")
-    log.commit(DiskPlaced, node="n2", known=log.map.version)
+    log.commit(DiskIncluded, node="n2", known_version=log.map.version)
     before = log.map
     assert log.commit(ReplicaOutOfSync, node="n1", incarnation="i", by_incarnation="i") is DONE
-    assert not log.map.leaves_slots_with("n1", before)
+    assert not log.map.has_kept_slots("n1", before)
     for by in ("n2", "n3"):
         log.state = apply(log.state, ReportUnreachable(id=by, by=by, node="n1", incarnation="i"))
     assert [member.id for member in log.map.serving] == ["n2", "n3"]
-    assert log.map.leaves_slots_with("n3", before)
+    assert log.map.has_kept_slots("n3", before)

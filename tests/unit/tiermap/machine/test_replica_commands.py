@@ -53,7 +53,10 @@ def cluster(*commands: Command, count: int = 3) -> MapState:
     for i in range(1, count + 1):
         state = apply(state, joined(f"n{i}"))
         state = apply(
-            state, NodeBackfilled(id=f"f{i}", by=f"n{i}", node=f"n{i}", incarnation="i1", known=99)
+            state,
+            NodeBackfilled(
+                id=f"f{i}", by=f"n{i}", node=f"n{i}", incarnation="i1", known_version=99
+            ),
         )
     for command in commands:
         state = apply(state, command)
@@ -94,7 +97,7 @@ def test_the_second_member_backfills_before_it_serves() -> None:
     assert (member(state, "n3").is_backfilling, member(state, "n3").serves) == (True, False)
     ring = state.map.ring_version
     backfilled = apply(
-        state, NodeBackfilled(id="f", by="n3", node="n3", incarnation="i1", known=99)
+        state, NodeBackfilled(id="f", by="n3", node="n3", incarnation="i1", known_version=99)
     )
     assert (code(backfilled), member(backfilled, "n3").serves) == (OutcomeCode.DONE, True)
     assert backfilled.map.ring_version == backfilled.map.version > ring
@@ -109,11 +112,17 @@ def test_a_restarted_member_backfills_again_even_if_it_was_up() -> None:
     ("command", "expected"),
     [
         (
-            NodeBackfilled(id="f", by="n9", node="n9", incarnation="i1", known=99),
+            NodeBackfilled(id="f", by="n9", node="n9", incarnation="i1", known_version=99),
             OutcomeCode.UNKNOWN,
         ),
-        (NodeBackfilled(id="f", by="n2", node="n2", incarnation="i0", known=99), OutcomeCode.STALE),
-        (NodeBackfilled(id="f", by="n2", node="n2", incarnation="i1", known=99), OutcomeCode.NOOP),
+        (
+            NodeBackfilled(id="f", by="n2", node="n2", incarnation="i0", known_version=99),
+            OutcomeCode.STALE,
+        ),
+        (
+            NodeBackfilled(id="f", by="n2", node="n2", incarnation="i1", known_version=99),
+            OutcomeCode.NOOP,
+        ),
     ],
 )
 def test_node_backfilled_changes_nothing_for_another_incarnation_or_a_serving_member(
@@ -126,14 +135,16 @@ def test_node_backfilled_changes_nothing_for_another_incarnation_or_a_serving_me
 
 def test_node_backfilled_is_stale_if_the_member_was_marked_out_of_sync_meanwhile() -> None:
     state = cluster(joined("n2", "i2", "i1"))
-    known = state.map.version
+    known_version = state.map.version
     state = apply(state, replace(out_of_sync(node="n2", by="n1"), incarnation="i2"))
-    late = NodeBackfilled(id="late", by="n2", node="n2", incarnation="i2", known=known)
+    late = NodeBackfilled(
+        id="late", by="n2", node="n2", incarnation="i2", known_version=known_version
+    )
     refused = apply(state, late)
     assert (code(refused), member(refused, "n2").is_backfilling) == (OutcomeCode.STALE, True)
     state = apply(state, replace(in_sync(node="n2", by="n1"), incarnation="i2"))
     assert code(apply(state, replace(late, id="later"))) == OutcomeCode.STALE
-    renewed = replace(late, id="renewed", known=state.map.version)
+    renewed = replace(late, id="renewed", known_version=state.map.version)
     assert member(apply(state, renewed), "n2").serves
 
 
@@ -184,9 +195,16 @@ def test_a_member_that_confirms_no_writes_is_out_of_sync_until_it_does() -> None
     assert state.map.ring_version < since
 
 
-def caught_up(state: MapState, known: int) -> MapState:
+def caught_up(state: MapState, known_version: int) -> MapState:
     return apply(
-        state, NodeBackfilled(id=f"f{known}", by="n2", node="n2", incarnation="i1", known=known)
+        state,
+        NodeBackfilled(
+            id=f"f{known_version}",
+            by="n2",
+            node="n2",
+            incarnation="i1",
+            known_version=known_version,
+        ),
     )
 
 
@@ -278,7 +296,7 @@ def handed_over(state: MapState, node: str = "n2", **fields: object) -> MapState
         by=node,
         node=node,
         incarnation="i1",
-        known=state.map.version,
+        known_version=state.map.version,
     )
     return apply(state, replace(command, **fields))  # type: ignore[arg-type]
 
@@ -295,9 +313,11 @@ def test_a_drained_node_owns_its_keys_until_others_have_them() -> None:
     assert state.map.ring_version == state.map.version
 
 
-def stalled(state: MapState, known: int) -> MapState:
+def stalled(state: MapState, known_version: int) -> MapState:
     incarnation = member(state, "n2").incarnation
-    command = DrainStalled(id="stalled", by="n2", node="n2", incarnation=incarnation, known=known)
+    command = DrainStalled(
+        id="stalled", by="n2", node="n2", incarnation=incarnation, known_version=known_version
+    )
     return apply(state, command)
 
 
@@ -318,7 +338,7 @@ def test_a_forced_drain_does_not_wait_if_nobody_can_take_over() -> None:
 
 
 def of_two() -> MapState:
-    return apply(cluster(count=2), Rebalanced(id="placed", by="n1", known=99))
+    return apply(cluster(count=2), Rebalanced(id="placed", by="n1", known_version=99))
 
 
 def test_without_replicas_the_next_owner_replicates_for_a_node_that_is_drained() -> None:
@@ -330,7 +350,7 @@ def test_without_replicas_the_next_owner_replicates_for_a_node_that_is_drained()
 
 def test_without_replicas_a_hand_over_does_not_count_for_a_later_drain() -> None:
     first = apply(of_two(), drain())
-    late = HandedOver(id="h", by="n2", node="n2", incarnation="i1", known=first.map.version)
+    late = HandedOver(id="h", by="n2", node="n2", incarnation="i1", known_version=first.map.version)
     second = apply(restored(first), replace(drain(), id="again"))
     assert code(apply(second, late)) is OutcomeCode.STALE
 
@@ -360,7 +380,7 @@ def test_a_drain_that_is_called_off_hands_nothing_over() -> None:
 
 def test_a_member_that_has_handed_over_backfills_before_it_serves_again() -> None:
     state = restored(handed_over(cluster(drain())))
-    assert not member(state, "n2").has_tier, "its tiers may be closed by now"
+    assert not member(state, "n2").can_hold_entries, "its tiers may be closed by now"
     for tier in TIERS:
         recovered = TierRecovered(id=f"up-{tier}", by="n2", ref=TierRef("n2", tier), generation=2)
         state = apply(state, recovered)
@@ -373,7 +393,7 @@ def test_nothing_is_handed_over_to_a_member_that_may_lack_it() -> None:
     state = cluster(drain())
     assert code(handed_over(cluster(drain(), out_of_sync("n1", "n2")))) is OutcomeCode.STALE
     changed = apply(state, NodeStopped(id="s", by="n3", node="n3", incarnation="i1"))
-    late = handed_over(changed, known=state.map.version)
+    late = handed_over(changed, known_version=state.map.version)
     assert (code(late), member(late, "n2").serves) == (OutcomeCode.STALE, True)
     alone = apply(changed, NodeStopped(id="s1", by="n1", node="n1", incarnation="i1"))
     assert code(handed_over(alone)) is OutcomeCode.STALE
@@ -387,7 +407,7 @@ def test_a_merely_late_member_is_not_voted_out_while_another_backfills() -> None
     backfilling = cluster(joined("n3", "i2", "i1"), *reports)
     assert member(backfilling, "n1").state is NodeState.UP
     backfilled = NodeBackfilled(
-        id="f", by="n3", node="n3", incarnation="i2", known=backfilling.map.version
+        id="f", by="n3", node="n3", incarnation="i2", known_version=backfilling.map.version
     )
     assert member(apply(backfilling, backfilled), "n1").state is NodeState.DOWN
 

@@ -45,7 +45,7 @@ def has_tier(state: MapState, node: str) -> bool:
     member = state.map.member(node)
     assert member is not None
     assert member.state is NodeState.UP
-    return member.has_tier
+    return member.can_hold_entries
 
 
 @pytest.mark.parametrize("tiers", [DRAINED, DRAINING])

@@ -183,7 +183,9 @@ def test_half_of_the_voters_vote_out_a_member_although_most_members_are_dead(
     assert now.map.members[-1].state is is_now
 
 
-RECOVER = RecoverVoters(id="r", by="op", node="n4", raft="n4:2", known=7, survivors=("n1", "n4"))
+RECOVER = RecoverVoters(
+    id="r", by="op", node="n4", raft="n4:2", known_version=7, survivors=("n1", "n4")
+)
 
 
 def test_a_recovery_leaves_one_voter_and_the_survivors_and_skips_past_unseen_maps() -> None:
@@ -198,21 +200,25 @@ def test_a_recovery_leaves_one_voter_and_the_survivors_and_skips_past_unseen_map
 
 def test_after_a_recovery_without_survivors_no_cold_tier_is_kept() -> None:
     after = apply(THREE, replace(RECOVER, survivors=()))
-    after = apply(after, joined("n1", expected="n1#1", incarnation="new#1", disk_of="n1#1"))
+    after = apply(
+        after, joined("n1", expected="n1#1", incarnation="new#1", saved_incarnation="n1#1")
+    )
     assert after.map.members[0].tier(Tier.COLD).generation == 2
 
 
 @pytest.mark.parametrize(
     ("before", "command"),
     [
-        (THREE, replace(RECOVER, known=6)),
+        (THREE, replace(RECOVER, known_version=6)),
         (THREE, replace(RECOVER, raft="")),
         (THREE, replace(RECOVER, node="n9")),
         (ON_ETCD, replace(RECOVER, node="n1")),
-        (THREE, ResolveSplitBrain(id="o", by="n1", since=0, known=9)),
+        (THREE, ResolveSplitBrain(id="o", by="n1", since=0, known_version=9)),
         (
             apply(THREE, RECOVER),
-            ResolveSplitBrain(id="o", by="n1", since=6 + FORCED_RECONFIGURATION_GAP, known=9),
+            ResolveSplitBrain(
+                id="o", by="n1", since=6 + FORCED_RECONFIGURATION_GAP, known_version=9
+            ),
         ),
         (
             apply(THREE, RECOVER),
@@ -220,7 +226,7 @@ def test_after_a_recovery_without_survivors_no_cold_tier_is_kept() -> None:
                 id="o",
                 by="n1",
                 since=7 + FORCED_RECONFIGURATION_GAP,
-                known=MAX_SPLIT_BRAIN_VERSION + 1,
+                known_version=MAX_SPLIT_BRAIN_VERSION + 1,
             ),
         ),
     ],
@@ -229,20 +235,20 @@ def test_a_recovery_that_does_not_fit_changes_nothing(before: MapState, command:
     assert apply(before, command).map is before.map
 
 
-def recovered(node: str, known: int, decisions: int) -> MapState:
-    """ClusterInfo from version ``known``, and so many decisions later."""
-    command = replace(RECOVER, id=node, node=node, known=known, survivors=(node,))
-    after = apply(MapState(replace(THREE.map, version=known)), command).map
+def recovered(node: str, known_version: int, decisions: int) -> MapState:
+    """ClusterInfo from version ``known_version``, and so many decisions later."""
+    command = replace(RECOVER, id=node, node=node, known_version=known_version, survivors=(node,))
+    after = apply(MapState(replace(THREE.map, version=known_version)), command).map
     return MapState(replace(after, version=after.version + decisions))
 
 
-@pytest.mark.parametrize("known", [6, 7, 8])
+@pytest.mark.parametrize("known_version", [6, 7, 8])
 @pytest.mark.parametrize("ours", [0, 5, 3 * FORCED_RECONFIGURATION_GAP])
 @pytest.mark.parametrize("theirs", [0, 5, 3 * FORCED_RECONFIGURATION_GAP])
 def test_of_two_recoveries_exactly_one_skips_past_the_other_and_keeps_no_cache(
-    known: int, ours: int, theirs: int
+    known_version: int, ours: int, theirs: int
 ) -> None:
-    one, other = recovered("n1", 7, ours), recovered("n2", known, theirs)
+    one, other = recovered("n1", 7, ours), recovered("n2", known_version, theirs)
     winner, loser = (
         (one, other)
         if one.map.history.must_resolve_split_brain(other.map.history)
@@ -253,7 +259,8 @@ def test_of_two_recoveries_exactly_one_skips_past_the_other_and_keeps_no_cache(
     assert (won.gives_way_to(lost), lost.gives_way_to(won)) == (False, False)
 
     after = apply(
-        winner, ResolveSplitBrain(id="o", by="n1", since=won.recovered_in, known=lost.version)
+        winner,
+        ResolveSplitBrain(id="o", by="n1", since=won.recovery_version, known_version=lost.version),
     ).map
     assert (after.raft_voters, after.serving) == (winner.map.raft_voters, ())
     assert after.ring_version == after.voters_since > max(won.version, lost.version)

@@ -72,7 +72,9 @@ def slots_in_one_domain(tier_map: TierMap) -> list[Concentration]:
 
     slots_by_domain = Counter[FailureDomain]()
     for nodes, slots in slots_by_holders.items():
-        members_with_copy = [members_by_id[node] for node in nodes if node not in tier_map.unplaced]
+        members_with_copy = [
+            members_by_id[node] for node in nodes if node not in tier_map.excluded_disks
+        ]
         domain = _common_domain(members_with_copy)
         if domain is not None and len(members_with_copy) > 1:
             slots_by_domain[domain] += slots
@@ -147,7 +149,7 @@ def shared_host(tier_map: TierMap) -> str | None:
 
     The shards of a node count as one node.
     """
-    node_by_member = tier_map.started_as()
+    node_by_member = tier_map.first_shard_ids()
     nodes = [member for member in tier_map.present if node_by_member[member.id] == member.id]
     node_counts = Counter(node.host for node in nodes if node.host)
 

@@ -335,7 +335,7 @@ def awaited(view: View) -> list[Finding]:
     A failed disk is not among them once other nodes store its data instead. Any copying that those
     nodes still have to do is among them.
     """
-    excluded_disks = {str(TierRef(node, Tier.COLD)) for node in view.map.unplaced}
+    excluded_disks = {str(TierRef(node, Tier.COLD)) for node in view.map.excluded_disks}
 
     blocking_problems = []
     for finding in findings(view):
@@ -798,7 +798,7 @@ def _check_member(view: View, member: Member) -> Iterator[Finding]:
         yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member), summary)
 
     yield from _check_member_has_keys(view, member)
-    if member.stopping and member.has_tier and not view.map.is_stopped:
+    if member.stopping and member.can_hold_entries and not view.map.is_stopped:
         text = f"{node} is stopping, and is still handing its keys over"
         yield Finding(FindingKind.STOPPING, node, text, _ADVICE_TO_WAIT)
 
@@ -806,7 +806,7 @@ def _check_member(view: View, member: Member) -> Iterator[Finding]:
     for record in member.tiers:
         yield from _check_tier(TierRef(node, record.tier), record, view.tier(node, record.tier))
 
-    if member.has_tier:
+    if member.can_hold_entries:
         yield from _check_replicas(view, member)
         yield from _check_disk_size(view, member)
         yield from _check_safe_to_stop(view, member)
@@ -882,7 +882,7 @@ def _check_member_has_keys(view: View, member: Member) -> Iterator[Finding]:
         text = f"{node} is syncing{_backfill_progress(view, node)} and is not serving keys yet"
         yield Finding(FindingKind.SYNCING, node, text, _ADVICE_TO_WAIT)
         return
-    if member.has_tier:
+    if member.can_hold_entries:
         return
 
     if _are_all_tiers_drained(member):
@@ -929,7 +929,7 @@ def _check_drains(member: Member) -> Iterator[Finding]:
 def _check_replicas(view: View, member: Member) -> Iterator[Finding]:
     """Check that a member has all the replicas it should, and that its values are replicated."""
     node = member.id
-    if member.is_placed:
+    if member.disk_counts_as_copy:
         yield from _check_unfinished_copying(view, member)
     else:
         yield from _check_unplaced_disk(view, member)
@@ -1023,10 +1023,12 @@ def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
     """
     members = view.map.present
     diskless_members = [
-        member for member in members if not (member.has_tier and _has_usable_disk(view, member))
+        member
+        for member in members
+        if not (member.can_hold_entries and _has_usable_disk(view, member))
     ]
     usable_disks = len(members) - len(diskless_members)
-    awaiting_stand_in = [member.id for member in diskless_members if member.is_placed]
+    awaiting_stand_in = [member.id for member in diskless_members if member.disk_counts_as_copy]
 
     if usable_disks < view.map.copies:
         reason = (

@@ -46,7 +46,7 @@ def machines(tier_map: TierMap) -> list[Machine]:
     If all members share one host, as with `tiercluster dev`, each node counts as a machine, because
     a single group would tell the reader nothing.
     """
-    node_by_member = tier_map.started_as()
+    node_by_member = tier_map.first_shard_ids()
     is_single_host = len({member.host for member in tier_map.present}) == 1
 
     groups: dict[str, list[Member]] = {}
@@ -72,7 +72,7 @@ def members_named(tier_map: TierMap, name: str) -> list[Member]:
 
     Removed (LEFT) members are returned only if all matching members were removed.
     """
-    node_by_member = tier_map.started_as()
+    node_by_member = tier_map.first_shard_ids()
     matches = [
         member for member in tier_map.members if name in (member.id, node_by_member[member.id])
     ]

@@ -139,7 +139,7 @@ def _cluster_fields(
         "time": unix_time,
         "program": __version__,
         "cluster": view.map.cluster,
-        "founded": view.map.founded,
+        "founded": view.map.cluster_id,
         "version": view.map.version,
         "leader": view.leader,
         "quorum": view.has_quorum,

@@ -203,7 +203,7 @@ class Grants:
         """
         view = self._view
         candidates = list(view.map.members)
-        is_forced_reconfiguration = view.map.recovered_in != view.previous.recovered_in
+        is_forced_reconfiguration = view.map.recovery_version != view.previous.recovery_version
         if not is_forced_reconfiguration:
             candidates.extend(view.previous.members)
         candidates.extend(member for member, _lease_end in self._removed_while_up)

@@ -414,10 +414,10 @@ class Heartbeats:
         If this node wants pings back, members that have not yet reported having all their entries
         come first. Otherwise the grantors are left out, because they are pinged regularly.
         """
-        fully_synced_in = self._sender.contact.fully_synced_in
+        fully_synced_version = self._sender.contact.fully_synced_version
 
         def priority(node: str) -> tuple[bool, float]:
-            has_reported = wants_ping_back and fully_synced_in.get(node) == self._view.version
+            has_reported = wants_ping_back and fully_synced_version.get(node) == self._view.version
             last_pinged_at = self._renewals.pinged_at.get(node, -math.inf)
             return has_reported, last_pinged_at
 
@@ -485,8 +485,8 @@ class Heartbeats:
 
         return ClusterInfo(
             address=self._settings.address,
-            founded=tier_map.founded,
-            recovered_in=tier_map.recovered_in,
+            cluster_id=tier_map.cluster_id,
+            recovery_version=tier_map.recovery_version,
             recovery=tier_map.recovery,
             version=tier_map.version,
             voters_since=tier_map.voters_since,
@@ -568,7 +568,7 @@ class Heartbeats:
             digest=self._view.map.digest,
             lease_ms=int(lease_s * 1000),
             awaits=not self._grants.confirms,
-            founded=self._view.map.founded,
+            cluster_id=self._view.map.cluster_id,
         )
 
     def _known_sender(self, message: Ping | Pong) -> Member | None:
@@ -603,8 +603,10 @@ class Heartbeats:
 
         contact = self._sender.contact
         can_be_relied_on = is_fully_synced and not ping.leaving
-        fully_synced_in = ping.map_version if can_be_relied_on else 0  # a map version; 0 for none
-        contact.ping_received(ping.node, fully_synced_in, ping.hands_over)
+        fully_synced_version = (
+            ping.map_version if can_be_relied_on else 0
+        )  # a map version; 0 for none
+        contact.ping_received(ping.node, fully_synced_version, ping.hands_over)
         contact.note_commit(ping.node, ping.commit)
         contact.has_suspended[ping.node] = ping.has_suspended
 
@@ -666,7 +668,7 @@ class Heartbeats:
             clock_ms: The member's clock when it answered.
             now: Monotonic seconds.
         """
-        if are_different_clusters(pong.founded, self._view.map.founded):
+        if are_different_clusters(pong.cluster_id, self._view.map.cluster_id):
             return
 
         self._check_for_forced_reconfiguration(node, pong, now)
@@ -721,7 +723,7 @@ class Heartbeats:
 
         # Conversely, the voters that we have replaced may restart with their old log, and elect a
         # leader of their own. They would never contact us, so we tell any member whose map differs.
-        are_we_reconfigured = view.map.recovered_in > 0
+        are_we_reconfigured = view.map.recovery_version > 0
         is_voter = view.me is not None and view.me.votes
         if are_we_reconfigured and is_voter and pong.digest != view.map.digest:
             self._send_info(node, now)
@@ -738,18 +740,18 @@ class Heartbeats:
         """
         our_map = self._view.map
         our_history = our_map.history
-        their_history = History(other.recovered_in, other.recovery, other.version)
-        is_foreign = are_different_clusters(other.founded, our_map.founded)
+        their_history = History(other.recovery_version, other.recovery, other.version)
+        is_foreign = are_different_clusters(other.cluster_id, our_map.cluster_id)
         is_our_cluster = not is_foreign and self._may_belong_to(other)
         is_newer = (other.voters_since, other.version) > (our_map.voters_since, our_map.version)
 
         # In a split brain, two parts of one cluster have competing histories of the map. The two
         # histories determine which side resolves the conflict, and which side gives way.
         if is_our_cluster and our_history.must_resolve_split_brain(their_history):
-            self._outbox.control(SplitBrainDetected(our_history.recovered_in, other.version))
+            self._outbox.control(SplitBrainDetected(our_history.recovery_version, other.version))
         elif is_our_cluster and our_history.gives_way_to(their_history):
             if _is_valid_address(other.address):
-                self._outbox.control(SplitBrainLost(other.address, other.recovered_in))
+                self._outbox.control(SplitBrainLost(other.address, other.recovery_version))
         elif is_foreign or is_newer:
             self._outbox.control(ClusterHeard(other, member or ""))
 
@@ -759,7 +761,7 @@ class Heartbeats:
         A node that has no tier map yet may be meant to found a new cluster instead. That is assumed
         if the sender expects another id at our address, or if we are configured as the only voter.
         """
-        if self._view.map.founded:
+        if self._view.map.cluster_id:
             return True
         return other.expects == self._settings.id and not self._settings.is_sole_voter()
 
@@ -779,7 +781,7 @@ def _is_worth_contacting(member: Member, tier_map: TierMap) -> bool:
     lost voters, and return with its old log.
     """
     if member.state is NodeState.LEFT:
-        return tier_map.recovered_in > 0
+        return tier_map.recovery_version > 0
     return member.state is NodeState.DOWN
 
 

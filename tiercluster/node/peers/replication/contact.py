@@ -50,7 +50,7 @@ class Contact:
         self._map_version = 0
         self._map_applied_at = -math.inf
         # By member: the map version under which it has reported itself fully synced, or 0.
-        self.fully_synced_in: dict[str, int] = {}
+        self.fully_synced_version: dict[str, int] = {}
         # By member, the last commit number that it has reported for its ledger.
         self.commits: dict[str, int] = {}
         # By member, whether its last ping said that it has hidden persistent values to restore.
@@ -85,16 +85,16 @@ class Contact:
 
         # These are kept for as long as the member is UP.
         self._reported_maps = _only_for(incarnations, self._reported_maps)
-        self.fully_synced_in = _only_for(incarnations, self.fully_synced_in)
+        self.fully_synced_version = _only_for(incarnations, self.fully_synced_version)
 
         self.start_silence_timers(newly_joined, now)
 
-    def ping_received(self, node: str, fully_synced_in: int, hands_over: bool) -> None:
+    def ping_received(self, node: str, fully_synced_version: int, hands_over: bool) -> None:
         """Record whether a member is fully synced, and whether it waits to hand over its slots.
 
         A drain needs both facts before it may rely on the member's copies.
         """
-        self.fully_synced_in[node] = fully_synced_in
+        self.fully_synced_version[node] = fully_synced_version
         if hands_over:
             self.handing_over.add(node)
 

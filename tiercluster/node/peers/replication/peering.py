@@ -182,7 +182,7 @@ class Peering(Job):
         old = self._map
         me = self._view.me
         # If this node has been without any slots since the old map, the others log all of them.
-        has_held_nothing_meanwhile = me is None or me.emptied_in > old.version
+        has_held_nothing_meanwhile = me is None or me.emptied_version > old.version
         if has_held_nothing_meanwhile:
             return set(range(SLOTS))
 
@@ -360,7 +360,7 @@ class Peering(Job):
             return False
 
         replicas = self._state.table[slot][1:]
-        return any(self._view.members[node].whole_in for node in replicas)
+        return any(self._view.members[node].intact_version for node in replicas)
 
     # --- losses -----------------------------------------------------------------------------------
 
@@ -497,6 +497,6 @@ def _continuing_members(old: TierMap, new: TierMap) -> set[str]:
 def _is_anybody_away(tier_map: TierMap) -> bool:
     """Whether a member may yet come back to a slot that it has left."""
     return any(
-        not member.serves or member.out_of_sync or member.catching_up or member.visits
+        not member.serves or member.out_of_sync or member.catching_up or member.guest_slots
         for member in tier_map.present
     )

@@ -67,6 +67,7 @@ from tiercluster.tiermap import Member, NodeState
 from .backfill import Backfill
 from .check import Checks
 from .contact import Contact
+from .guest_slots import GuestSlots
 from .intake import Intake
 from .lag import OwnLag, is_change
 from .peering import Peering
@@ -74,7 +75,6 @@ from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
 from .temporary_replicas import TemporaryReplicas
 from .uncommitted_suffix import UncommittedSuffix
-from .visits import Visits
 
 REQUEST_AGAIN_S = 1.0  # for slots that are still incomplete
 REQUEST_SOON_S = 0.1  # while no messages arrive
@@ -121,7 +121,7 @@ class ReplicationReceiver(Job):
     intake: Intake
     background: BackgroundBudget
     peering: Peering
-    visits: Visits
+    guest_slots: GuestSlots
 
     def __post_init__(self) -> None:
         self._node = self.view.node
@@ -194,7 +194,7 @@ class ReplicationReceiver(Job):
         are marked as divergent, so that the copying (a backfill) overwrites or removes them.
         """
         state = self.replica_state
-        have_holders_changed = state.holders_changed_in == self.view.version
+        have_holders_changed = state.holders_changed_version == self.view.version
         if have_holders_changed:
             self._commit_awaited_at_holder_change = self.store.ledger_index.awaited_commit
 
@@ -239,7 +239,7 @@ class ReplicationReceiver(Job):
 
         All are kept while this node expects to get its slots back, until the wait is overdue.
         Otherwise only the slots with persistent values to share with other nodes are kept. This
-        method also registers those slots with `visits`, which does the sharing.
+        method also registers those slots with `guest_slots`, which does the sharing.
 
         Args:
             slots: The slots that have hidden entries here, but that this node does not hold.
@@ -253,11 +253,11 @@ class ReplicationReceiver(Job):
         # A change log can validate persistent entries after any absence, so they have no deadline.
         # That includes the entries that were still waiting when the cluster stopped.
         if expects_slots_back or self.view.previous.is_stopped:
-            self.visits.add_slots_to_share(self.store.ledger_index.suspended)
+            self.guest_slots.add_slots_to_share(self.store.ledger_index.suspended)
 
         if expects_slots_back and not is_overdue:
             return slots
-        return slots & self.visits.slots_to_share
+        return slots & self.guest_slots.slots_to_share
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -411,7 +411,7 @@ class ReplicationReceiver(Job):
         # have moved to another owner and back since, and it would overwrite that owner's newer
         # writes. For any later message the sender has the same holders as we do, so its slots need
         # no check.
-        if map_version < self.replica_state.holders_changed_in:
+        if map_version < self.replica_state.holders_changed_version:
             return _OLD_MAP
 
         return ""

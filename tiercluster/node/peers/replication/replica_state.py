@@ -128,7 +128,7 @@ class ReplicaState:
 
     - ``table``: by slot, its holders: the owner, and then the replicas.
     - ``regular_holders``: like ``table``, but without the returning members that are temporary
-      extra replicas (see `visits`).
+      extra replicas (see `guest_slots`).
     - ``states``: by slot, its `CopyState`.
     - ``epoch``: the current epoch, which only rises.
     - ``min_epochs``: by slot, the epoch below which entries are invisible; EPOCH_NOT_KEPT if it is
@@ -152,7 +152,7 @@ class ReplicaState:
         # By slot, the nodes that store it, with and without the temporary replicas.
         self.table: Choices = ((),) * SLOTS
         self.regular_holders: Choices = self.table
-        self.holders_changed_in = 0  # the version of the map that last changed the table
+        self.holders_changed_version = 0  # the version of the map that last changed the table
         self.min_epochs = [EPOCH_NOT_KEPT] * SLOTS
         self.states = [CopyState.NEVER_KEPT] * SLOTS
         self.epoch = 1
@@ -210,12 +210,12 @@ class ReplicaState:
 
         # During skipped maps, this node may have lost slots for a while, and missed their writes.
         has_skipped_maps = not new.follows(old)
-        has_gap = has_skipped_maps and not new.leaves_slots_with(self._node, old)
+        has_gap = has_skipped_maps and not new.has_kept_slots(self._node, old)
 
         # A node starts empty whenever it rejoins (with a new incarnation). It must also do so if
         # its entries became invalid in a map that it has skipped, for example because all its tiers
         # had failed and the others accepted writes without it.
-        was_emptied = 0 < old.version < me.emptied_in
+        was_emptied = 0 < old.version < me.emptied_version
         starts_empty = me.incarnation != self.incarnation or was_emptied
         if starts_empty:
             self._drop_all()
@@ -241,7 +241,7 @@ class ReplicaState:
         """
         new = self._map
         self._holders_signature = new.holders_signature
-        self.holders_changed_in = new.version
+        self.holders_changed_version = new.version
 
         previously_running = {member.incarnation for member in old.up}
         now_running = {member.incarnation for member in new.up}
@@ -250,9 +250,9 @@ class ReplicaState:
             self._completeness.treat_expected_as_lost()
 
         old_table = self.table
-        self._use_holders(new, me.visits)
+        self._use_holders(new, me.guest_slots)
 
-        joins_existing_cluster = starts_empty and new.founded not in ("", me.incarnation)
+        joins_existing_cluster = starts_empty and new.cluster_id not in ("", me.incarnation)
         if joins_existing_cluster and me.serves and new.copies > 1:
             # The node serves at once, which means that no member was left to backfill it.
             lost_slots = [slot for slot in range(SLOTS) if self.owner_of(slot) == self._node]
@@ -284,12 +284,12 @@ class ReplicaState:
 
         self._completeness.note_unaccounted(affected_slots)
 
-    def _use_holders(self, tier_map: TierMap, visits: Iterable[int]) -> None:
-        """Take each slot's holders from a map. ``visits`` are the slots that this node visits."""
+    def _use_holders(self, tier_map: TierMap, guest_slots: Iterable[int]) -> None:
+        """Take each slot's holders from a map. ``guest_slots`` are those that this node joins."""
         self.table = holders_and_guests(tier_map)
         self.regular_holders = holders(tier_map)
         self._completeness.set_guest_slots(
-            slot for slot in visits if self._node not in self.regular_holders[slot]
+            slot for slot in guest_slots if self._node not in self.regular_holders[slot]
         )
 
     def resume(
@@ -311,7 +311,7 @@ class ReplicaState:
         self._map = saved_map
         self.incarnation = me.incarnation
         self._holders_signature = None
-        self._use_holders(saved_map, me.visits)
+        self._use_holders(saved_map, me.guest_slots)
 
         # A slot that was not saved gets the new epoch as its minimum, which hides its old entries.
         self.epoch += 1
@@ -409,7 +409,7 @@ class ReplicaState:
 
         self.incarnation = ""
         self._holders_signature = None
-        self._use_holders(TierMap(), visits=())
+        self._use_holders(TierMap(), guest_slots=())
 
         self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
         self.min_epochs = [EPOCH_NOT_KEPT] * SLOTS
@@ -621,7 +621,7 @@ class ReplicaState:
 
     def has_same_holders_as(self, version: int) -> bool:
         """Return whether that tier map version surely has the same owners and replicas as ours."""
-        return self.holders_changed_in <= version <= self._map.version
+        return self.holders_changed_version <= version <= self._map.version
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
         """Return whether a client may still retry a write to these slots that this node never saw.
@@ -704,7 +704,7 @@ def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: 
         return (
             node in temporary_replicas,
             node in lagging_members,
-            node in old.unplaced,  # Its disk does not count as a copy.
+            node in old.excluded_disks,  # Its disk does not count as a copy.
             node in same_domain,
             node in same_machine,
         )

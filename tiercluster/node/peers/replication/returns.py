@@ -67,7 +67,7 @@ class Returns(Job):
         return bool(self._completeness.with_unshared_entries or self._skipped_in_rebalance)
 
     def use_map(self) -> set[int]:
-        """Return the slots that may have moved away without their rows, for `visits`."""
+        """Return the slots that may have moved away without their rows, for `guest_slots`."""
         moved = self._skipped_in_rebalance.difference(self._store.kept_slots)
         if not self._view.map.old_ring:
             self._skipped_in_rebalance.clear()

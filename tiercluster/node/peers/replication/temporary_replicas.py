@@ -70,7 +70,7 @@ class TemporaryReplicas:
             return ()
 
         candidates = serving_nodes(tier_map) | restarting_members
-        return ring_of(tier_map).best(candidates, tier_map.copies, tier_map.unplaced)
+        return ring_of(tier_map).best(candidates, tier_map.copies, tier_map.excluded_disks)
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
         """Return the slots not worth copying here, as a restarting member will take them back.
@@ -112,7 +112,7 @@ def _is_expected(member: Member, away_s: float) -> bool:
 
 def _has_stopped(member: Member) -> bool:
     """Whether the member has made a planned stop with its data, and so is expected back."""
-    if not member.has_usable:
+    if not member.has_usable_tier:
         return False  # it was drained
     if member.state is NodeState.UP:
         return member.handed_over

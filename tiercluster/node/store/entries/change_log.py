@@ -91,7 +91,7 @@ class SlotLog:
                 changes.merge_prefixes()
 
         while self._is_too_long():
-            departure_versions = [departure.left_in for departure in self.departures]
+            departure_versions = [departure.left_version for departure in self.departures]
             oldest_version = min([*self.intervals, *departure_versions])
             self.forget_until(oldest_version)
 
@@ -118,7 +118,7 @@ class SlotLog:
             began: changes for began, changes in self.intervals.items() if began > version
         }
         self.departures = tuple(
-            departure for departure in self.departures if departure.left_in > version
+            departure for departure in self.departures if departure.left_version > version
         )
 
     def missed_by(self, node: str, baseline: Baseline) -> ChangedKeys | None:
@@ -131,7 +131,7 @@ class SlotLog:
 
         # Check the node's first departure after the baseline.
         for departure in self.departures:
-            if departure.node == node and departure.left_in > baseline.version:
+            if departure.node == node and departure.left_version > baseline.version:
                 if baseline.commit < departure.commit:
                     return None  # the node has lost a commit that it had reported before it left
                 break
@@ -155,7 +155,9 @@ class SlotLog:
             departures = saved.departures + self.departures
             self.follow(
                 replace(
-                    saved, departures=departures, lacks=saved.lacks or self.was_owner_incomplete
+                    saved,
+                    departures=departures,
+                    was_owner_incomplete=saved.was_owner_incomplete or self.was_owner_incomplete,
                 )
             )
 
@@ -163,7 +165,7 @@ class SlotLog:
         """Merge the slot owner's change log into this one, keeping the keys recorded only here."""
         self.since = history.since
         self.departures = history.departures
-        self.was_owner_incomplete = history.lacks
+        self.was_owner_incomplete = history.was_owner_incomplete
         self.is_partial = history.is_partial
 
         for began, keys, prefixes in history.intervals:

@@ -5,7 +5,7 @@ way at a time, so the changes that arrive meanwhile share the next fsync. A comm
 an answer waits for it, and otherwise after at most COMMIT_INTERVAL_S.
 
 Each commit's header has the map under which the ledger is complete. The next process trusts the
-ledger unless its own map *invalidates* that header (`TierMap.releases_ledger`). That is how a node
+ledger unless its own map *invalidates* that header (`TierMap.distrusts_ledger`). That is how a node
 carries on without a failing disk: no restart will trust its ledger, so answers need not wait for
 it.
 
@@ -313,7 +313,7 @@ class LedgerWriter(Job):
         """Whether a restart would distrust the ledger, because it has no valid header."""
         if self._header_map is None:
             return True
-        return self.view.map.releases_ledger(self.view.node, self._header_map)
+        return self.view.map.distrusts_ledger(self.view.node, self._header_map)
 
     @property
     def _is_failing(self) -> bool:
@@ -336,7 +336,7 @@ class LedgerWriter(Job):
         return is_overdue or self.cold_queue.is_silent(now)
 
     @property
-    def version_to_void(self) -> int:
+    def version_to_invalidate(self) -> int:
         """The map version with which to propose that the ledger is invalid; 0 if there is no need.
 
         That is needed if answers are waiting for a failing disk, or if the rows were discarded.

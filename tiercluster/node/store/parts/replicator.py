@@ -215,7 +215,11 @@ class Replicator:
     def _waits_for_all_replicas(self) -> bool:
         """Whether only this node's disk is being drained, so there is time to make all replicas."""
         me = self.view.me
-        return me is not None and not (me.is_placed or me.is_leaving) and self.files.is_readable
+        return (
+            me is not None
+            and not (me.disk_counts_as_copy or me.is_leaving)
+            and self.files.is_readable
+        )
 
     @property
     def sole_parts(self) -> int:

@@ -35,7 +35,7 @@ STUCK_COLD = {"counters": {"disk_stuck": 1}}
 NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
 TRIPPED = (TierReport("cold", breaker="half_open"),)
 ROWS = {"counters": {"persistent_entries": 5}}
-UNPLACED = {"unplaced_in": 8}
+EXCLUDED = {"disk_excluded_version": 8}
 
 
 def view(
@@ -146,13 +146,13 @@ CASES: list[tuple[View, str, bool]] = [
         True,
     ),
     (
-        view(cold(health=Health.DOWN) | UNPLACED, {"counters": NO_ROOM, "tiers": TRIPPED}),
+        view(cold(health=Health.DOWN) | EXCLUDED, {"counters": NO_ROOM, "tiers": TRIPPED}),
         "tier_down n2/cold, unplaced n2/cold",
         False,
     ),
     (
         view(
-            UNPLACED, {"counters": NO_ROOM, "tiers": (TierReport("cold", note=TierNote.READ_ONLY),)}
+            EXCLUDED, {"counters": NO_ROOM, "tiers": (TierReport("cold", note=TierNote.READ_ONLY),)}
         ),
         "tier_failing n2/cold, unplaced n2/cold",
         False,
@@ -165,14 +165,14 @@ CASES: list[tuple[View, str, bool]] = [
     (view(cold(is_read_only=True)), "tier_failing n2/cold", True),
     (view(cold(is_read_only=True, health=Health.DOWN)), "tier_down n2/cold", True),
     (
-        view(cold(admin=AdminState.OUT) | UNPLACED, {"counters": NO_ROOM}),
+        view(cold(admin=AdminState.OUT) | EXCLUDED, {"counters": NO_ROOM}),
         "tier_drained n2/cold",
         False,
     ),
-    (view(UNPLACED), "lacks_copies n2", True),
+    (view(EXCLUDED), "lacks_copies n2", True),
     (view({"out_of_sync": ("n1",)}), "out_of_sync n2", True),
     (view(old_ring=(("n1", 1.0, 0, 0),)), "moving", True),
-    (view({"disk_of": "i"}, stop=ClusterStop(8)), "stopped", True),
+    (view({"saved_incarnation": "i"}, stop=ClusterStop(8)), "stopped", True),
     (view(voter_change=VoterChange(8, "n2")), "voters_changing n2", True),
     (view(says={"counters": {"index_excess_bytes": 1}}), "index_too_large n2", False),
     (view(says={"counters": {"memory_shortage_limit_bytes": 1}}), "memory_limit n2", False),
@@ -301,7 +301,7 @@ def test_a_start_that_waits_for_a_disk_names_it() -> None:
         "serving_reason": "waiting for its disk, because /cold cannot be opened",
         "awaits_disk": True,
     }
-    awaited_member = {"disk_of": "i", "state": NodeState.DOWN}
+    awaited_member = {"saved_incarnation": "i", "state": NodeState.DOWN}
     [stopped] = findings(view(awaited_member, says, stop=ClusterStop(8)))
     assert "n2 is waiting for its disk, because /cold" in stopped.text
     assert stopped.advice.startswith("mount")

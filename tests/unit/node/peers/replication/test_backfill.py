@@ -508,7 +508,9 @@ def test_an_owner_gets_back_a_write_that_it_lost_before_its_replica_had_it() -> 
 def test_an_unplaced_disk_is_not_waited_for_and_needs_nothing_when_it_returns() -> None:
     cluster, values = backfilled(12, 500_000)
     cluster.fail("n1", Tier.COLD)
-    members = [replace(m, unplaced_in=1) if m.id == "n1" else m for m in cluster.map.members]
+    members = [
+        replace(m, disk_excluded_version=1) if m.id == "n1" else m for m in cluster.map.members
+    ]
     cluster.use(tuple(members), is_new_ring=False)
     cluster.run_until_stable()
     assert {node for node, _ in cluster.lacking(values)} == {"n1"}

@@ -337,7 +337,7 @@ def test_the_disk_of_another_history_is_emptied(other: dict[str, object]) -> Non
 def test_the_disk_of_another_cluster_is_neither_emptied_nor_served() -> None:
     cluster = Returning()
     blocks = dict(cluster["n1"].cold.blocks)
-    cluster.map = replace(cluster.map, founded="another")
+    cluster.map = replace(cluster.map, cluster_id="another")
     cluster.start()
     assert cluster["n1"].cold.blocks == blocks != {}
     assert cluster["n1"].counter("kept_entries") == 0

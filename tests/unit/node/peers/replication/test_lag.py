@@ -220,5 +220,5 @@ def test_what_the_logs_of_a_message_have_in_common_is_sent_once() -> None:
     world.streams.send_logs(logs)
     message = dict(world.flush())["n2"]
     frames = encode_request(Request(Kind.REPLICATE, 1, 1, 0, CLIENT, False, message))
-    assert frames[0].count(b"cleared") == len({log.lacks for log in logs})
+    assert frames[0].count(b"cleared") == len({log.was_owner_incomplete for log in logs})
     assert set(decode_request(frames).fields.logs) == set(logs)

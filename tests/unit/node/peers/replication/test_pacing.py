@@ -28,7 +28,9 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 def unplace_n2(cluster: Cluster, *, is_stopping: bool = False) -> None:
     n1, n2, n3 = cluster.map.members
-    cluster.use((n1, replace(n2, unplaced_in=1, stopping=is_stopping), n3), is_new_ring=False)
+    cluster.use(
+        (n1, replace(n2, disk_excluded_version=1, stopping=is_stopping), n3), is_new_ring=False
+    )
 
 
 def serve_for_two_seconds(cluster: Cluster, node: str) -> None:

@@ -168,7 +168,7 @@ def test_a_value_that_is_read_gets_its_second_copy_though_its_owner_has_no_disk(
     cluster = Cluster()
     (name,) = write(cluster, cluster.keys_of("n1", "n2"))
     cluster.fail("n1", Tier.COLD)
-    cluster.change("n1", unplaced_in=1)
+    cluster.change("n1", disk_excluded_version=1)
     cluster.tick(0.25, 4)
     for node in "n1", "n3":
         cluster[node].shard.store.forget(name, slot_of(name))
@@ -226,7 +226,7 @@ def test_in_a_namespace_with_a_quota_a_declined_copy_is_counted_and_handed_over(
     cluster.run_until_stable()
     single = [name for name in names if copies(cluster, name) == 1]
     assert cluster["n1"].counter("last_copies") == lacking(cluster) == len(single) > 0
-    cluster.change("n1", unplaced_in=1)
+    cluster.change("n1", disk_excluded_version=1)
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)
     cluster.run_until_stable()
     assert all(cluster["n3"].shard.store.ledger_index.find(name, slot_of(name)) for name in single)
@@ -360,7 +360,7 @@ def test_last_copies_go_to_a_stand_in_with_room_and_evict_nothing_from_a_full_ho
     names = write(cluster, cluster.keys_of("n1", "n2", count=22), HOUR)
     cluster.run_until_stable()
     evicted = cluster["n2"].counter("evicted")
-    cluster.change("n1", unplaced_in=1)
+    cluster.change("n1", disk_excluded_version=1)
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)
     cluster.run_until_stable()
     assert (cluster["n1"].counter("last_copies"), cluster["n2"].counter("evicted")) == (0, evicted)
@@ -382,7 +382,7 @@ def test_valuable_rows_are_at_risk_at_once_if_their_other_disk_is_out(
     assert (total(cluster, "values_at_risk"), cluster["n1"].counter("last_copies")) == (2, 2)
     write(cluster, names[5:], HOUR)
     assert total(cluster, "values_at_risk") == 3
-    cluster.change("n2", unplaced_in=1)
+    cluster.change("n2", disk_excluded_version=1)
     cluster.run_until_stable()
     assert lacking(cluster) == 0
 

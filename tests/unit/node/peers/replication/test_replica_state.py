@@ -180,9 +180,9 @@ def test_a_map_with_the_same_holders_changes_no_min_epoch() -> None:
     before = replica_state.epoch, list(replica_state.min_epochs)
     assert not replica_state.use_map(map_of(2, *ALL))
     assert (replica_state.epoch, replica_state.min_epochs) == before
-    assert replica_state.holders_changed_in == 1
+    assert replica_state.holders_changed_version == 1
     assert replica_state.use_map(map_of(3, N1, N2, N3, down(N4, 3)))
-    assert replica_state.holders_changed_in == 3
+    assert replica_state.holders_changed_version == 3
 
 
 # --- the writes of the owners ---------------------------------------------------------------------

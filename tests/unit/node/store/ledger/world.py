@@ -25,6 +25,7 @@ from tiercluster.node.shard.events import Requested, Started, TurnBegan
 from tiercluster.tiermap import (
     AwaitDisks,
     Command,
+    InvalidateLedger,
     MapState,
     NodeJoined,
     NodeStopping,
@@ -34,7 +35,6 @@ from tiercluster.tiermap import (
     TierRecovered,
     TierRef,
     UseLedgers,
-    VoidLedger,
     apply,
 )
 from tiercluster.values.serialization import PERSISTENT
@@ -78,7 +78,7 @@ class Node(CoreWorld):
         self._run_disk()
         ready = next(one for one in self.reports if isinstance(one, ColdReady))
         if before:
-            self.commit(AwaitDisks, known=self.state.map.version)
+            self.commit(AwaitDisks, known_version=self.state.map.version)
         last = before.incarnation if before else ""
         self.commit(
             NodeJoined,
@@ -87,7 +87,7 @@ class Node(CoreWorld):
             address="a:1",
             incarnation=f"{token}#1",
             expected=last,
-            disk_of=last if ready.keepable or ready.ledger_map else "",
+            saved_incarnation=last if ready.keepable or ready.ledger_map else "",
             has_crashed=not ready.keepable,
         )
 
@@ -129,8 +129,8 @@ class Node(CoreWorld):
 
     def _propose(self) -> None:
         turn = next(one for one in reversed(self.reports) if isinstance(one, ShardTurn))
-        if self.has_quorum and turn.ledger_to_void > self.map.members[0].ledger_void_until:
-            self.commit(VoidLedger, node="n1", known=turn.ledger_to_void)
+        if self.has_quorum and turn.ledger_to_invalidate > self.map.members[0].ledger_invalid_until:
+            self.commit(InvalidateLedger, node="n1", known_version=turn.ledger_to_invalidate)
         if self.has_quorum and turn.has_ledger and not self.map.has_ledgers:
             self.commit(UseLedgers)
 

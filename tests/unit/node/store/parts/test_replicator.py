@@ -314,7 +314,7 @@ def test_a_drain_waits_with_parts_that_nobody_takes_until(make: Make, way_out: s
     else:
         drain(three, "n1", force=True)
         known = three.cluster.map.version
-        commit(three, DrainStalled, "n1", node="n1", incarnation="n1-a", known=known)
+        commit(three, DrainStalled, "n1", node="n1", incarnation="n1-a", known_version=known)
     three.wait(3)
     assert [one.left_behind for one in three.cluster["n1"].drained] == [
         PARTS * (way_out == "force")

@@ -3,8 +3,8 @@
 While a node is away, its slots move to other nodes, which may not get all its persistent values.
 When it returns, it *visits* those slots until the other nodes have fetched the values.
 
-    suspended while the member is away --it serves, but does not hold the slot--> Visit in the map
-    a guest --the holders have fetched what it has restored--> Visit without that slot
+    suspended while the member is away --it serves, but does not hold the slot--> a guest
+    a guest --the holders have fetched what it has restored--> SetGuestSlots without that slot
 
 A *guest* is one more replica, so `peering` restores its rows and `returns` tells the holders. It
 needs no backfill and counts as no copy: if nothing was lost, a visit costs two maps. It is not
@@ -28,7 +28,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
-from tiercluster.tiermap import relied_on
+from tiercluster.tiermap import members_that_must_sync
 
 from .replica_state import ReplicaState
 from .returns import Returns
@@ -40,7 +40,7 @@ _Questions = deque[tuple[str, HasFetched]]  # with the holder to ask
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
-class Visits(Job):
+class GuestSlots(Job):
     """Lets a returning member bring its persistent entries to slots that have moved meanwhile.
 
     The member *visits* such a slot as a *guest*: a temporary, additional replica. This class
@@ -69,7 +69,7 @@ class Visits(Job):
         self._ask_at = 0.0
 
     @property
-    def slots_to_visit(self) -> tuple[int, ...]:
+    def wanted_guest_slots(self) -> tuple[int, ...]:
         """The slots that this node wants to join as a temporary extra replica.
 
         They moved away while this node or its disk was absent, so their new nodes may lack values.
@@ -172,7 +172,7 @@ class Visits(Job):
         their replicas that there is more to fetch.
         """
         # A replica whose disk is out of service may never fetch everything, so it is not asked.
-        nodes_with_disk = {member.id for member in relied_on(self.view.map.serving)}
+        nodes_with_disk = {member.id for member in members_that_must_sync(self.view.map.serving)}
 
         slots_by_owner = defaultdict[str, list[int]](list)
         slots_by_replica = defaultdict[str, list[int]](list)
@@ -227,7 +227,7 @@ class Visits(Job):
             return NOT_NOW
 
         # A node whose disk is out of service may never finish, so the guest does not wait for it.
-        is_expected_to_finish = self.view.me in relied_on(self.view.map.serving)
+        is_expected_to_finish = self.view.me in members_that_must_sync(self.view.map.serving)
         is_still_fetching = not slots.isdisjoint(self.store.completeness.incomplete)
         if is_expected_to_finish and is_still_fetching:
             return NOT_NOW
