@@ -1,10 +1,9 @@
 """Connects the components that store and replicate a node's entries, and runs their jobs.
 
-The components are created here and given their collaborators. The cold tier is the disk, which a
-separate process reads and writes.
+The components are created here, and given their collaborators.
 
     verbs --> lookup, walk --> block reads --> cold queue --> the cold process
-      |         '--> replica reads --> peer requests --> other members
+      |         '--> replica reads --> peer requests --> other nodes
       |--> tiering --> store: hot, warm, and the index of cold
       '--> sender --> the receiver of each replica
     the ledger's writer --> cold queue
@@ -554,7 +553,7 @@ class ShardEngine:
     def is_worth_waiting_for(self, now: float) -> bool:
         """Return whether requests are delayed by something that will pass, so clients should wait.
 
-        That is a disk which is slow but works, or a new map that not all members have applied yet.
+        That is a disk which is slow but works, or a new map that not all nodes have applied yet.
         """
         if self.cold_queue.is_behind(now):
             return True
@@ -731,7 +730,7 @@ class ShardEngine:
 
     @property
     def keeps_last_copies(self) -> bool:
-        """Whether this node's stop leaves costly values that no other member has room for."""
+        """Whether this node's stop leaves valuable values that no other node has room for."""
         return self.reconciler.keeps_last_copies or self.parts.replicator.keeps_last_copies
 
     def _last_copy_counters(self) -> Counters:

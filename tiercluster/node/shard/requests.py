@@ -202,9 +202,10 @@ class Requests:
                 return None
             write = complete_write
 
-        # This check must come before the admission checks, whose refusals tell the client that
-        # nothing was applied. If a forgotten attempt had been applied, the client would then send
-        # the write again under a new id, and an INCR would count twice.
+        # This check must come before the admission checks. Otherwise:
+        # 1. An attempt of an INCR is applied, and then forgotten.
+        # 2. Its retry is refused, which tells the client that nothing was applied.
+        # 3. The client sends the write again under a new id, and it counts twice.
         if write.retry and self.retries.may_have_forgotten(write, origin.kept_until):
             self._refuse(
                 origin,
@@ -238,7 +239,7 @@ class Requests:
         """Refuse a request that has failed the admission checks."""
         self._reports.count_refused(admission.status)
 
-        # A handoff ends once the other members have the new map, so the client should keep trying.
+        # A handoff ends once the other nodes have the new map, so the client should keep trying.
         if admission is _HANDOFF and self._view.is_spreading(now):
             self._replies.send_waiting(origin, now)
 
@@ -384,8 +385,9 @@ class Requests:
         if origin.done:  # a retried SET, of which earlier attempts may have stored some keys
             fields = with_earlier_versions(fields, origin.done)
 
-        # Reads wait for the replicas too. Otherwise a client could read a value that no replica has
-        # yet, and then, if this node died, read the older value from the replica.
+        # Reads wait for the replicas too. Otherwise:
+        # 1. A client reads a value that no replica has yet.
+        # 2. This node dies, and the client reads the older value from a replica.
         if self._sender.must_wait(origin):
             self._sender.hold(origin, (status, fields, body))
             self._replies.defer(origin, now)
@@ -396,10 +398,10 @@ class Requests:
         self._send_final_answer(origin, status, fields, body, now)
 
     def _claim_missing_keys(self, origin: Origin, values: Values, now: float) -> Values:
-        """Store placeholders for the keys that a read missed, and add their versions to its answer.
+        """Claim the keys that a read has missed, and add the claims' versions to its answer.
 
-        A placeholder (claim) marks that the client is computing the value. The answer may contain
-        hits, so it does not wait for the placeholders to be replicated. If this node dies first,
+        A claim is an entry which marks that the client is computing the value. The answer may
+        contain hits, so it does not wait for the claims to be replicated. If this node dies first,
         the client's computed value is refused, because no later owner issues the same version.
         """
         claim_versions = []
@@ -412,10 +414,10 @@ class Requests:
         return replace(values, claimed=tuple(claim_versions))
 
     def _claim(self, key: bytes, token: int, map_version: int, now: float) -> int:
-        """Mark a missing key as being computed by a client, and return the placeholder's version.
+        """Mark a missing key as being computed by a client, and return the claim's version.
 
-        The placeholder contains the client's ``token``. Return 0 if a write would be refused now.
-        Lease and ownership are checked again, because the read may have waited since it was
+        The claim contains the client's ``token``. Return 0 if a write would be refused now. The
+        lease and the ownership are checked again, because the read may have waited since it was
         admitted under ``map_version``.
         """
         slot = slot_of(key)
@@ -631,7 +633,7 @@ class RequestGate:
         if request.kind not in WHOLE_NODE:
             return self._check_slots(slots, request.map_version)
 
-        # A scan or a prefix delete goes to every member, so its client must know the current ones.
+        # A scan or a prefix delete goes to every node, so its client must know the current ones.
         if request.map_version < self._ownership.ring_version:
             return _STALE_MAP
         return PASS if self._ownership.is_handoff_complete else _HANDOFF
@@ -652,10 +654,10 @@ class RequestGate:
             if state_by_slot[slot] != _SERVED:
                 return _HANDOFF if state_by_slot[slot] == SlotState.HANDOFF else _STALE_MAP
 
-            # Refuse a request that was sent before this node last gained the slot. While the
-            # request was delayed, its client may have retried it at another owner. Applying it
-            # again here could undo later writes, and this node would not recognize it as a
-            # duplicate.
+            # Refuse a request that was sent before this node last gained the slot. Otherwise:
+            # 1. The request is delayed, and its client retries it at another owner.
+            # 2. Later writes follow there, and then the slot comes back to this node.
+            # 3. The old request arrives, is not recognized as a duplicate, and undoes those writes.
             if map_version < gained_in_version[slot]:
                 return _STALE_MAP
 

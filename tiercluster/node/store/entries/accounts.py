@@ -1,4 +1,4 @@
-"""Per-namespace usage counters, which writes update. `node/usage/quotas.py` enforces quotas.
+"""Counts what is written to each namespace with a quota. `usage/quotas.py` enforces the quotas.
 
 A namespace's quota is divided among the nodes, and this node's part of it is called its *share*.
 """
@@ -33,7 +33,7 @@ class Account:
             place of failed disks.
         resized_at: When the share or that factor last changed.
         entry_bytes: The size of its entries at the last count, less those evicted since.
-        valuable_bytes: The size of its costly or often-read persistent entries at the last count.
+        valuable_bytes: The size of its valuable rows at the last count.
         written_bytes: The size of the entries written since that count began.
         over_since: The time since which its large values are known to exceed the quota; otherwise
             inf.
@@ -91,7 +91,7 @@ class Account:
         return self.share_bytes - part_bytes / self.part_factor
 
     def has_room_for_valuable(self, size_bytes: int, part_bytes: float) -> bool:
-        """Return whether another costly entry of this size would be safe from quota eviction.
+        """Return whether another valuable entry of this size would be safe from quota eviction.
 
         Ordinary entries may use at least half of this node's share of the quota, however much the
         namespace's large values take (now ``part_bytes``). The result allows for the fact that an

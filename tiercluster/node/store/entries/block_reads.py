@@ -1,7 +1,6 @@
 """Reads entries from compressed blocks, a portion at a time, so that other requests can run too.
 
-A *block* is a compressed group of entries, in memory or on the disk. A `Reading` tracks one
-request's progress through the entries that it needs.
+A `Reading` tracks one request's progress through the entries that it needs.
 
 A request's reads end early if the disk fails, its time is up, or too much is buffered. The entries
 that are left are then FAILED or LATER, never absent.
@@ -71,15 +70,14 @@ class BlockReads(Job):
     def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
         self._store = store
         self._queue = queue
-        # The addresses that the disk is reading, each with the other requests that wait for the
-        # same batch. The first dict is for full reads, and the second for metadata-only reads,
-        # whose results lack the values. So the tuple is indexed by `Reading.metadata_only`.
-        self._reads_in_flight: tuple[dict[int, _Readers], ...] = {}, {}
+        # The addresses that the disk is reading, each with the other requests that wait for it.
+        # The key says whether those reads are of the metadata only, and so lack the values.
+        self._reads_in_flight: dict[bool, dict[int, _Readers]] = {False: {}, True: {}}
 
         self.ready: deque[Reading] = deque()  # the requests whose next portion waits for a turn
         self._waiting = 0  # the number of entries that all unfinished requests want
         self._held_bytes = 0  # the size of the values that those requests have read so far
-        self.shed = 0  # the number of entries that were skipped for lack of memory or time
+        self.shed = 0
 
     def start(self, reading: Reading, now: float) -> None:
         """Begin to read the wanted entries. ``reading.then`` may be called before this returns."""
@@ -187,18 +185,18 @@ class BlockReads(Job):
         reading: Reading,
         batch: _Batch,
         other_readers: _Readers,
-        excerpts: Excerpts | Failure,
+        answer: Excerpts | Failure,
         now: float,
     ) -> None:
         """Pass the disk's answer for a batch to its request, and to those that share the read."""
         # Each entry's result is its record, None if it is gone, or the reason why it was not read.
         results: list[Record | Unknown | None]
-        if not isinstance(excerpts, Failure):
-            results = list(map(record_of, excerpts))
-        elif excerpts.kind is FailureKind.SHED:  # skipped, because the disk is overloaded
+        if not isinstance(answer, Failure):
+            results = list(map(record_of, answer))
+        elif answer.kind is FailureKind.SHED:  # skipped, because the disk is overloaded
             self.shed += len(batch)
             results = [LATER] * len(batch)
-        elif excerpts.kind is FailureKind.CORRUPT:
+        elif answer.kind is FailureKind.CORRUPT:
             results = [None] * len(batch)
         else:
             results = [FAILED] * len(batch)
@@ -233,7 +231,7 @@ class BlockReads(Job):
     ) -> None:
         """Count some of a request's reads as finished. After the last one, continue or finish it.
 
-        Without ``may_continue``, the next portion waits for a later turn of the event loop.
+        With ``may_continue`` False, the next portion waits for a later turn of the event loop.
         """
         reading.waiting -= count
         if reading.waiting:

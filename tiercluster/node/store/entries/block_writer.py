@@ -1,7 +1,4 @@
-"""Moves blocks (compressed groups of entries) from memory to the disk's log, the oldest first.
-
-A *block* is a compressed group of entries. The disk appends blocks to a *log*, numbers them with
-consecutive *serials*, and evicts the oldest ones when it is full.
+"""Writes blocks of entries from memory to the log on the disk, the oldest first.
 
 A block stays readable in memory until it is on disk, and remains there if the write fails.
 """
@@ -70,15 +67,11 @@ class BlockWriter(Job):
         return self._budget.log_bytes > self._budget.log_target
 
     def write(self, excess_bytes: int, now: float) -> None:
-        """Start writing a batch of blocks from memory to the disk.
-
-        The write may have to wait for the *clock hand*, a background scan that rescues live entries
-        from the old blocks which this write would evict.
+        """Start writing a batch of blocks from memory to the disk, unless a write is in flight.
 
         The batch takes the blocks that go straight to disk, and then up to about ``excess_bytes``
-        of the warm tier's oldest blocks.
-
-        Does nothing while another write is in flight.
+        of the warm tier's oldest blocks. The write also waits while live entries are being rescued
+        from the old blocks that it would evict.
         """
         is_disk_writable = self._store.is_disk_writable
         self._budget.borrow()  # use temporary extra capacity, if any has been granted
@@ -117,7 +110,7 @@ class BlockWriter(Job):
         return batch
 
     def shrink_log_for_other_data(self, now: float) -> None:
-        """Shrink the disk log if large values or persistent entries need its space.
+        """Shrink the log if parts or ledger rows need its space.
 
         A write to the log would do that too, but none may come. Only the oldest segment file is
         deleted, and only after the entries that are to stay have been rewritten.
@@ -160,10 +153,10 @@ class BlockWriter(Job):
 
     def _queued_blocks(self) -> Iterator[_BlockToWrite]:
         """Yield the blocks that bypass the warm tier and go straight to the disk."""
-        leaving = self._packed.disk_bound
-        leaving.seal()
-        for number, block in leaving.by_number.items():
-            yield _BlockToWrite(number, block.data, leaving)
+        disk_bound = self._packed.disk_bound
+        disk_bound.seal()
+        for number, block in disk_bound.by_number.items():
+            yield _BlockToWrite(number, block.data, disk_bound)
 
     def _oldest_warm_blocks(self, excess_bytes: int) -> Iterator[_BlockToWrite]:
         """Yield the warm tier's oldest compressed blocks, until they add up to ``excess_bytes``."""
@@ -196,9 +189,10 @@ class BlockWriter(Job):
         if first_serial < self._log.oldest:
             return  # the store has been emptied since
 
-        # A write that has timed out may still be carried out, and is then on the disk twice after
-        # the retry. So count its space too. Otherwise the disk would fill up sooner than expected,
-        # and evict old blocks before their live entries have been rescued.
+        # A write that has timed out may still be carried out, so count its space too. Otherwise:
+        # 1. The retry puts the same blocks on the disk a second time.
+        # 2. The disk fills up sooner than we expect.
+        # 3. It evicts old blocks before their live entries have been rescued.
         has_timed_out = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
         if has_timed_out or isinstance(answer, ColdWritten):
             for serial, block in enumerate(batch, first_serial):

@@ -4,7 +4,7 @@ A slot's history is divided into *intervals*. One begins with each map in which 
 holder or changes its owner, and is named by that map's version. A holder that leaves has all
 changes of its own interval, so it needs to know only those of the later ones.
 
-A slot has a log only from such a map on, until no member is away any more. `replication/peering.py`
+A slot has a log only from such a map on, until no node is away any more. `replication/peering.py`
 opens, exchanges and closes the logs. See docs/design/persistence.md#the-change-log.
 """
 
@@ -23,10 +23,7 @@ MAX_EVENTS = 64  # the same, for its intervals and departures together
 
 @dataclass(slots=True)
 class SlotLog:
-    """The keys that have changed in one slot, recorded so that absent nodes can catch up.
-
-    Changes are grouped into intervals. A new interval begins whenever the slot loses a holder or
-    changes its owner.
+    """The keys that have changed in one slot, by interval, so that absent nodes can catch up.
 
     Attributes:
         since: The log has all changes of the intervals that began after this map version.
@@ -110,7 +107,7 @@ class SlotLog:
     def forget_until(self, version: int) -> None:
         """Forget the changes in the intervals that began at or before this map version.
 
-        Nodes that left the slot by then are forgotten too, and the log is marked as incomplete.
+        Nodes that left the slot by then are forgotten too, and the log is marked as partial.
         """
         self.since = max(self.since, version)
         self.is_partial = True
@@ -129,11 +126,12 @@ class SlotLog:
         if baseline.version < self.since:
             return None  # the log does not reach back far enough
 
-        # Check the node's first departure after the baseline.
+        # The node's disk must have the last commit that it reported before it left. If it has not,
+        # it is an older copy, such as a restored backup.
         for departure in self.departures:
             if departure.node == node and departure.left_version > baseline.version:
                 if baseline.commit < departure.commit:
-                    return None  # the node has lost a commit that it had reported before it left
+                    return None
                 break
 
         missed = ChangedKeys()
@@ -198,10 +196,11 @@ class ChangeLog:
                     log.trim()
 
     def has_room(self, selector: bytes, slots: Iterable[int]) -> bool:
-        """Return whether a prefix delete can be logged without costing an absent member other keys.
+        """Return whether a prefix delete can be logged without discarding an absent node's keys.
 
-        A log with too many prefixes merges them into broader ones. That matters where the owner is
-        missing entries, because the absent member may have their only copies.
+        A log with too many prefixes merges them into broader ones, which cover keys that were not
+        deleted. That matters where the owner is missing entries, because the absent node may have
+        their only copies.
         """
         if not self.is_awaited:
             return True

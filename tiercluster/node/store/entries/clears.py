@@ -25,9 +25,9 @@ class Tombstone:
     """The tombstone of a prefix delete, which hides the matching entries up to ``version``.
 
     Attributes:
-        cut: If the prefix is a whole namespace, the records that were removed from the index of
-            compressed entries at once, and whose space is yet to be released.
-        ledger_cut: The same for the index of persistent entries.
+        cut: If the prefix is a whole namespace, the leaves that were cut out of the packed index at
+            once, and whose entries are yet to be released.
+        ledger_cut: The same for the ledger's index.
         count: The number of removed entries that have not been reported to a caller yet.
         due: When the next scan for the hidden entries may begin.
         is_counted: A scan for the hidden entries has finished, so counting them is done.
@@ -92,8 +92,8 @@ class Clears:
     def has_room(self, application: int, selector: bytes) -> bool:
         """Return whether this application may add the tombstone for another prefix delete.
 
-        The limit is MAX_TOMBSTONES. It ignores the tombstones of other namespaces that have been
-        scanned already and only wait for a failed tier. With those included, the limit is twice as
+        The limit is MAX_TOMBSTONES. Tombstones of other namespaces do not count if they have been
+        scanned already, and only wait for a failed tier. Including those, the limit is twice as
         high.
         """
         namespace = namespace_of(prefix_of(selector))
@@ -151,7 +151,7 @@ class Clears:
             tombstone.due = 0.0
 
     def forget_slots(self, slots: Collection[int]) -> None:
-        """Stop applying tombstones to these slots, which their owners are about to refill."""
+        """Stop applying tombstones to these slots, which their owners are about to backfill."""
         for tombstone in self:
             for slot in slots:
                 tombstone.slots[slot] = 0

@@ -1,7 +1,7 @@
 """Queues reads and writes for the process that does the disk I/O, and notices when the disk hangs.
 
-That process serves the *cold* tier. A request is given up when the disk has shown no activity for
-longer than the request's *patience*.
+A request is given up when the disk has been *silent*, that is, has shown no activity, for longer
+than the request's *patience*.
 
     block requested --the window has room--> in flight --answered--> finished
           '--the disk is silent for too long, or the tier is out--> given up
@@ -311,10 +311,8 @@ class ColdQueue(Job):
 
         while queue and size_bytes < BATCH_BYTES:
             next_read = queue[0]
-            if (
-                next_read.metadata_only != first_read.metadata_only
-                or len(numbers) + len(next_read.numbers) > MAX_BATCH_ENTRIES
-            ):
+            is_same_kind = next_read.metadata_only == first_read.metadata_only
+            if not is_same_kind or len(numbers) + len(next_read.numbers) > MAX_BATCH_ENTRIES:
                 break
             batch.append(queue.popleft())
             numbers += next_read.numbers
@@ -489,7 +487,7 @@ class ColdQueue(Job):
             self._fail_command(request_id, failure, now)
 
     def _give_up_commands(self, now: float, is_out_of_service: bool) -> None:
-        """Fail the commands that have waited longer than their timeout (``patience_s``).
+        """Fail the commands that have waited longer than their timeout, ``patience_s``.
 
         While the tier is in service, such commands stay listed as in flight, because their age
         decides whether the disk counts as hung.
@@ -503,7 +501,7 @@ class ColdQueue(Job):
             if age_s < patience_s:
                 continue
 
-            # An overdue command may go on waiting while the disk is active, but not for ever.
+            # An overdue command may go on waiting while the disk is active, but not forever.
             has_exceeded_max_wait = age_s >= self.disk.longest_s
             has_disk_been_silent = now >= self.disk.heard_at + patience_s
             should_give_up = has_exceeded_max_wait or has_disk_been_silent

@@ -1,7 +1,7 @@
-"""Tracks which slots (groups of keys) have lost entries that must be copied from other nodes.
+"""Tracks the slots in which this node is missing entries, until a backfill has copied them.
 
-A slot is a fixed share of the keys. It is *incomplete* from a loss of entries until a *backfill*
-has copied them from another node. Losses are numbered in the order in which they happen.
+Losses are numbered in the order in which they happen, so that a backfill can tell which of them it
+has made up for.
 
 A slot is in ``incomplete`` exactly if it is in ``backfillable``, in ``postponed`` or in both. See
 docs/internals/protocol.md#the-state-of-a-slot.
@@ -46,7 +46,7 @@ class Completeness:
     """
 
     def __init__(self) -> None:
-        """Start with all slots complete. The class docstring describes the public attributes."""
+        """Start with all slots complete."""
         # Whether this node knows which persistent entries each slot should have.
         self.with_known_rows: set[int] = set()
         self.unaccounted: set[int] = set()
@@ -185,9 +185,10 @@ class Completeness:
 
         for slot in self.incomplete & slots:
             newest_loss = max(losses.get(slot, 0) for losses in self._losses.values())
-            # A slot with a later loss stays incomplete, because a tier may have failed during the
-            # backfill and lost entries that were already copied. In a complete slot, reads of those
-            # entries would miss without asking the replicas.
+            # A slot with a later loss must stay incomplete. Otherwise:
+            # 1. A backfill copies some entries, and then the tier that holds them fails.
+            # 2. The backfill ends, and the slot counts as complete.
+            # 3. Reads of those entries miss, without asking the replicas.
             if newest_loss <= repaired_up_to:
                 self.incomplete.remove(slot)
                 self.postponed.pop(slot, None)
@@ -212,7 +213,7 @@ class Completeness:
         """
         affected_slots = set(slots)
 
-        # Where this node cannot name the missing persistent entries, `Losses` reports the slot.
+        # Where this node cannot name the missing rows, `Losses` reports the slot.
         slots_with_unknown_rows = affected_slots - self.with_known_rows
         self.unaccounted |= slots_with_unknown_rows
 
@@ -238,11 +239,11 @@ class Completeness:
     # --- what is known of lost rows ---------------------------------------------------------------
 
     def mark_rows_known(self, slots: Iterable[int]) -> None:
-        """Record that these slots' persistent entries were adopted or restored from the disk."""
+        """Record that these slots' rows were adopted or restored from the disk."""
         self.with_known_rows.update(slots)
 
     def mark_rows_unknown(self, slots: Iterable[int]) -> None:
-        """Record that these slots may be missing persistent entries that this node cannot name."""
+        """Record that these slots may be missing rows that this node cannot name."""
         self.with_known_rows.difference_update(slots)
 
     def note_unaccounted(self, slots: Iterable[int]) -> None:

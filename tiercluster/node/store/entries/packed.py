@@ -1,10 +1,9 @@
 """Keeps the entries of the warm and cold tiers, which are packed into compressed blocks.
 
-An entry's *address* encodes its block's number and its position in that block. Each block has bit
-masks, with one bit for each entry, that say which entries are alive and which have been read.
+Each block has masks that say which of its entries are alive, and which have been read.
 
     hot --> warm: packed into blocks --> cold: the same blocks --> the oldest are evicted
-        \\--> leaving: blocks that warm does not take, until the disk has them
+        \\--> disk-bound: blocks that warm does not take, until the disk has them
 
 Writing or deleting a key removes its index entry, so an older value can never be found again, even
 though a block still holds it. Each block knows which of its entries are alive. An entry keeps its
@@ -35,7 +34,7 @@ class PackedEntries:
 
     Attributes:
         disk_bound: The blocks that bypass the warm tier, until the disk has written them.
-        leaves_to_release: Records that were removed from the index, but whose entries are not yet
+        leaves_to_release: Leaves that were removed from the index, but whose entries are not yet
             marked as dead in their blocks.
         dropped_from: The lowest block dropped from memory since the index was last pruned.
     """
@@ -53,7 +52,7 @@ class PackedEntries:
         self._log = log
 
         self.index = PackedIndex(self.numbers, hashes)
-        # Sections that were cut out of the index, and whose entries have yet to be freed.
+        # Leaves that were cut out of the index, and whose entries have yet to be freed.
         self.leaves_to_release: deque[Leaf] = deque()
         self.dropped_from = NO_BLOCK  # the lowest block number recently dropped from memory
 
@@ -105,9 +104,10 @@ class PackedEntries:
 
     def forget(self, key: bytes, slot: int) -> None:
         """Remove the key from the index, and mark its entry as dead in its block."""
-        # A block cannot be changed, so the old value stays in it and the index entry must go
-        # (invariant I2). Otherwise, once a newer value in the hot tier had expired or been lost, a
-        # read would follow the index to the old value.
+        # A block cannot be changed, so the old value stays in it, and its index entry must go
+        # (invariant I2). Otherwise:
+        # 1. The key's newer value in the hot tier expires, or is lost.
+        # 2. A read follows the index to the old value.
         address = self.index.remove(key, slot)
         if address:
             self.release(address)

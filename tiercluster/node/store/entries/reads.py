@@ -200,7 +200,7 @@ class HotKeys:
         ``reads_until_sample``.
         """
         while self.reads_until_sample < 0:
-            # The countdown is negative now, so it is an index from the end of the batch.
+            # The countdown is negative, so it is the index of the next sample from the batch's end.
             key = keys[self.reads_until_sample]
             if sizes[self.reads_until_sample] != LEFT_OUT and not is_internal(key):
                 self._window[key] += self._gap  # a sample stands for all reads since the last one

@@ -1,7 +1,6 @@
 """The admission policy of a full disk: which new entries are worth evicting older ones.
 
-This module also decides when an entry that is read moves up to the hot tier (is *promoted*), and
-which small metadata entries that tier protects from eviction (*pins*).
+This module also decides when an entry that is read is promoted, and which entries are pinned.
 
     missed once, stored by the application, never read in hot --> rejected, while that pays off
     missed again, or read in hot, or written without a miss    --> admitted
@@ -53,9 +52,9 @@ _DIGEST_COUNT = 1 << 64
 def pinned_for(key: bytes, flags: int, value: bytes) -> int:
     """Return the queue in which the hot tier protects this entry from eviction; 0 for none.
 
-    Protected are the manifests of large values, the placeholders of running computations, tag
-    tokens and upload leases. They are tiny and seldom read, but other data or work depends on them.
-    A replica can recognize them as well as their owner can.
+    Pinned are the manifests of large values, the claims of running computations, tag tokens and
+    upload leases. They are tiny and seldom read, but other data or work depends on them. A replica
+    can recognize them as well as their owner can.
     """
     if flags & ENCODING == ENVELOPE:
         if is_manifest(value, flags):
@@ -142,7 +141,7 @@ class Retention:
         self.admission.note_read(key, is_miss=False)
         _, disk_serial, _ = self._store.locate(found.address)
         if 0 < disk_serial < self._store.log.clock_hand:
-            return True  # the clock hand has passed its block, which is about to be evicted
+            return True  # its block is about to be evicted, and will not be rescued any more
         if not was_read_before or found.tier_index != COLD:
             return was_read_before
 
@@ -213,10 +212,9 @@ class Duel:
         self.lead = 0
 
     def read(self, digest: int) -> None:
-        """Replay a read of the key with this hash in both caches, and update ``lead``.
+        """Replay a read of the key with this hash in both simulated caches, and update ``lead``.
 
-        Two miniature caches are simulated: a plain one that admits every key, and a selective one.
-        ``lead`` counts how many more hits the selective one has had recently.
+        ``lead`` is how many more recent hits the selective cache has had than the plain one.
         """
         plain = self._plain
         selective = self._selective

@@ -61,7 +61,7 @@ class SecondChance(Job):
         self.is_stopped = False  # set during a shutdown
         self._compacts_until = 0  # the block serial at which a compaction ends; 0 without one
 
-        # A crowded disk (one with mostly live entries) earns credit for rewrites by its writes.
+        # A crowded log earns credit for rewrites by its writes.
         self._credit = 0.0  # how many more entries it may rewrite
         self._written_when_credited = 0  # the writer's entry count when credit was last added
 
@@ -107,12 +107,12 @@ class SecondChance(Job):
         if self._due_bytes <= 0 or self.is_reading or not self._store.is_disk_writable:
             return
 
-        # Every entry that is written earns credit for rewrites, which a crowded disk must ration.
+        # Rewrites are rationed: every entry that is written earns credit for a part of one.
         newly_written = self._writer.written - self._written_when_credited
         self._written_when_credited = self._writer.written
         self._credit = min(self._credit + CREDIT_PER_WRITTEN_ENTRY * newly_written, MAX_CREDIT)
 
-        # A crowded disk (one with mostly live entries) rescues entries only if it can afford to.
+        # A log that is crowded with live entries rescues some only if it can afford to.
         if self._log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
 
@@ -131,7 +131,7 @@ class SecondChance(Job):
         """Keep the disk log within the space that it may use now.
 
         The disk may borrow extra capacity for a while, which it repays once the log is idle. The
-        log shrinks if the file system is too full, or if large or persistent values need the space.
+        log shrinks if the file system is too full, or if parts or ledger rows need the space.
         """
         budget = self._budget
         is_idle = not (
@@ -188,17 +188,17 @@ class SecondChance(Job):
         return locations, serial, size_bytes
 
     def _repack_read_entries(
-        self, locations: _Locations, end_serial: int, excerpts: Excerpts | Failure, now: float
+        self, locations: _Locations, end_serial: int, answer: Excerpts | Failure, now: float
     ) -> None:
         """Rewrite the entries that the disk has returned, and advance the clock hand past them."""
         store = self._store
         log = self._log
         self.is_reading = False
-        if isinstance(excerpts, Failure) or not store.is_disk_writable:
+        if isinstance(answer, Failure) or not store.is_disk_writable:
             return
 
         is_crowded = log.is_crowded
-        for (serial, ordinal), record in zip(locations, map(record_of, excerpts), strict=True):
+        for (serial, ordinal), record in zip(locations, map(record_of, answer), strict=True):
             # Skip an entry that was deleted or overwritten while the disk was reading it, which has
             # cleared its live bit. Rewriting the entry would bring the old value back.
             entry_bit = 1 << ordinal
@@ -220,9 +220,9 @@ class SecondChance(Job):
     ) -> None:
         """Store an entry from an old disk block again, if it is still the key's current entry.
 
-        The entry was read from position ``ordinal`` of the block ``serial``. On a crowded disk it
-        goes back to the warm tier and uses up credit. Otherwise it goes straight to the end of the
-        disk log.
+        The entry was read from position ``ordinal`` of the block ``serial``. If the log is crowded
+        with live entries, it goes back to the warm tier and uses up credit. Otherwise it goes
+        straight to the end of the log.
         """
         store = self._store
         slot = slot_of(record.key)

@@ -1,8 +1,5 @@
 """Removes expired and deleted entries in the background, a little at a time.
 
-The index of the compressed entries is divided into *leaves*, which are cleaned one by one. A prefix
-delete leaves a *tombstone*, which hides its entries until a scan (a *walk*) has removed them.
-
 `ExpirySweep` removes the entries that have expired or whose slot has left this node. `Purge`
 removes the entries that a prefix delete has hidden.
 """
@@ -64,7 +61,7 @@ class ExpirySweep(Job):
         self.swept = 0
 
     def tick(self, now: float) -> None:
-        """Remove expired entries from the next few sections of the hot tier and of the index."""
+        """Remove expired entries from the next few slots of the hot tier, and from the index."""
         self._now = now
         if now >= self._tidy_at:
             self._tidy_at = now + TIDY_INTERVAL_S
@@ -153,8 +150,8 @@ class ExpirySweep(Job):
                         cost += self._prune_leaf(slot, leaf, expired_before, dropped_from)
                     yield cost
 
-            # Rest for a second. Do so in steps, so that the caller can release discarded entries in
-            # between: the disk log cannot shrink until it has.
+            # Pause for a second. Do so in steps, so that the caller can release discarded entries
+            # in between: the disk's log cannot shrink until it has.
             for _ in range(REST_STEPS):
                 yield ENTRIES_PER_S // REST_STEPS
 
@@ -277,11 +274,11 @@ class Purge(Job):
         return self._store.is_redundant and self._store.clears.weight >= MAX_TOMBSTONES // 2
 
     def _start_due_tasks(self, now: float) -> None:
-        """Start background scans that remove the entries of the prefix deletes that are due.
+        """Start the walks that remove the entries of the tombstones that are due.
 
-        Each prefix delete is represented by a tombstone. Tombstones share one scan if they have the
-        same *scope*: the same stem or namespace, and the same number of slots in which the prefix
-        can occur. A scope whose scan is still running is skipped.
+        Tombstones share one walk if they have the same scope: the same stem or namespace, and the
+        same number of slots in which their prefix can occur. A scope whose walk is still running is
+        skipped.
         """
         due_by_scope: dict[_Scope, list[Tombstone]] = {}
         are_all_due = self._should_discard_unreadable
@@ -299,7 +296,7 @@ class Purge(Job):
             self._tasks[scope] = _PurgeTask(tombstones, slots)
 
     def tick(self, now: float) -> None:
-        """Do one step of removing the entries that prefix deletes (tombstones) have hidden."""
+        """Do one step of removing the entries that the tombstones of prefix deletes have hidden."""
         if not self._tasks:
             self._start_due_tasks(now)
         if self._store.is_loading:
@@ -328,12 +325,17 @@ class Purge(Job):
         self._walk.read(listing, partial(self._purge_page, scope, listing), now)
 
     def _release_cut_entries(self, tombstone: Tombstone, now: float) -> int:
-        """Free a batch of a deleted namespace's entries, and return how many were still live."""
+        """Free a batch of the entries that the delete of a namespace has cut out of the indexes.
+
+        Returns:
+            How many of them were still alive.
+        """
         packed = self._store.packed
         index = self._store.packed.index
         live_count = 0
         released_count = 0
 
+        # First the rows of the ledger, as far as its next commit has room for their deletes.
         while tombstone.ledger_cut and released_count < STEP_ENTRIES:
             cut = tombstone.ledger_cut[-1]
             released_count += len(cut.leaf.key_hashes)
@@ -342,6 +344,7 @@ class Purge(Job):
                 break
             tombstone.ledger_cut.pop()
 
+        # Then the entries in compressed blocks.
         while tombstone.cut and released_count < STEP_ENTRIES:
             leaf = tombstone.cut.pop()
             released_count += len(leaf.key_hashes)
@@ -407,7 +410,7 @@ class Purge(Job):
         self._start_due_tasks(now)
 
     def _notify_waiters(self, now: float) -> None:
-        """Call each of the callbacks in ``callbacks``, once."""
+        """Call each of the callbacks in ``waiting``, once."""
         callbacks, self.waiting = self.waiting, []
         for callback in callbacks:
             callback(now)

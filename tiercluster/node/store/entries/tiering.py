@@ -1,8 +1,6 @@
 """Decides which tier stores an entry, and moves entries down when a tier is full, or up when read.
 
-The tiers are hot (plain memory), warm (compressed memory) and cold (disk). The disk evicts its
-oldest blocks, so a *clock hand* runs ahead of the eviction and rewrites the entries that should
-stay (`second_chance.py`).
+The tiers are hot (plain memory), warm (compressed memory) and cold (disk).
 
     new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
              ^---------- read again and again -------'
@@ -66,9 +64,8 @@ DEMOTED_BYTES = 8192  # this many bytes of a value count as one more demotion
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 INDEX_SHARE = 0.75  # the most that each memory tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused positions
-MAX_CLAIMED_DIVISOR = (
-    4 * PINNED_LIMIT_DIVISOR
-)  # a claimed value above 1 / MAX_CLAIMED_DIVISOR of hot is not pinned
+# A claimed value above 1 / MAX_CLAIMED_DIVISOR of the hot tier is not pinned.
+MAX_CLAIMED_DIVISOR = 4 * PINNED_LIMIT_DIVISOR
 
 # How far the warm tier may overflow while the disk is out of service. This covers the blocks that
 # may have been on their way to the disk.
@@ -272,7 +269,7 @@ class Tiering(Job):
         The result says whether memory is still full (`is_full`), so that writers should wait.
         """
         store = self.store
-        leaving = self._packed.disk_bound
+        disk_bound = self._packed.disk_bound
         hot = store.hot
         admission = self.retention.admission
         policy = hot.policy
@@ -300,7 +297,7 @@ class Tiering(Job):
 
         # Second, move blocks from memory to the disk, and drop those that cannot wait any longer.
         warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
-        if warm_excess_bytes <= 0 and not leaving.size_bytes:
+        if warm_excess_bytes <= 0 and not disk_bound.size_bytes:
             self.was_full = self.is_overfull
             return self.was_full
 
@@ -309,10 +306,10 @@ class Tiering(Job):
             self._drop_overflow(self._queue_bytes, "dropped_disk_too_slow")
         else:
             # A disk that has entries may return. Until then, allow some overflow, so that incoming
-            # replicas do not displace entries of which this node has the only copy.
+            # copies do not push out entries of which this node has the only copy.
             allowed_bytes = LENT_WHILE_OUT_BYTES if store.count(COLD) else 0
             self._drop_overflow(allowed_bytes, "dropped")
-            dropped_count = self._packed.drop(leaving, leaving.by_number)
+            dropped_count = self._packed.drop(disk_bound, disk_bound.by_number)
             store.lose(None, "dropped", dropped_count)
 
         self.was_full = self.is_full
@@ -326,13 +323,13 @@ class Tiering(Job):
         if tier_index == WARM:
             self._drop_overflow(0, "dropped")
 
-    def _warm_excess_bytes(self, share: int = 0) -> int:
+    def _warm_excess_bytes(self, reserve_divisor: int = 0) -> int:
         """Return the bytes by which the warm tier exceeds its limit; negative if it is below.
 
-        A nonzero ``share`` first lowers the limit by 1 / ``share`` of the tier's capacity.
+        A nonzero ``reserve_divisor`` first lowers the limit by 1 / n of the tier's capacity.
         """
         warm = self._packed.warm
-        reserve_bytes = warm.capacity // share if share else 0
+        reserve_bytes = warm.capacity // reserve_divisor if reserve_divisor else 0
         return warm.blocks.size_bytes + self._index_in_warm - warm.capacity + reserve_bytes
 
     def _drop_overflow(self, allowed_bytes: int, reason: str) -> None:
@@ -476,9 +473,10 @@ class Tiering(Job):
     @property
     def is_full(self) -> bool:
         """Whether memory is full of entries that the next tier has not taken yet."""
-        leaving_bytes = self._packed.disk_bound.size_bytes
+        disk_bound_bytes = self._packed.disk_bound.size_bytes
         is_waiting_for_disk = (
-            leaving_bytes > MAX_DISK_BOUND_BYTES or self._warm_excess_bytes(WARM_FULL_DIVISOR) > 0
+            disk_bound_bytes > MAX_DISK_BOUND_BYTES
+            or self._warm_excess_bytes(WARM_FULL_DIVISOR) > 0
         )
         return (is_waiting_for_disk and COLD in self._tier_health.writable) or self.is_overfull
 
@@ -532,15 +530,17 @@ class Tiering(Job):
         store = self.store
         health = self._tier_health
         # Wait until a failed disk with entries returns, or other nodes stand in for it. A backfill
-        # into memory would be wasted: the fetched entries would replace those on the disk, be
-        # evicted from memory, and have to be fetched again when the disk returns.
+        # into memory would be wasted:
+        # 1. The fetched entries replace those on the disk.
+        # 2. Memory is small, so most of them are evicted.
+        # 3. They have to be fetched again when the disk returns.
         if health.are_copies_kept and health.live[COLD] == NOT_LIVE and store.count(COLD):
             return False
 
-        # Nobody waits for an unplaced node (one whose disk does not count as a copy), so it does
-        # not ask again for entries that it has had to drop.
-        has_dropped_while_unplaced = health.is_unplaced and store.completeness.postponed
-        return self._has_memory_room() and not has_dropped_while_unplaced
+        # Nobody waits for a node whose disk is excluded, so it does not ask again for entries that
+        # it has had to drop.
+        has_dropped_while_excluded = health.is_unplaced and store.completeness.postponed
+        return self._has_memory_room() and not has_dropped_while_excluded
 
     def _has_memory_room(self, size_bytes: int = 0) -> bool:
         """Return whether a memory tier is under half full, and so can take a copied entry.
@@ -552,7 +552,7 @@ class Tiering(Job):
         if HOT in writable and 2 * self.store.hot.size_bytes < self.room_bytes[HOT]:
             return True
 
-        is_warm_under_half_full = self._warm_excess_bytes(share=2) < 0
+        is_warm_under_half_full = self._warm_excess_bytes(reserve_divisor=2) < 0
         return WARM in writable and is_warm_under_half_full and size_bytes <= warm.largest
 
     # --- up ---------------------------------------------------------------------------------------

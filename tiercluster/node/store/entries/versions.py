@@ -1,6 +1,6 @@
 """Reads the versions of entries on disk, so a slot's owner can say which are still current.
 
-The versions are listed one *page* of entries at a time. Pages follow the *scan position*, a number
+The versions are listed one page of entries at a time. Pages follow the *scan position*, a number
 made of an entry's slot (high bits) and key hash (low bits).
 
 The versions of the ledger's rows are in memory, and so is that of a block with a single entry
@@ -157,17 +157,17 @@ class Versions(Job):
         self,
         entry_counts: dict[int, int],
         then: Callable[[float], None],
-        excerpts: Excerpts | Failure,
+        answer: Excerpts | Failure,
         now: float,
     ) -> None:
         """Cache the versions in each block that the disk has read completely, and call ``then``.
 
-        The excerpts come block by block, in the order of ``entry_counts``.
+        The answer's entries come block by block, in the order of ``entry_counts``.
         """
-        if isinstance(excerpts, Failure):
-            excerpts = ()
+        if isinstance(answer, Failure):
+            answer = ()
 
-        records = map(record_of, excerpts)
+        records = map(record_of, answer)
         for serial, entry_count in entry_counts.items():
             versions = [record.version for record in islice(records, entry_count) if record]
             if len(versions) == entry_count:

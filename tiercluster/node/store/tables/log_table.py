@@ -1,18 +1,16 @@
-"""Tracks the blocks (compressed groups of entries) on the disk, and which entries are alive.
+"""Tracks the compressed blocks in the disk's log, and which of their entries are alive.
 
-A *block* is a compressed group of entries, and its *serial* is its number in the log. The table is
-a set of parallel arrays with one item for each block. The disk evicts whole *segments* (files) of
-old blocks.
+The table is a set of parallel arrays with one item for each block.
 
     oldest ....... clock hand ...................... end <-- written
       evicted next   '-- `SecondChance` moves what is to stay
 
-The disk knows a block by its *serial*, which counts blocks in the order in which they were written,
-and are evicted. That is not the order of their *numbers*, which blocks get when they are created,
-because large values go to the disk without waiting in the warm tier.
+The disk knows a block by its *serial*, which counts blocks in the order in which they are written
+and evicted. That is not the order of their *numbers*, which blocks get when they are created,
+because large entries go to the disk without waiting in the warm tier. A *run* is a series of blocks
+in which both are consecutive.
 
-The *clock hand* (as in the CLOCK algorithm) runs ahead of eviction. A *segment* is a file of the
-log, which the disk evicts as a whole.
+A *segment* is a file of the log, which the disk evicts as a whole.
 """
 
 from __future__ import annotations
@@ -35,10 +33,7 @@ GROUP_BLOCKS = 1024  # whose versions are remembered in one array
 
 
 class LogTable:
-    """The in-memory table of the disk log's blocks, which tracks the live entries in each.
-
-    A block is identified by its serial, which counts blocks in the order of writing. The log's
-    total sizes are in the `DiskBudget`.
+    """The in-memory table of the log's blocks. The log's total sizes are in the `DiskBudget`.
 
     Attributes:
         first: The serial of the first block here. Evicted blocks are removed in batches.
@@ -56,7 +51,7 @@ class LogTable:
     """
 
     def __init__(self, budget: DiskBudget) -> None:
-        """Create an empty table. The class docstring describes the public attributes."""
+        """Create an empty table."""
         self._budget = budget
         self.first = 1
         self.oldest = 1
@@ -173,7 +168,7 @@ class LogTable:
         self.large_shares[position] = block.large_share
         self._update_live_totals(position, block.live, sign=1)
 
-        # Blocks are found by *runs*, in which both the numbers and the serials are consecutive.
+        # Blocks are found through runs, in which both the numbers and the serials are consecutive.
         # Extend the previous block's run if that block was written just before this one.
         run = bisect_right(self.run_numbers, number)
         continues_run = run and position and self.position_of(number - 1) == position - 1
@@ -376,7 +371,7 @@ class LogTable:
         That is so if too little of the log is dead, or if the log is above its limit.
         """
         # A large write that does not fit beside the live data must evict. Otherwise it would wait
-        # for ever for a compaction that only moves live entries around and frees nothing.
+        # forever for a compaction that only moves live entries around and frees nothing.
         budget = self._budget
         margin_bytes = self._margin_bytes
         if budget.next_write_bytes > margin_bytes and not self.has_room(budget.next_write_bytes):

@@ -1,11 +1,8 @@
-"""Tracks the valuable copies that this disk has lost, until it is known whether others exist.
+"""Tracks the valuable rows and parts that this disk has lost, until it is known if they survive.
 
-These are persistent entries (*rows* of the ledger, a database on the disk) and the parts of large
-values. A value's *band* says how much computing time it saves per byte.
-
-The key of a row (a persistent entry in the ledger) that cannot be read is unknown, so such a row is
-remembered by its key hash. It stops counting as missing when its key changes, or a copy arrives.
-`store/losses.py` decides whether the remaining ones are lost for good.
+The key of a row that cannot be read is unknown, so such a row is remembered by its key hash. It
+stops counting as missing when its key changes, or a copy arrives. `store/losses.py` decides whether
+the remaining ones are lost for good.
 
 That needs a *known* slot (`Completeness`): one that was backfilled, or adopted or restored from the
 disk. If any other slot has nobody to fetch it from, it is *unaccounted*, and judged as a whole.
@@ -34,13 +31,13 @@ COPY_ATTRIBUTION_S = 5.0  # how long evictions are attributed to an incoming cop
 
 @dataclass(slots=True)
 class _MissingRows:
-    """The persistent entries of one slot that this node has lost, and has not got back.
+    """The rows of one slot that this node has lost, and has not got back.
 
     Attributes:
         by_key_hash: The entries that were discarded one by one: by key hash, the cause and the
             expiry.
-        ledgers: The index and the usage statistics of each ledger that was discarded as a whole. An
-            entry is removed from the statistics once it is no longer missing.
+        ledgers: The index and the worths of each ledger that was discarded as a whole. A row is
+            removed from the worths once it is no longer missing.
         cleared: The hashes of the namespaces that have had a prefix delete since.
     """
 
@@ -50,14 +47,14 @@ class _MissingRows:
 
 
 class Missing:
-    """Tracks the costly values that this disk has lost, until it is known if other copies exist.
+    """Tracks the valuable values that this disk has lost, until it is known if other copies exist.
 
     Attributes:
-        slots: By slot, the persistent entries that were damaged, not restored, or discarded with
+        slots: By slot, the rows that were damaged, not restored, or discarded with
             their ledger.
         evicted: By key, the expiries of the entries that `count_eviction` found forced out.
         parts: The missing parts of large values, each with the cause.
-        excused: The number of costly values that ordinary writes have evicted meanwhile. As many
+        excused: The number of valuable values that ordinary writes have evicted meanwhile. As many
             forced evictions are not counted as losses.
         lost: The losses that are certain, since the process started.
     """
@@ -75,30 +72,27 @@ class Missing:
         self._evicted_for_shortage_bytes = 0  # the evictions that were matched with this shortage
 
     def note_parts(self, parts: Iterable[Part], band: int, cause: Loss) -> None:
-        """Record a large value's parts as missing, if the value is costly or often read.
-
-        The value's ``band`` (computing time saved per byte, on a logarithmic scale) decides that.
-        """
+        """Record a large value's parts as missing, if its ``band`` is that of a valuable one."""
         if is_valuable(band) and len(self.parts) < MAX_MISSING:
             self.parts |= dict.fromkeys(parts, cause)
 
     # --- rows that cannot be read -----------------------------------------------------------------
 
     def note_row(self, slot: int, key_hash: int, worth: int, expires: float, cause: Loss) -> None:
-        """Record a persistent entry as missing, if it is costly or often read."""
+        """Record a row as missing, if it is valuable."""
         if is_valuable(band_in(worth)):
             self.slots[slot].by_key_hash[key_hash] = cause, expires
 
     def note_given_up(self, index: PackedIndex, worths: RowWorths) -> None:
         """Record all entries of a discarded ledger as missing.
 
-        This object takes ownership of ``worths``, the entries' usage statistics, and modifies it.
+        This object takes ownership of ``worths``, and modifies it.
         """
         for slot in index.leaves:
             self.slots[slot].ledgers.append((index, worths))
 
     def note_changed(self, key: bytes, slot: int) -> None:
-        """Stop counting a persistent entry as lost, as it was written, deleted or fetched again."""
+        """Stop counting a key's row as lost, because it was written, deleted or fetched again."""
         missing_rows = self.slots.get(slot)
         if not missing_rows:
             return
@@ -111,7 +105,7 @@ class Missing:
                 worths.remove((slot << ROW_BITS) | row_number)
 
     def note_cleared(self, prefix: bytes, slots: Iterable[int]) -> None:
-        """Stop counting a namespace's persistent entries as lost, after a prefix delete in it.
+        """Stop counting a namespace's rows as lost, after a prefix delete in it.
 
         Only the hashes of their keys are known, so any of them may have matched the prefix.
         """
@@ -159,9 +153,9 @@ class Missing:
     # --- forced evictions -------------------------------------------------------------------------
 
     def note_copy(self, size_bytes: int, now: float, *, is_offer: bool = False) -> None:
-        """Record an incoming replica's size, so that the next evictions are attributed to it.
+        """Record the size of an incoming copy, so that the next evictions are attributed to it.
 
-        The replica is sent by a repair or a rebalance. With ``is_offer`` the sender may repeat its
+        The copy is sent by a repair or a rebalance. With ``is_offer`` the sender may repeat its
         request, so the sizes are not added up.
         """
         if now > self._copied_at + COPY_ATTRIBUTION_S:
@@ -178,10 +172,10 @@ class Missing:
         self._evicted_for_shortage_bytes = 0
 
     def count_eviction(self, size_bytes: int, band: int, now: float) -> bool:
-        """Count an eviction, and return whether it was forced on a costly value.
+        """Count an eviction, and return whether a fault has forced out a valuable value.
 
-        A full file system and incoming replicas force as many bytes of evictions as they take away.
-        Further ones would have happened anyway.
+        A full file system, and the copies of a repair, force as many bytes of evictions as they
+        take away. Further evictions would have happened anyway.
         """
         shortage_bytes = self._budget.configured_bytes - self._budget.limit
         if self._evicted_for_shortage_bytes < shortage_bytes:
@@ -193,12 +187,13 @@ class Missing:
             self._copied_bytes -= size_bytes
             return is_valuable(band)
 
+        # An ordinary eviction of a valuable value makes up for a forced one; see `lose`.
         if is_valuable(band):
             self.excused += 1
         return False
 
     def note_evicted(self, key: bytes, worth: int, expires: float, now: float) -> None:
-        """Count an eviction, and track a costly entry as possibly lost if it was forced out."""
+        """Count an eviction, and track a valuable row as possibly lost if it was forced out."""
         is_forced = self.count_eviction(bytes_in(worth), band_in(worth), now)
         if is_forced and len(self.evicted) < MAX_MISSING:
             self.evicted[key] = expires
@@ -210,8 +205,8 @@ class Missing:
     def lose(self, cause: Loss) -> None:
         """Count a value as permanently lost, by cause.
 
-        A forced eviction is not counted if clients' writes have since evicted another costly value
-        (``excused``), because this one would have gone anyway.
+        A forced eviction is not counted if clients' writes have since evicted another valuable
+        value (``excused``), because this one would have gone anyway.
         """
         if cause is Loss.EVICTED and self.excused:
             self.excused -= 1
