@@ -1,22 +1,21 @@
-"""Checks that other members have each part (a large value's file), and sends missing copies.
+"""Checks that each part of a large value is on all of its holders, and sends the missing copies.
 
-They are stored as files called *parts*. Each node asks the members that should have its parts
-(their *holders*) whether they do, and sends the missing copies. A part is *unverified* until that
-is done. A node that is leaving first gets its parts onto members that stay.
+Each node asks the holders of its parts whether they have them. A part is *unverified* until all of
+them do. A node that is leaving first gets its parts onto nodes that stay.
 
     unverified --all holders have it--> verified; dropped here if this node is not one of them
-       ^   '--one lacks it--> copied there, from disk process to disk process --.
+       ^   '--one lacks it--> copied there, from cold process to cold process --.
        '--- a new map, or the part's turn has come again <----------------------'
 
 Whoever has a part pushes it, as in OpenStack Swift's replicator. So backfill, handoff and drain are
 one mechanism, and a node without parts sends nothing. A node or disk leaves only when each of its
-parts is on a member that stays (`sole_parts`). A disk that is drained alone also waits for its
+parts is on a node that stays (`sole_parts`). A disk that is drained alone also waits for its
 stand-ins.
 
-The most valuable parts go first. `second_copies` says what they may evict; the last copy of a part
-is worth as much as a new write. A valuable one first looks for a member with room to spare.
+The most valuable parts go first. `second_copies.py` says what they may evict. The last copy of a
+part is worth as much as a new write, but a valuable one first looks for a node with room to spare.
 
-A part for which a copy finds no room has a `_RetryState` record, until it has its copies or the map
+A part for which a copy finds no room has a `_RetryState`, until it has its copies or the map
 changes. All other parts only wait in a queue, so a new map creates no object for them.
 """
 
@@ -79,7 +78,7 @@ UsualHolders = Callable[[float], Sequence[tuple[str, ...]]]
 States = dict[tuple[str, Part], int]  # by member and part; no key: not known
 
 
-class _Search(Enum):
+class _SearchStage(Enum):
     """The stage of the search for a member with disk space for a copy of a part.
 
     Only a node that is leaving gets beyond ASKING.
@@ -100,11 +99,11 @@ class _RetryState:
 
     Attributes:
         stage: What the next copy may evict, or that no member is left to ask.
-        full_members: The members that had no room. They are skipped until the next attempt.
+        full_nodes: The members that had no room. They are skipped until the next attempt.
     """
 
-    stage: _Search = _Search.ASKING
-    full_members: tuple[str, ...] = ()
+    stage: _SearchStage = _SearchStage.ASKING
+    full_nodes: tuple[str, ...] = ()
 
 
 _UNTRIED = _RetryState()
@@ -160,7 +159,7 @@ def _is_small(part: Part) -> bool:
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class Replicator:
-    """Replicates this node's parts (the files of large values) to the members that lack them.
+    """Replicates this node's parts to the peers that lack them.
 
     It works in rounds. Each round takes parts from three queues, so that none starves another:
     those whose receivers were busy, those not checked yet, and those due for another check. For
@@ -273,7 +272,7 @@ class Replicator:
 
     @property
     def at_risk(self) -> Amount:
-        """The number of costly or often-read large values that lack replicas, and their bytes.
+        """The number of valuable large values that have too few copies, and their bytes.
 
         Only the under-replicated parts on this node count, and none if its disk is unreadable.
         """
@@ -281,7 +280,7 @@ class Replicator:
 
     @property
     def last_copies(self) -> Amount:
-        """The number and size of the costly or often-read large values that may exist only here.
+        """The number and size of the valuable large values that may exist only here.
 
         These are the values in `at_risk`, or all such values if the cluster keeps no replicas.
         """
@@ -298,7 +297,7 @@ class Replicator:
     # --- what sets it to work ---------------------------------------------------------------------
 
     def use_map(self) -> None:
-        """Recheck all parts' replicas after a cluster change, which may lose or move some."""
+        """Check the copies of all parts again, because a new map may lose or move some."""
         if self._map_version != self.view.version:
             self._map_version = self.view.version
             self._restart_verification()
@@ -330,7 +329,7 @@ class Replicator:
         self._queue_some_unverified()
 
     def _queue_some_unverified(self) -> None:
-        """After a cluster change, queue the next batch of parts to have their copies verified."""
+        """After a new map, queue the next batch of parts to have their copies verified."""
         if not self._unqueued_count:
             return
 
@@ -373,11 +372,11 @@ class Replicator:
         self._next_round_at = now + RETRY_S
 
         unverified = self.table.unverified
-        has_other_members = bool(self.view.others_up)
+        has_peers = bool(self.view.others_up)
         has_risk_to_report = self._is_leaving or self.table.at_risk.amount.values > 0
         if not unverified:
             unverified.clear()  # a dict that was emptied item by item keeps its memory
-        elif not (has_other_members or has_risk_to_report):
+        elif not (has_peers or has_risk_to_report):
             unverified.clear()  # there is nothing to find out
 
         batch = self._take_next_batch(now)
@@ -388,9 +387,10 @@ class Replicator:
 
     def _take_next_batch(self, now: float) -> list[HeldPart]:
         """Choose the parts to verify next: some from each queue, so that no queue starves."""
-        # Retry the parts whose receivers were busy first. A full member answers BUSY while it looks
-        # for garbage, and forgets that a part has waited unless it is offered again soon
-        # (`POLL_S`). If all other parts came first, the wait would start over every time.
+        # Retry the parts whose receivers were busy first. Otherwise:
+        # 1. A full peer answers BUSY while it looks for garbage.
+        # 2. All other parts are offered first, so the peer forgets that this one has waited.
+        # 3. Its wait starts over at the next offer, and never ends.
         retries = self._parts_with_busy_receiver
         self._parts_with_busy_receiver = {}
 
@@ -417,15 +417,15 @@ class Replicator:
     def _set_retry_state(self, held_part: HeldPart, retry_state: _RetryState | None) -> None:
         """Set a part's retry state, or clear it with None.
 
-        This also updates ``stranded``, the number of files that no other member will take.
+        This also updates ``stranded``, the number of parts that no other node will take.
         """
         old_state = self._retry_states.pop(held_part, _UNTRIED)
-        if old_state.stage is _Search.STRANDED:
+        if old_state.stage is _SearchStage.STRANDED:
             self.stranded -= 1
 
         if retry_state is not None:
             self._retry_states[held_part] = retry_state
-            if retry_state.stage is _Search.STRANDED:
+            if retry_state.stage is _SearchStage.STRANDED:
                 self.stranded += 1
 
     # --- verifying --------------------------------------------------------------------------------
@@ -516,7 +516,7 @@ class Replicator:
             elif held_part in self._retry_states:
                 # The members that were full may have room by now.
                 self._set_retry_state(
-                    held_part, _RetryState(self._retry_states[held_part].stage, full_members=())
+                    held_part, _RetryState(self._retry_states[held_part].stage, full_nodes=())
                 )
             self._rechecks.pop(held_part, None)
 
@@ -531,7 +531,7 @@ class Replicator:
             questions = [
                 (node, held_part.part)
                 for held_part in batch
-                for node in self._members_to_ask(held_part, placement, states)
+                for node in self._nodes_to_ask(held_part, placement, states)
                 if (node, held_part.part) not in states
             ]
             if not questions:
@@ -549,18 +549,18 @@ class Replicator:
         """
         table = self.table
         retry_state = self._retry_state_of(held_part)
-        if retry_state.stage is _Search.STRANDED:
+        if retry_state.stage is _SearchStage.STRANDED:
             # No member took the part last time, so try again.
             self._set_retry_state(
-                held_part, _RetryState(_Search.INSISTING, retry_state.full_members)
+                held_part, _RetryState(_SearchStage.INSISTING, retry_state.full_members)
             )
         is_retry = held_part in self._retry_states and not self._is_leaving
 
         self._record_copy_count(held_part, placement, states)
-        if slot_of_part(held_part.part) in self.rule.extra_slots:  # held in place of an absent node
+        if slot_of_part(held_part.part) in self.rule.extra_slots:
             table.extra_copies[held_part] = None
 
-        if table.has_ended(held_part.part.id):  # a deleted value needs no copies
+        if table.has_ended(held_part.part.id):  # a dead value needs no copies
             is_done = True
         else:
             is_done = self._queue_copies(held_part, placement, states)
@@ -568,8 +568,8 @@ class Replicator:
         if is_done:
             self._mark_verified(held_part, was_refused=bool(retry_state.full_members))
         elif not is_retry:
-            # Check the part again later, unless this was already the retry of a declined copy. Such
-            # a part does not count as unverified, so that nobody waits for it.
+            # Check the part again later, unless this was already the retry of a copy that was
+            # refused. Such a part does not count as unverified, so that nobody waits for it.
             table.unverified[held_part] = None
 
     def _mark_verified(self, held_part: HeldPart, *, was_refused: bool) -> None:
@@ -588,19 +588,19 @@ class Replicator:
             self._next_round_at = 0.0
 
         unverified.pop(held_part, None)
-        if not was_refused and self._retry_state_of(held_part).stage is not _Search.STRANDED:
+        if not was_refused and self._retry_state_of(held_part).stage is not _SearchStage.STRANDED:
             self._set_retry_state(held_part, None)
 
-    def _members_to_ask(
+    def _nodes_to_ask(
         self, held_part: HeldPart, placement: PartPlacement, states: States
     ) -> list[str]:
         """Return the members to ask whether they have a part: at first, those that should.
 
-        If their answers (``states``) show too few copies of a costly or often-read value, the
-        result includes the members to which the client may have uploaded the file instead.
+        If their answers (``states``) show too few copies of a valuable value, the result includes
+        the nodes to which the client may have uploaded the part instead.
         """
         part = held_part.part
-        targets = self._target_members(held_part, placement, states)
+        targets = self._target_nodes(held_part, placement, states)
         have_all_answered = all((node, part) in states for node in targets)
         if not have_all_answered:
             return targets
@@ -632,7 +632,7 @@ class Replicator:
             return
 
         reported_states = {
-            states[node, part] for node in self._target_members(held_part, placement, states)
+            states[node, part] for node in self._target_nodes(held_part, placement, states)
         }
         # The writer of a new part is probably still sending its other copies.
         now = self._task.now
@@ -641,7 +641,7 @@ class Replicator:
         if not (is_new or may_be_arriving):
             self.table.note_copies(held_part, is_short=True)
 
-    def _target_members(
+    def _target_nodes(
         self, held_part: HeldPart, placement: PartPlacement, states: States
     ) -> list[str]:
         """Return the other members that should have a copy of this part.
@@ -650,17 +650,17 @@ class Replicator:
         disk. If that leaves none and this node is leaving, it is the next member that can take it.
         """
         part = held_part.part
-        full_members = self._retry_state_of(held_part).full_members
+        full_nodes = self._retry_state_of(held_part).full_members
         candidates = [
             node
             for node in placement.takers(part)
-            if node != self.view.node and node not in full_members
+            if node != self.view.node and node not in full_nodes
             if states.get((node, part)) not in (PartState.NO_DISK, PartState.OUT)
         ]
 
-        assigned_members = [node for node in candidates if node in placement.holders(part)]
-        if assigned_members:
-            return assigned_members
+        assigned_nodes = [node for node in candidates if node in placement.holders(part)]
+        if assigned_nodes:
+            return assigned_nodes
         return candidates[:1] if self._is_leaving else []
 
     def _queue_copies(self, held_part: HeldPart, placement: PartPlacement, states: States) -> bool:
@@ -669,7 +669,7 @@ class Replicator:
         If all holders have the part and this node is not one of them, its own copy is removed.
         """
         part = held_part.part
-        targets = self._target_members(held_part, placement, states)
+        targets = self._target_nodes(held_part, placement, states)
         receivers = [node for node in targets if states[node, part] != PartState.STORED]
 
         is_last_copy = self._is_leaving and receivers == targets  # no member that stays has it
@@ -715,18 +715,18 @@ class Replicator:
     def _handle_no_receiver(self, held_part: HeldPart) -> bool:
         """Handle a part that only this leaving node has, and that no member will take.
 
-        The result is True if nothing is left to try. The part is then stranded (it will be lost),
+        The result is True if nothing is left to try. The part is then stranded, and will be lost,
         unless it comes back with this node's disk after a restart.
         """
         if not self._may_force_eviction(held_part):
             # Ask all members again, and this time allow them to evict more.
-            self._set_retry_state(held_part, _RetryState(_Search.INSISTING, full_members=()))
+            self._set_retry_state(held_part, _RetryState(_SearchStage.INSISTING, full_nodes=()))
             return False
 
-        full_members = self._retry_state_of(held_part).full_members
-        stays_on_this_disk = stops_with_disk(self.view.me) and bool(full_members)
+        full_nodes = self._retry_state_of(held_part).full_members
+        stays_on_this_disk = stops_with_disk(self.view.me) and bool(full_nodes)
         if not stays_on_this_disk:
-            self._set_retry_state(held_part, _RetryState(_Search.STRANDED, full_members))
+            self._set_retry_state(held_part, _RetryState(_SearchStage.STRANDED, full_nodes))
         elif self.table.values[held_part.part.id].is_valuable:
             self.keeps_last_copies = True
         return True
@@ -734,7 +734,7 @@ class Replicator:
     def _may_force_eviction(self, held_part: HeldPart) -> bool:
         """Return whether the receiver of this part's last copy may evict as for a write."""
         is_cheap = not self.table.values[held_part.part.id].is_valuable
-        return is_cheap or self._retry_state_of(held_part).stage is _Search.INSISTING
+        return is_cheap or self._retry_state_of(held_part).stage is _SearchStage.INSISTING
 
     def _can_send(self, receiver_state: int) -> bool:
         """Return whether a part can be sent now to a member that reports this `PartState`."""
@@ -848,8 +848,8 @@ class Replicator:
             evicts=evicts,
         )
 
-        # Prefer a direct connection (a channel) between the two disk processes, unless such
-        # connections to this member have failed lately.
+        # Prefer a channel between the two cold processes, unless channels to this peer have failed
+        # lately.
         member = self.view.members.get(node)
         is_worth_a_channel = not _is_small(held_part.part)
         if member and is_worth_a_channel and not self._detours.is_needed(node, task.now):
@@ -913,8 +913,8 @@ class Replicator:
     ) -> Steps[PartMoved]:
         """Ask the receiver to write a range of the part's bytes, and return its answer.
 
-        The bytes are in ``body``, or follow over a direct connection; ``channel`` names an open
-        one. Without a valid answer, the result has the state FAILED.
+        The bytes are in ``body``, or follow over a channel; ``channel`` names one that is already
+        open. Without a valid answer, the result has the state FAILED.
         """
         request = MovePart(
             upload.held_part.part.pack(),
@@ -943,10 +943,10 @@ class Replicator:
     def _send_over_channel(
         self, task: Task, member: Member, held_part: HeldPart, ticket: bytes, idle_channel: bytes
     ) -> Steps[int | None]:
-        """Send a part over a direct connection between the two disk processes.
+        """Send a part over a channel: a direct connection between the two nodes' cold processes.
 
-        ``ticket`` is the member's authorization for the transfer. ``idle_channel`` names an open
-        connection to reuse; if it is empty, a new one is opened.
+        ``ticket`` is the peer's authorization for the transfer. ``idle_channel`` names an open
+        channel to reuse; if it is empty, a new one is opened.
 
         Returns:
             The part's `PartState` on the member, or None if no connection could be opened.
