@@ -160,12 +160,12 @@ class ColdFault:
 
 @dataclass(frozen=True, slots=True)
 class ColdStop:
-    """Tells the disk process to exit, after the commands that were sent before."""
+    """Tells the cold process to exit, after the commands that were sent before."""
 
 
 @dataclass(frozen=True, slots=True)
 class ColdKill(_Numbered):
-    """Kill the disk process at once, even if it is stuck in I/O; answered by ColdDied."""
+    """Kill the cold process at once, even if it is stuck in I/O; answered by ColdDied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +178,7 @@ class ColdMovePart(_Numbered):
         part: From `Part.pack`.
         data: The bytes to write, if there is no channel.
         ticket: The channel's ticket (`ChannelTicket.pack`), if there is a channel.
-        to: The address of the member to which to open the channel.
+        to: The address of the node to which to open the channel.
         descriptor: The shard's socket of an incoming channel; a copy travels beside the command.
         identity: The certificate and key for TLS on an incoming channel.
         channel: The name of the idle channel to use instead of a new one.
@@ -293,7 +293,7 @@ ColdCommand = (
 
 @dataclass(frozen=True, slots=True)
 class ColdDone(_Numbered):
-    """The disk process's answer that a command has succeeded.
+    """The cold process's answer that a command has succeeded.
 
     Attributes:
         is_empty: A probe has found no block in the store.
@@ -335,7 +335,7 @@ class ColdBlocks(_Numbered):
 
 @dataclass(frozen=True, slots=True)
 class ColdOpened(_Numbered):
-    """The disk process's answer to a successful ColdOpen.
+    """The cold process's answer to a successful ColdOpen.
 
     Attributes:
         marker: The node's incarnation and the tier's generation at the last clean shutdown. None if
@@ -437,7 +437,7 @@ class ColdPartDone(_Numbered):
 
 @dataclass(frozen=True, slots=True)
 class ColdLedgerDone(_Numbered):
-    """The disk process's answer to a successful command on the ledger."""
+    """The cold process's answer to a successful command on the ledger."""
 
     data: _Copied = field(repr=False)
 
@@ -447,7 +447,7 @@ UNASKED = -1
 
 @dataclass(frozen=True, slots=True)
 class ColdFailed(_Numbered):
-    """The disk process's answer that a command has failed.
+    """The cold process's answer that a command has failed.
 
     The request id UNASKED means that the store's directory or the ledger was found missing between
     commands.
@@ -487,7 +487,7 @@ ColdAnswer = (
 
 @dataclass(frozen=True, slots=True)
 class ColdNote:
-    """A log message that the disk process asks the node to write. It answers no command."""
+    """A log message that the cold process asks the node to write. It answers no command."""
 
     level: str
     event: str

@@ -148,7 +148,7 @@ class ToCold:
 
 @dataclass(slots=True)
 class ToPeer:
-    """Send a request to another member.
+    """Send a request to another node.
 
     ``request_id`` is passed to `PeerRequests.finish` with the reply, or with
     None if the request has failed.
@@ -178,7 +178,7 @@ class ToClient:
 
 @dataclass(slots=True)
 class LinkPeers:
-    """Connect to the members of this map, and disconnect from all others."""
+    """Connect to the nodes of this map, and disconnect from all others."""
 
     tier_map: TierMap
 

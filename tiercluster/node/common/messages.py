@@ -74,12 +74,12 @@ class ProbeDenied:
 
 @dataclass(frozen=True, slots=True)
 class PingReceived:
-    """A member's ping has arrived. The fields after ``lacking`` are as in `ShardTurn`.
+    """A node's ping has arrived. The fields after ``lacking`` are as in `ShardTurn`.
 
     Attributes:
         at: When it arrived, in monotonic seconds.
-        leased_until: This node's answer lets the member serve until then.
-        lacking: The number of slots whose entries the member has not fully copied yet.
+        leased_until: This node's answer lets the node serve until then.
+        lacking: The number of slots whose entries the node has not fully copied yet.
     """
 
     node: str
@@ -114,7 +114,7 @@ class SplitBrainLost:
     """This node is on the losing side of a split brain.
 
     Attributes:
-        address: A member that has the winning map.
+        address: A node that has the winning map.
         version: The map in which the voters were recovered by force, which this node does not have.
     """
 
@@ -127,7 +127,7 @@ class ClusterHeard:
     """Reports contact with a node that belongs to another cluster, or has a newer tier map.
 
     Attributes:
-        member: The id of the member that this node was trying to reach; empty if the other node
+        member: The id of the node that this node was trying to reach; empty if the other node
             made the contact.
     """
 
@@ -143,7 +143,7 @@ class ShardTurn:
 
     Attributes:
         at: The time of this turn of the shard's loop, in monotonic seconds.
-        withheld: The members to which this node grants no further serving leases. All earlier
+        withheld: The nodes to which this node grants no further serving leases. All earlier
             grants to them have been reported.
         fully_synced: This node has all entries that map ``version`` assigns to it.
         unreachable: Members that have stopped answering our pings or confirming our writes.
@@ -164,7 +164,7 @@ class ShardTurn:
         guest_slots: The slots that this node wants to join as an extra replica, so that their new
             holders can fetch its persistent values.
         progress: A counter that rises while this node's copying advances (`store/progress.py`).
-        keeps_last_copies: It is stopping, and no other member has room for some costly values.
+        keeps_last_copies: It is stopping, and no other node has room for some costly values.
     """
 
     at: float
@@ -210,7 +210,7 @@ class DrainDone:
 
 @dataclass(frozen=True, slots=True)
 class ColdAwaited:
-    """Reports that the shard waits up to ``until`` for the disk process to start or open files."""
+    """Reports that the shard waits up to ``until`` for the cold process to start or open files."""
 
     until: float
 
@@ -378,9 +378,9 @@ class Withhold:
     """Tells the shard which peers' pings must not be answered with a lease.
 
     Attributes:
-        nodes: The members that this node has reported as unreachable, until the withdrawal of that
+        nodes: The nodes that this node has reported as unreachable, until the withdrawal of that
             report is applied.
-        ready: False while this node has not caught up with the map. Then no member gets a lease.
+        ready: False while this node has not caught up with the map. Then no node gets a lease.
         timeout_multiplier: How many times longer than usual a lease holds
             (`membership.timeout_multiplier`).
     """
@@ -414,9 +414,9 @@ class ConsensusReport:
     """The state of the consensus as this node sees it, for `status`.
 
     Attributes:
-        digest_mismatches: How often another member computed another state from the same commands.
+        digest_mismatches: How often another node computed another state from the same commands.
         latched: This node's tiers that have relapsed too often, and are no longer probed.
-        is_first_hand: This node's own Raft worker reports the quorum, not another member.
+        is_first_hand: This node's own Raft worker reports the quorum, not another node.
         failed_frames: The committed commands that the Raft worker could not apply.
         other_voters: As in `NodeStatus`.
         strangers: As in `NodeStatus`.
@@ -458,7 +458,7 @@ class ControlHung:
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """Tell the other members that this node waits to stop until they have its entries."""
+    """Tell the other nodes that this node waits to stop until they have its entries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -475,7 +475,7 @@ class StopServing:
 
 @dataclass(frozen=True, slots=True)
 class Dismiss:
-    """Tells the shard, in a cluster-wide shutdown, that no other member needs it any longer."""
+    """Tells the shard, in a cluster-wide shutdown, that no other node needs it any longer."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ class PeerRequests(Job):
     """Tracks this node's outstanding requests to cluster members, with limits and deadlines.
 
     Args:
-        node: This node's id. It can be asked for keys like any other member.
+        node: This node's id. It can be asked for keys like any other node.
     """
 
     def __init__(self, node: str, deadline_s: float, outbox: Outbox) -> None:
@@ -55,7 +55,7 @@ class PeerRequests(Job):
         now: float,
         min_timeout_s: float = 0.0,
     ) -> bool:
-        """Send a request to a member.
+        """Send a request to a node.
 
         The callback ``finish`` is called exactly once: with the reply, or with None if the peer
         failed or was late. For an answer that may need a disk, ``min_timeout_s`` extends the usual

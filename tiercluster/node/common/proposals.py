@@ -97,7 +97,7 @@ class Proposer:
 
     @property
     def reports_in_flight(self) -> frozenset[str]:
-        """The members that this node has reported as unreachable, with no outcome yet."""
+        """The nodes that this node has reported as unreachable, with no outcome yet."""
         reported_nodes: set[str] = set()
         for pending in self._in_flight.values():
             if isinstance(pending.command, ReportUnreachable):

@@ -26,7 +26,7 @@ Steps = Generator[Sequence[Call], list[Any], T]
 
 
 def ask(peers: PeerRequests, node: str, kind: Kind, fields: Fields, body: bytes = b"") -> Call:
-    """Return a `Call` that sends a request to a member. Its result is the `Reply`, or None."""
+    """Return a `Call` that sends a request to a node. Its result is the `Reply`, or None."""
     return partial(peers.send, node, kind, fields, body, min_timeout_s=TIMEOUT_S)
 
 

@@ -476,7 +476,7 @@ class ShardCore:
     # --- all other events -------------------------------------------------------------------------
 
     def _handle_other_event(self, event: Event, now: float) -> None:
-        """Handle an event from the disk process, the network layer or the control worker."""
+        """Handle an event from the cold process, the network layer or the control worker."""
         match event:
             case _ if isinstance(event, ColdAnswer):
                 self._handle_disk_message(event, now)
@@ -525,7 +525,7 @@ class ShardCore:
                 self.engine.cold_answer(message, now)
 
     def _handle_peer_reply(self, node: str, reply: Reply, now: float) -> None:
-        """Give another member's reply to the component that has sent the request."""
+        """Give another node's reply to the component that has sent the request."""
         match reply.fields:
             case Pong() as pong:
                 self._heartbeats.pong_received(node, pong, reply.clock_ms, now)
@@ -540,7 +540,7 @@ class ShardCore:
             case Refusal() if reply.status is Status.WAITING:
                 self.engine.peers.note_waiting(reply.rid, now)
             case _:
-                # Data that is still flowing shows that the member is busy, and not unreachable.
+                # Data that is still flowing shows that the node is busy, and not unreachable.
                 if reply.body or reply.kind is Kind.RECEIVING:
                     self._sender.contact.note_transfer(node, now)
                 self._may_continue_work = True
@@ -600,7 +600,7 @@ class ShardCore:
                 self._is_dismissed = True
 
     def _withhold_leases(self, order: Withhold, now: float) -> None:
-        """Stop granting leases to the members that the order names, and report that at once."""
+        """Stop granting leases to the nodes that the order names, and report that at once."""
         self._heartbeats.withhold(order.nodes, may_grant=order.ready)
         self._heartbeats.set_timeout_multiplier(order.timeout_multiplier)
         self._report_turn(now)

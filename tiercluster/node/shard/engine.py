@@ -537,7 +537,7 @@ class ShardEngine:
         return ACK
 
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
-        """Take an answer of the disk process, and continue the work that has waited for it."""
+        """Take an answer of the cold process, and continue the work that has waited for it."""
         if isinstance(answer, ColdDelayed):
             self._slow_disk.record(answer.timing, now)
             return

@@ -82,7 +82,7 @@ class Intercepted:
 
 @dataclass(slots=True)
 class PeerReplied:
-    """Another member has replied to a request of this node."""
+    """Another node has replied to a request of this node."""
 
     node: str
     reply: Reply

@@ -253,7 +253,7 @@ class ShardLoop:
     # --- what the shell has received --------------------------------------------------------------
 
     def reply_received(self, node: str, reply: Reply) -> None:
-        """Give the core another member's reply to a request of this node."""
+        """Give the core another node's reply to a request of this node."""
         self._step(PeerReplied(node, reply), self._clock())
 
     def frames_received(
@@ -346,7 +346,7 @@ class ShardLoop:
         # 1. All nodes crash, and n2 comes back at the address that n3 had.
         # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
         # 3. n2 would grant n1 a lease on two links, and one member would count as two.
-        # 4. n2 would also grant itself a lease, and then wait for ever to hear from its holder.
+        # 4. n2 would also grant itself a lease, and then wait forever to hear from its holder.
         self._core.reports.count_refused(Status.MISDIRECTED)
 
         reason = Refusal(f"another node, {self._view.node}, now answers at its address")

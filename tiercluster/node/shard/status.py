@@ -67,7 +67,7 @@ class StatusReports:
 
     def _build_welcome(self) -> Welcome:
         """Build the answer to a handshake, which identifies this node and carries the tier map."""
-        # A process that is not a member at present has no incarnation, so its own id stands in.
+        # A process that is not a node at present has no incarnation, so its own id stands in.
         incarnation = self._view.incarnation or self._process_id
         return Welcome(
             node=self._settings.id,
@@ -82,7 +82,7 @@ class StatusReports:
     ) -> Result:
         """Build this node's full status report, as the response to a STATUS request.
 
-        ``too_far`` has the round trips, in ms, to members that are too distant for the lease.
+        ``too_far`` has the round trips, in ms, to nodes that are too distant for the lease.
         """
         view = self._view
         stats = self.add_counters_to(stats)
@@ -100,6 +100,6 @@ class StatusReports:
         return encode_status(status)
 
     def brief(self) -> Result:
-        """Build a short status (node id, Raft leader, quorum) for a member that gets maps here."""
+        """Build a short status (node id, Raft leader, quorum) for a node that gets maps here."""
         consensus = self.leader_status
         return encode_brief_status(self._settings.id, consensus.leader, consensus.is_first_hand)

@@ -58,7 +58,7 @@ class ExtraCopies:
         )
 
     def includes(self, part: Part) -> bool:
-        """Whether this node would hold the part only in place of an absent member or disk."""
+        """Whether this node would hold the part only in place of an absent node or disk."""
         return slot_of_part(part) in self._copy_rules.extra_slots
 
     def evict_to_make_room(self, needed_bytes: int = 0) -> None:

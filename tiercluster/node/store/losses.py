@@ -52,7 +52,7 @@ _STATES_WITHOUT_PART = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class Losses(Job):
-    """Repeatedly checks whether the copies that this node has lost exist on any other member."""
+    """Repeatedly checks whether the copies that this node has lost exist on any other node."""
 
     view: MapView
     store: EntryStore
@@ -67,7 +67,7 @@ class Losses(Job):
         self._next_pass_at = 0.0
         self._unreachable_count = 0  # values, as of the last pass
         self._lost_ids: set[bytes] = set()  # of the large values that this pass has counted
-        self._absence_reports: dict[str, LastCopies] = {}  # the newest report about each member
+        self._absence_reports: dict[str, LastCopies] = {}  # the newest report about each node
 
     def counters(self) -> Counters:
         lost = self._missing.lost
@@ -120,7 +120,7 @@ class Losses(Job):
         return tier_map.has_ledgers and any(disk.admin is not AdminState.OUT for disk in disks)
 
     def _run_pass(self, began_at: float) -> Steps[None]:
-        """Check once for each missing row and part whether another member still has it."""
+        """Check once for each missing row and part whether another node still has it."""
         missing = self._missing
         self._lost_ids.clear()
 
@@ -219,7 +219,7 @@ class Losses(Job):
         """Count the missing rows that a backfill has not brought back as lost.
 
         Returns:
-            The number of entries that are only unreachable, because an absent member may have them.
+            The number of entries that are only unreachable, because an absent node may have them.
         """
         missing = self._missing
         unreachable_count = 0
@@ -241,7 +241,7 @@ class Losses(Job):
         return unreachable_count
 
     def _is_backfilled(self, slot: int) -> bool:
-        """Return whether this node has received all rows of the slot that other members have."""
+        """Return whether this node has received all rows of the slot that other nodes have."""
         is_complete = slot not in self._completeness.incomplete
         has_all_rows = is_complete and not self.store.ledger_index.displaced
         return has_all_rows and self._is_running and self.files.is_readable
@@ -283,7 +283,7 @@ class Losses(Job):
         missing_parts = self._missing.parts
         collector = self.parts.collector
 
-        # First ask the members that should have each part, and then all others.
+        # First ask the nodes that should have each part, and then all others.
         placement = self.files.placement
         questions = [(node, part) for part in parts for node in placement.members(part)]
         states = yield from self.parts.replicator.find(questions, placement)
@@ -330,12 +330,12 @@ class Losses(Job):
 
 
 def _absent_holders(tier_map: TierMap, slots: Iterable[int]) -> Iterator[set[str]]:
-    """Yield for each slot the absent members that would hold it if they were back."""
+    """Yield for each slot the absent nodes that would hold it if they were back."""
     ring = ring_of(tier_map)
     absent = {member.id for member in tier_map.present if member.may_keep_last_copies}
     staying = {member.id for member in tier_map.serving if has_working_disk(member)} - absent
 
-    # For each absent member, the holders of all slots if that member alone returned.
+    # For each absent node, the holders of all slots if that node alone returned.
     holders_if_back = {
         node: ring.best(frozenset({node, *staying}), tier_map.copies) for node in absent
     }
@@ -344,7 +344,7 @@ def _absent_holders(tier_map: TierMap, slots: Iterable[int]) -> Iterator[set[str
 
 
 def _is_away(member: Member) -> bool:
-    """Whether the member may have values that cannot be read now."""
+    """Whether the node may have values that cannot be read now."""
     if member.tier(Tier.COLD).admin is AdminState.OUT:
         return False
     return bool(member.out_of_sync) or not (member.serves and has_working_disk(member))

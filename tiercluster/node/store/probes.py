@@ -112,7 +112,7 @@ class Probes:
         self.cold_queue.submit(command, on_result, now, self._deadline_s + SYNC_ALLOWANCE_S)
 
     def _handle_cold_result(self, probe_id: int | None, outcome: ColdResult, now: float) -> None:
-        """Finish a probe of the disk with the answer of the disk process."""
+        """Finish a probe of the disk with the answer of the cold process."""
         match outcome:
             case ColdDone(_, took_s, is_empty, has_ledger):
                 is_emptied = self._forget_lost_data(is_empty, has_ledger)

@@ -95,7 +95,7 @@ class _Scrub(Job):
         )
 
     def _run_command(self, command: Callable[[int], ColdCommand]) -> Steps[ColdResult]:
-        """Send a command to the disk process, and return its outcome.
+        """Send a command to the cold process, and return its outcome.
 
         If it fails for any reason but corrupt data, pause before returning.
         """
@@ -145,7 +145,7 @@ class LightScrub(_Scrub):
         self._is_pass_hurried = False
 
     def _check_files(self, page: list[HeldPart]) -> Steps[None]:
-        """Have the disk process check these parts, and drop those with a missing or short file."""
+        """Have the cold process check these parts, and drop those with a missing or short file."""
         stored_parts = [held_part for held_part in page if held_part.is_stored]
         self._throttle.spend(work_of(checks=len(stored_parts)), self._task.now)
 

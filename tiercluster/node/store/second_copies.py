@@ -46,18 +46,18 @@ class SecondCopies:
         self._view = view
         self._away_since: dict[str, float] = {}
         self._moving_slots: set[int] = set()  # the slots whose holders are all about to change
-        self.parked_slots: set[int] = set()  # of members that are stopping with their disks
+        self.parked_slots: set[int] = set()  # of nodes that are stopping with their disks
         self.extra_slots: set[int] = set()  # the slots in which copies on this node are extra
         self._slots_to_hand_back: set[tuple[str, int]] = set()
         self._ring = Ring(())
         self._slots_filling_first: dict[str, set[int]] = {}
-        self._is_degraded = False  # some member counts as no copy, or is still arriving
+        self._is_degraded = False  # some node counts as no copy, or is still arriving
 
     def use_map(self, now: float) -> None:
         """Work out from a new tier map which members are away, and which slots are affected."""
         tier_map = self._view.map
 
-        # A member that returns still counts as away until its backfill has ended.
+        # A node that returns still counts as away until its backfill has ended.
         was_away_since = self._away_since
         self._away_since = {
             member.id: was_away_since.get(member.id, now)
@@ -134,7 +134,7 @@ class SecondCopies:
         }
 
     def members_expected_back(self, now: float) -> set[str]:
-        """Return the members that have been away so briefly that they are expected back."""
+        """Return the nodes that have been away so briefly that they are expected back."""
         return {node for node, since in self._away_since.items() if now < since + SHORT_OUTAGE_S}
 
     def kept_by_larger_disk(self, node: str) -> set[int]:
@@ -165,7 +165,7 @@ class SecondCopies:
         """
         usual_limit = self._usually_evicts(node, slot, now)
 
-        # A value that a returning member will bring back must not evict a valuable one.
+        # A value that a returning node will bring back must not evict a valuable one.
         will_come_back = slot in self.parked_slots or (node, slot) in self._slots_to_hand_back
         if will_come_back and not is_volatile:
             return min(usual_limit, Evicts.CHEAP)
@@ -197,7 +197,7 @@ class SecondCopies:
 
 
 def stops_with_disk(member: Member | None) -> bool:
-    """Whether the member is stopping, and its disk will bring its persistent values back."""
+    """Whether the node is stopping, and its disk will bring its persistent values back."""
     if member is None or not member.stopping:
         return False
     return has_working_disk(member) and member.tier(Tier.COLD).is_usable
@@ -210,7 +210,7 @@ def is_new(view: MapView, node: str) -> bool:
 
 
 def _find_slots_of_stopping_nodes(tier_map: TierMap) -> set[int]:
-    """Return the slots of the members that are stopping, and will return with their disks."""
+    """Return the slots of the nodes that are stopping, and will return with their disks."""
     stopping = {member.id for member in tier_map.members if stops_with_disk(member)}
     if not stopping:
         return set()
@@ -264,7 +264,7 @@ def _find_slots_filling_first(tier_map: TierMap) -> dict[str, set[int]]:
 
 
 def _is_healthy(member: Member) -> bool:
-    """Whether the member's disk has the values of its slots, as far as the map tells."""
+    """Whether the node's disk has the values of its slots, as far as the map tells."""
     is_behind = member.out_of_sync or member.catching_up
     return counts_as_copy(member) and member.disk_counts_as_copy and member.serves and not is_behind
 

@@ -285,7 +285,7 @@ class SlowDisk(Job):
             return "it may have the only copies of some values"
         if not disk_record.is_usable:
             # The disk is already out of service, so the check below does not apply. It would
-            # object while a new member backfills, for example, and bring the slow disk back.
+            # object while a new node backfills, for example, and bring the slow disk back.
             return None
 
         # Ask whether the cluster would refuse to take this disk out of service now.

@@ -173,7 +173,7 @@ class Quotas(Job):
     def usages(self) -> tuple[Usage, ...]:
         """Return the limit, use, evictions and refusals of each namespace that has a quota.
 
-        ``charged_bytes`` is divided by the number of copies, so that the sum over all members
+        ``charged_bytes`` is divided by the number of copies, so that the sum over all nodes
         counts each entry once.
         """
         return tuple(

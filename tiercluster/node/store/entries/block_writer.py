@@ -141,7 +141,7 @@ class BlockWriter(Job):
         return True
 
     def _start_trim(self, max_bytes: int, now: float) -> None:
-        """Ask the disk process to shrink the log to ``max_bytes``, and pause if that fails."""
+        """Ask the cold process to shrink the log to ``max_bytes``, and pause if that fails."""
 
         def finish(answer: ColdResult, now: float) -> None:
             self._is_trimming = False
@@ -232,7 +232,7 @@ def trim(
     then: Finish | None = None,
     before: int = 0,
 ) -> None:
-    """Have the disk process evict its log down to ``max_bytes``, even while out of service.
+    """Have the cold process evict its log down to ``max_bytes``, even while out of service.
 
     Log files that hold only blocks numbered below ``before`` are deleted too. The callback ``then``
     gets the process's answer.

@@ -181,7 +181,7 @@ class ChangeLog:
     def __init__(self, hashes: KeyHashes) -> None:
         self._hashes = hashes
         self.slots: dict[int, SlotLog] = {}
-        self.is_awaited = False  # some member is away, or has said that it has suspended rows
+        self.is_awaited = False  # some node is away, or has said that it has suspended rows
 
     def set_awaited(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
@@ -229,7 +229,7 @@ class ChangeLog:
         return any(changes.has(key, fingerprint) for changes in log.intervals.values())
 
     def may_return(self, key: bytes, slot: int) -> bool:
-        """Return whether a member that is away could bring back a value of this absent key."""
+        """Return whether a node that is away could bring back a value of this absent key."""
         log = self.slots.get(slot)
         if log is None or not (log.was_owner_incomplete and log.is_recording):
             return False

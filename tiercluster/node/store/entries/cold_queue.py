@@ -79,10 +79,10 @@ class _CommandKind(Enum):
 
 @dataclass(slots=True)
 class _SentCommand:
-    """A command that was sent to the disk process, and is not answered yet.
+    """A command that was sent to the cold process, and is not answered yet.
 
     Attributes:
-        finish: None once the command is given up. It still occupies the disk process then.
+        finish: None once the command is given up. It still occupies the cold process then.
         patience_s: How long the disk may be silent before the command is given up. If infinite, the
             command waits until the disk is declared hung.
         breaker_epoch: The epoch of the tier's circuit breaker when the command was sent.
@@ -291,7 +291,7 @@ class ColdQueue(Job):
         self.are_reads_paused = is_paused
 
     def flush(self, now: float) -> None:
-        """Send queued reads to the disk process in batches, up to the limit on reads in flight."""
+        """Send queued reads to the cold process in batches, up to the limit on reads in flight."""
         while self._queued_reads and not self.are_reads_paused:
             reads_in_flight = self._reads_in_flight
             if reads_in_flight >= MAX_READS_IN_FLIGHT:
@@ -388,7 +388,7 @@ class ColdQueue(Job):
     # --- answers ----------------------------------------------------------------------------------
 
     def receive(self, answer: ColdAnswer, now: float) -> None:
-        """Handle a message from the disk process. An answer to an abandoned command is ignored."""
+        """Handle a message from the cold process. An answer to an abandoned command is ignored."""
         match answer:
             case ColdDied(reason):
                 failure = Failure(FailureKind.DEAD, reason)
@@ -437,7 +437,7 @@ class ColdQueue(Job):
         sent.finish(failure, now)
 
     def not_sent(self, command: ColdCommand, now: float) -> None:
-        """Fail a command that could not be sent because the disk process's queue was full."""
+        """Fail a command that could not be sent because the cold process's queue was full."""
         self.sheds += 1
         request_id = getattr(command, "request_id", None)
         if request_id is not None:

@@ -247,7 +247,7 @@ class Completeness:
         self.with_known_rows.difference_update(slots)
 
     def note_unaccounted(self, slots: Iterable[int]) -> None:
-        """Record that no member is left from which these slots could be filled."""
+        """Record that no node is left from which these slots could be filled."""
         self.unaccounted.update(slots)
 
     def clear_unaccounted(self, slots: Iterable[int]) -> None:

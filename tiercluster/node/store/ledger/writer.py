@@ -169,7 +169,7 @@ class _HeldAnswer:
 class LedgerWriter(Job):
     """Commits changes to the ledger in batches.
 
-    It sends each commit to the disk process, and delays the answers that depend on it.
+    It sends each commit to the cold process, and delays the answers that depend on it.
 
     Args:
         header: Makes a commit's header, given the time; None if this node has held no slots yet.
@@ -243,7 +243,7 @@ class LedgerWriter(Job):
     def note_found(self, found: FoundLedger) -> None:
         """Remember the last commit of the ledger that was found on the disk at startup.
 
-        If the disk process restarts before `adopt` is called, it then keeps that ledger.
+        If the cold process restarts before `adopt` is called, it then keeps that ledger.
         """
         self._found_commits = found.commit, found.commit + 1
 
@@ -729,7 +729,7 @@ class LedgerWriter(Job):
         return min(self._budget.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
     def _commit(self, now: float) -> None:
-        """Send the queued changes to the disk process as one transaction."""
+        """Send the queued changes to the cold process as one transaction."""
         table = self._table
         if not self._exists_on_disk:
             self.store.parts.begin_records()
@@ -828,7 +828,7 @@ class LedgerWriter(Job):
         return header.encoded
 
     def _load(self, now: float) -> None:
-        """Ask the disk process for the index of the unloaded slots, the most urgent ones first."""
+        """Ask the cold process for the index of the unloaded slots, the most urgent ones first."""
         table = self._table
         slots = list(dict.fromkeys((*table.wanted, *table.deferred, *sorted(table.unloaded))))
         self._send(partial(ColdLoad, slots=cbor2.dumps(slots)), now)
@@ -841,7 +841,7 @@ class LedgerWriter(Job):
         commit_number: int | None = None,
         extra_time_s: float = 0.0,
     ) -> None:
-        """Send a commit or a load to the disk process, and handle its outcome.
+        """Send a commit or a load to the cold process, and handle its outcome.
 
         Args:
             command: Builds the message, given its request id.

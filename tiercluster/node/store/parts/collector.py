@@ -327,8 +327,8 @@ class Collector:
     def find_gone_parts(self, parts: list[Part]) -> Steps[list[Part]]:
         """Return those of these parts that are permanently gone.
 
-        A part is gone if a member knows that its value was deleted, replaced or lost. It is also
-        gone if no member has it, and no disk that might have it is unavailable.
+        A part is gone if a node knows that its value was deleted, replaced or lost. It is also
+        gone if no node has it, and no disk that might have it is unavailable.
         """
         has_ended = self.table.has_ended
         parts_to_search = [part for part in parts if not has_ended(part.id)]
@@ -345,10 +345,10 @@ class Collector:
     def find_parts_on_no_member(
         self, parts: list[Part], absent_states: Container[int]
     ) -> Steps[list[Part]]:
-        """Ask all members for these parts, and return those that none of them has.
+        """Ask all nodes for these parts, and return those that none of them has.
 
-        A member counts as not having a part if it reports a `PartState` in ``absent_states``. Only
-        answers under one version of the tier map count, and the result is empty while any member is
+        A node counts as not having a part if it reports a `PartState` in ``absent_states``. Only
+        answers under one version of the tier map count, and the result is empty while any node is
         down.
         """
         placement = self.files.placement
@@ -480,7 +480,7 @@ def _is_any_tag_invalidated(
 
 
 def _parts_to_spot_check(value: LargeValue, manifest: Manifest) -> list[Part]:
-    """Return the next few parts of a large value to spot-check on other members.
+    """Return the next few parts of a large value to spot-check on other nodes.
 
     Successive calls rotate through all files. A small sample is enough, because a lost node takes
     many of a value's files with it.

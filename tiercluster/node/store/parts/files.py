@@ -129,7 +129,7 @@ class PartFiles:
     ) -> PartState | None:
         """Return BUSY or OUT if the disk has stopped responding, and None if it can be asked.
 
-        BUSY makes the requester try the other members first. Their disks may be silent too, as when
+        BUSY makes the requester try the other nodes first. Their disks may be silent too, as when
         shared storage pauses, so OUT is returned only once this disk could count as hung.
 
         Args:
@@ -197,7 +197,7 @@ class PartFiles:
     def _submit_transfer(
         self, command: ColdMovePart, held_part: HeldPart, done: Done, now: float, sender: Sender
     ) -> None:
-        """Send a read or write of a part to the disk process, and call ``done`` when it ends.
+        """Send a read or write of a part to the cold process, and call ``done`` when it ends.
 
         ``done`` gets None if the disk has failed, or if the part was removed meanwhile.
         """
@@ -326,7 +326,7 @@ class PartFiles:
         return was_needed
 
     def unlink(self, now: float) -> None:
-        """Tell the disk process to delete the files of all removed parts.
+        """Tell the cold process to delete the files of all removed parts.
 
         This is done even on a disk that is out of service, since it may be out because it is full.
         """

@@ -150,10 +150,10 @@ class Inliner(Job):
         manifest: Manifest,
         now: float,
     ) -> None:
-        """Ask the disk process for the value at ``index`` of the answer, as a complete entry."""
+        """Ask the cold process for the value at ``index`` of the answer, as a complete entry."""
         part = held_part.part
 
-        # The disk process wraps the file's bytes in an entry with the manifest's own metadata.
+        # The cold process wraps the file's bytes in an entry with the manifest's own metadata.
         metadata = unseal(answer.entries[index]).metadata
         if manifest.header is None:
             head = envelope_head(manifest.flags, metadata, part.size_bytes)

@@ -72,7 +72,7 @@ class LargeValue:
         previous: The id of the large value that this one replaces under the same key, if any.
         sampled: How many of all its parts the collector has looked for.
         writer: The application that last wrote to it here.
-        was_evicted: Another member has evicted its parts, so their absence is no loss.
+        was_evicted: Another node has evicted its parts, so their absence is no loss.
     """
 
     id: bytes
@@ -123,7 +123,7 @@ class LargeValue:
         self.read_at = now
 
     def note_writer(self, application: int) -> None:
-        """Record which application writes the value, unless it is a member that copies it."""
+        """Record which application writes the value, unless it is a node that copies it."""
         if application != TRUSTED:
             self.writer = application
 
@@ -635,7 +635,7 @@ class PartTable:
         self.extra_copies.pop(held_part, None)
         self.unsynced.pop(held_part, None)
 
-        # The ledger, the replicator and the disk process each have to learn of the removal.
+        # The ledger, the replicator and the cold process each have to learn of the removal.
         if self._is_recorded and held_part.is_stored:
             self.unrecorded[part] = _NOT_SENT
         self._on_removal(held_part)

@@ -75,11 +75,11 @@ MAX_SENT_HITS = 2**31 - 1
 _FULL_STATES = PartState.NO_ROOM, PartState.OVER_QUOTA
 
 UsualHolders = Callable[[float], Sequence[tuple[str, ...]]]
-States = dict[tuple[str, Part], int]  # by member and part; no key: not known
+States = dict[tuple[str, Part], int]  # by node and part; no key: not known
 
 
 class _SearchStage(Enum):
-    """The stage of the search for a member with disk space for a copy of a part.
+    """The stage of the search for a node with disk space for a copy of a part.
 
     Only a node that is leaving gets beyond ASKING.
 
@@ -90,7 +90,7 @@ class _SearchStage(Enum):
     ASKING = auto()  # the receiver may evict only what it would for a redundant copy
     # The receiver may evict as for a write, as it does at once for a cheap value's last copy.
     INSISTING = auto()
-    STRANDED = auto()  # no member takes the part, so it is lost if this disk leaves
+    STRANDED = auto()  # no node takes the part, so it is lost if this disk leaves
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +98,8 @@ class _RetryState:
     """The retry state of a part that could not be replicated for lack of disk space.
 
     Attributes:
-        stage: What the next copy may evict, or that no member is left to ask.
-        full_nodes: The members that had no room. They are skipped until the next attempt.
+        stage: What the next copy may evict, or that no node is left to ask.
+        full_nodes: The nodes that had no room. They are skipped until the next attempt.
     """
 
     stage: _SearchStage = _SearchStage.ASKING
@@ -131,7 +131,7 @@ class _CheckProgress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Upload:
-    """One attempt to copy a part to another member.
+    """One attempt to copy a part to another node.
 
     Attributes:
         node: The receiver.
@@ -183,7 +183,7 @@ class Replicator:
         self._layout: object = None  # its holders and their disks
         self._awaited_holders: Sequence[tuple[str, ...]] = ()  # copies are postponed for them
 
-        # Verifying that other members have the parts.
+        # Verifying that other nodes have the parts.
         self._task = Task()
         self._next_round_at = 0.0
         self._check_progress = _CheckProgress()
@@ -199,7 +199,7 @@ class Replicator:
         self._channels = IdleChannels[bytes](lambda name: None)  # the cold process closes them
         self._paused_until = 0.0  # the end of the pause that receivers have asked for
 
-        # Parts for which no member has room.
+        # Parts for which no node has room.
         self._retry_states: dict[HeldPart, _RetryState] = {}  # written by `_set_retry_state`
         self.stranded = 0  # how many of those are STRANDED
         self.keeps_last_copies = False  # this node is stopping, and a valuable part found no room
@@ -238,7 +238,7 @@ class Replicator:
     def _unverified_count(self) -> int:
         """The number of parts whose replicas are yet to be checked.
 
-        It may be too high while files are still being queued after a cluster change.
+        It may be too high while files are still being queued after a new map.
         """
         table = self.table
         return min(len(table.unverified) + self._unqueued_count, len(table) - len(table.arriving))
@@ -267,7 +267,7 @@ class Replicator:
 
     @property
     def without_room(self) -> int:
-        """The number of parts that lack a copy because no member has room for it, or takes it."""
+        """The number of parts that lack a copy because no node has room for it, or takes it."""
         return len(self._retry_states)
 
     @property
@@ -356,7 +356,7 @@ class Replicator:
         """Continue with the queued copies. When they are done, verify the next batch of parts."""
         self._ticked_at = now
 
-        # Copies may have been postponed for a restarting member that is no longer expected.
+        # Copies may have been postponed for a restarting node that is no longer expected.
         if self._awaited_holders and self._awaited_holders != self.usual_holders(now):
             self._restart_verification()
         self._queue_some_unverified()
@@ -368,7 +368,7 @@ class Replicator:
             self._start_round(now)
 
     def _start_round(self, now: float) -> None:
-        """Choose a batch of parts, and start to ask other members whether they have them."""
+        """Choose a batch of parts, and start to ask other nodes whether they have them."""
         self._next_round_at = now + RETRY_S
 
         unverified = self.table.unverified
@@ -431,10 +431,10 @@ class Replicator:
     # --- verifying --------------------------------------------------------------------------------
 
     def find(self, asked: Iterable[tuple[str, Part]], placement: PartPlacement) -> Steps[States]:
-        """Ask members whether they have parts, and return the `PartState` by member and part.
+        """Ask nodes whether they have parts, and return the `PartState` by node and part.
 
         Only answers given under the placement's map count, and only while that is still this node's
-        map. A member that lacks a part and would not take it is reported as NO_DISK.
+        map. A node that lacks a part and would not take it is reported as NO_DISK.
         """
         parts_by_node = defaultdict[str, list[Part]](list)
         for node, part in asked:
@@ -464,7 +464,7 @@ class Replicator:
         return states if is_map_current else {}
 
     def _read_states(self, node: str, parts: list[Part], answer: PartStates) -> States:
-        """Return a member's states of these parts, and end the values that it knows to be dead."""
+        """Return a node's states of these parts, and end the values that it knows to be dead."""
         states: States = {}
         for part, state in zip(parts, answer.states, strict=False):
             would_refuse = state == PartState.ABSENT and not answer.takes_parts
@@ -474,7 +474,7 @@ class Replicator:
         return states
 
     def _build_query(self, parts: list[Part]) -> FindParts:
-        """Build the request that asks a member for these parts, and tells it their hit counts."""
+        """Build the request that asks a node for these parts, and tells it their hit counts."""
         values = [self.table.values.get(part.id) for part in parts]
         hit_counts = tuple([min(value.hits, MAX_SENT_HITS) if value else 0 for value in values])
         return FindParts(tuple([part.pack() for part in parts]), Use.NONE, hit_counts)
@@ -510,20 +510,20 @@ class Replicator:
         unverified = self.table.unverified
         for held_part in batch:
             if held_part in unverified:
-                # Move the part to the end, so that one silent member holds up no other parts.
+                # Move the part to the end, so that one silent node holds up no other parts.
                 del unverified[held_part]
                 unverified[held_part] = None
             elif held_part in self._retry_states:
-                # The members that were full may have room by now.
+                # The nodes that were full may have room by now.
                 self._set_retry_state(
                     held_part, _RetryState(self._retry_states[held_part].stage, full_nodes=())
                 )
             self._rechecks.pop(held_part, None)
 
     def _gather_states(self, batch: list[HeldPart], placement: PartPlacement) -> Steps[States]:
-        """Ask the relevant members about these parts. A member that is silent counts as BUSY.
+        """Ask the relevant nodes about these parts. A node that is silent counts as BUSY.
 
-        This can take several rounds: if a member turns out to take no parts, another one may have
+        This can take several rounds: if a node turns out to take no parts, another one may have
         to be asked instead.
         """
         states: States = {}
@@ -543,14 +543,14 @@ class Replicator:
     def _act_on_answers(
         self, held_part: HeldPart, placement: PartPlacement, states: States
     ) -> None:
-        """Use the members' answers about a part to mark it as replicated, or to queue copies.
+        """Use the nodes' answers about a part to mark it as replicated, or to queue copies.
 
-        ``states`` has what each member has reported about the part.
+        ``states`` has what each node has reported about the part.
         """
         table = self.table
         retry_state = self._retry_state_of(held_part)
         if retry_state.stage is _SearchStage.STRANDED:
-            # No member took the part last time, so try again.
+            # No node took the part last time, so try again.
             self._set_retry_state(
                 held_part, _RetryState(_SearchStage.INSISTING, retry_state.full_members)
             )
@@ -575,7 +575,7 @@ class Replicator:
     def _mark_verified(self, held_part: HeldPart, *, was_refused: bool) -> None:
         """Record that a part needs no further work for now.
 
-        Its retry state is kept if a full member has refused it, or no member takes it at all.
+        Its retry state is kept if a full node has refused it, or no node takes it at all.
         """
         unverified = self.table.unverified
 
@@ -594,7 +594,7 @@ class Replicator:
     def _nodes_to_ask(
         self, held_part: HeldPart, placement: PartPlacement, states: States
     ) -> list[str]:
-        """Return the members to ask whether they have a part: at first, those that should.
+        """Return the nodes to ask whether they have a part: at first, those that should.
 
         If their answers (``states``) show too few copies of a valuable value, the result includes
         the nodes to which the client may have uploaded the part instead.
@@ -611,12 +611,12 @@ class Replicator:
         return targets
 
     def _likely_holders(self, part: Part, placement: PartPlacement) -> list[str]:
-        """Return the other members that probably have the part, and count as its replicas."""
+        """Return the other nodes that probably have the part, and count as its replicas."""
         takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
         return [node for node in takers if node != self.view.node and node in placement.durable]
 
     def _has_too_few_copies(self, part: Part, placement: PartPlacement, states: States) -> bool:
-        """Return whether the members' answers show fewer copies of the part than are needed."""
+        """Return whether the nodes' answers show fewer copies of the part than are needed."""
         reported_states = [
             states.get((node, part)) for node in self._likely_holders(part, placement)
         ]
@@ -644,10 +644,10 @@ class Replicator:
     def _target_nodes(
         self, held_part: HeldPart, placement: PartPlacement, states: States
     ) -> list[str]:
-        """Return the other members that should have a copy of this part.
+        """Return the other nodes that should have a copy of this part.
 
-        These are the members to which it is assigned, except those that are full or have no working
-        disk. If that leaves none and this node is leaving, it is the next member that can take it.
+        These are the nodes to which it is assigned, except those that are full or have no working
+        disk. If that leaves none and this node is leaving, it is the next node that can take it.
         """
         part = held_part.part
         full_nodes = self._retry_state_of(held_part).full_members
@@ -664,7 +664,7 @@ class Replicator:
         return candidates[:1] if self._is_leaving else []
 
     def _queue_copies(self, held_part: HeldPart, placement: PartPlacement, states: States) -> bool:
-        """Queue transfers to the members that lack a part. Return True if no work remains.
+        """Queue transfers to the nodes that lack a part. Return True if no work remains.
 
         If all holders have the part and this node is not one of them, its own copy is removed.
         """
@@ -672,7 +672,7 @@ class Replicator:
         targets = self._target_nodes(held_part, placement, states)
         receivers = [node for node in targets if states[node, part] != PartState.STORED]
 
-        is_last_copy = self._is_leaving and receivers == targets  # no member that stays has it
+        is_last_copy = self._is_leaving and receivers == targets  # no node that stays has it
         if is_last_copy:
             return self._queue_last_copy(held_part, targets, states)
         if self._is_leaving and not self._waits_for_all_replicas:
@@ -713,13 +713,13 @@ class Replicator:
         return False
 
     def _handle_no_receiver(self, held_part: HeldPart) -> bool:
-        """Handle a part that only this leaving node has, and that no member will take.
+        """Handle a part that only this leaving node has, and that no node will take.
 
         The result is True if nothing is left to try. The part is then stranded, and will be lost,
         unless it comes back with this node's disk after a restart.
         """
         if not self._may_force_eviction(held_part):
-            # Ask all members again, and this time allow them to evict more.
+            # Ask all nodes again, and this time allow them to evict more.
             self._set_retry_state(held_part, _RetryState(_SearchStage.INSISTING, full_nodes=()))
             return False
 
@@ -737,7 +737,7 @@ class Replicator:
         return is_cheap or self._retry_state_of(held_part).stage is _SearchStage.INSISTING
 
     def _can_send(self, receiver_state: int) -> bool:
-        """Return whether a part can be sent now to a member that reports this `PartState`."""
+        """Return whether a part can be sent now to a node that reports this `PartState`."""
         is_wanted = receiver_state in (PartState.ABSENT, PartState.ARRIVING)
         return is_wanted and self.files.is_readable
 
@@ -751,11 +751,11 @@ class Replicator:
         return is_in_sync and not is_holder and self.files.takes_parts
 
     def _postpone_copy(self, node: str, part: Part) -> bool:
-        """Skip a copy to a member that only stands in for a restarting one; return True if so.
+        """Skip a copy to a node that only stands in for a restarting one; return True if so.
 
         This remembers the holders that are awaited, so that `tick` notices when the wait is over.
         """
-        usual_holders = self.usual_holders(self._task.now)  # empty unless a member is restarting
+        usual_holders = self.usual_holders(self._task.now)  # empty unless a node is restarting
         if not self._awaited_holders:
             self._awaited_holders = usual_holders
         return bool(usual_holders) and node not in usual_holders[slot_of_part(part)]
@@ -792,7 +792,7 @@ class Replicator:
                 self._handle_not_copied(node, held_part, state, task.now)
 
     def _handle_copied(self, node: str, held_part: HeldPart, map_version: int, now: float) -> None:
-        """Record that a member has stored a copy, which was begun under ``map_version``."""
+        """Record that a node has stored a copy, which was begun under ``map_version``."""
         self.background.copied.add(held_part.part.size_bytes, now)
         self._throttle.spend(work_of_part(held_part.part), now)
 
@@ -809,7 +809,7 @@ class Replicator:
         self._next_round_at = 0.0  # start the next round of verification at once
 
     def _handle_not_copied(self, node: str, held_part: HeldPart, state: int, now: float) -> None:
-        """Plan what to do after a member has answered a copy with a state other than STORED."""
+        """Plan what to do after a node has answered a copy with a state other than STORED."""
         self._throttle.spend(WORK_PER_FILE_S, now)
         is_still_held = held_part in self.table
 
@@ -819,11 +819,11 @@ class Replicator:
                 self._set_retry_state(
                     held_part, _RetryState(retry_state.stage, (*retry_state.full_members, node))
                 )
-            self._next_round_at = 0.0  # look for another member at once
+            self._next_round_at = 0.0  # look for another node at once
         elif state in (PartState.BUSY, PartState.QUEUED) and is_still_held:
             self._parts_with_busy_receiver[held_part] = None
         elif state == PartState.FAILED:
-            # Drop the other copies to this member, as each would wait for a timeout too.
+            # Drop the other copies to this node, as each would wait for a timeout too.
             self._queued_copies = {
                 (receiver, queued_part): evicts
                 for (receiver, queued_part), evicts in self._queued_copies.items()
@@ -831,9 +831,9 @@ class Replicator:
             }
 
     def _copy_part(self, task: Task, node: str, held_part: HeldPart, evicts: Evicts) -> Steps[int]:
-        """Upload a part to a member as a client would, and return its `PartState` there.
+        """Upload a part to a node as a client would, and return its `PartState` there.
 
-        ``evicts`` says which values that member may evict to make room.
+        ``evicts`` says which values that node may evict to make room.
         """
         if held_part not in self.table:
             return PartState.ABSENT
@@ -949,11 +949,11 @@ class Replicator:
         channel to reuse; if it is empty, a new one is opened.
 
         Returns:
-            The part's `PartState` on the member, or None if no connection could be opened.
+            The part's `PartState` on the node, or None if no connection could be opened.
         """
         part = held_part.part
         outcome = None
-        if ticket:  # a member without a direct port gives no ticket
+        if ticket:  # a node without a direct port gives no ticket
             command = ColdMovePart(
                 request_id=0,
                 part=part.pack(),
@@ -967,7 +967,7 @@ class Replicator:
             if outcome is None:
                 return PartState.ABSENT
 
-        if not idle_channel:  # remember whether new connections to this member work
+        if not idle_channel:  # remember whether new connections to this node work
             was_opened = outcome is not None and outcome.was_opened
             self._detours.note(member.id, task.now, was_opened=was_opened)
         if outcome is None or not outcome.was_opened:

@@ -60,7 +60,7 @@ class Room:
     """Decides whether a part fits on the disk, and evicts for it.
 
     Args:
-        may_have_parts_to_send: Tells whether parts may still have to be sent to other members.
+        may_have_parts_to_send: Tells whether parts may still have to be sent to other nodes.
     """
 
     view: MapView
@@ -388,7 +388,7 @@ class Room:
         return _take_enough(their_uploads + victims, excess_bytes), LAST
 
     def _evict_and_announce(self, victims: list[LargeValue], now: float) -> None:
-        """Evict these values, and tell the other members, which may drop their parts too."""
+        """Evict these values, and tell the other nodes, which may drop their parts too."""
         ranking = self._budget.ranking
         highest_priority = max([victim.priority for victim in victims], default=0.0)
         # Each eviction raises the baseline priority, so that values which are never read age.
@@ -424,14 +424,14 @@ class Room:
     def _drop_everywhere(self, ids: list[bytes]) -> None:
         """Mark these values as dead on all nodes.
 
-        A member that misses the message learns it when it next looks for a part of the value.
+        A node that misses the message learns it when it next looks for a part of the value.
         """
         for value_id in ids:
             self._table.end(value_id)
         self._announce_drop(ids, self._budget.standing, is_final=True)
 
     def request_new_copies(self, ids: list[bytes]) -> None:
-        """Tell the other members that this node lacks these values' files, so they resend them."""
+        """Tell the other nodes that this node lacks these values' files, so they resend them."""
         self._announce_drop(ids, NOT_TO_FOLLOW, is_final=False)
 
     def _announce_drop(self, ids: list[bytes], disk_limit: ReportedLimit, is_final: bool) -> None:
@@ -592,7 +592,7 @@ class Room:
             freed_bytes += size_bytes
 
         if victims:
-            # Age the namespace's other values, so that they do not outrank new ones for ever.
+            # Age the namespace's other values, so that they do not outrank new ones forever.
             evicted_priority = min(new_priority, victims[-1].priority)
             self._table.lower_priorities(charged_bytes, evicted_priority)
 

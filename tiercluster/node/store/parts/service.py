@@ -244,7 +244,7 @@ class PartService(Job):
         )
 
     def _may_have_parts_to_send(self) -> bool:
-        """Return whether some parts may still have to be sent to other members."""
+        """Return whether some parts may still have to be sent to other nodes."""
         return self.replicator.missing > 0 or not self._files.takes_parts
 
     # --- requests ---------------------------------------------------------------------------------
@@ -277,7 +277,7 @@ class PartService(Job):
         return ACK
 
     def _handle_peer_eviction(self, value_id: bytes, drop: DropValues) -> None:
-        """Handle another member's eviction: drop the value here too, or recheck its copies."""
+        """Handle another node's eviction: drop the value here too, or recheck its copies."""
         value = self._table.values.get(value_id)
         if value is None:
             if drop.is_final:
@@ -303,10 +303,10 @@ class PartService(Job):
     def _handle_find(
         self, args: FindParts, parts: list[Part], origin: Origin, now: float
     ) -> Answer:
-        """Tell a client or another member which of these parts this node has."""
+        """Tell a client or another node which of these parts this node has."""
         table = self._table
 
-        # Another member sends its hit counts along, so that all copies have the same rank.
+        # Another node sends its hit counts along, so that all copies have the same rank.
         for part, hits in zip(parts, args.hits, strict=False):
             value = table.values.get(part.id)
             if value is not None and value.key == part.key:
@@ -407,7 +407,7 @@ class PartService(Job):
         if args.channel and args in self._tickets_in_use:
             return _answer_with_ticket(self._tickets_in_use[args])
 
-        is_from_client = not args.is_copy  # as opposed to a member that replicates the part
+        is_from_client = not args.is_copy  # as opposed to a node that replicates the part
         if is_from_client:
             self._background.note_request(now, work_of(args.end - args.start))
 
@@ -453,7 +453,7 @@ class PartService(Job):
         """Return the state of a part as it is reported to somebody who wants to write it.
 
         The write may go ahead only if that is ABSENT or ARRIVING. NO_DISK sends the writer to
-        another member, and BUSY makes it ask again.
+        another node, and BUSY makes it ask again.
         """
         state = self._files.state_of(part)
         is_absent = state is PartState.ABSENT
@@ -474,7 +474,7 @@ class PartService(Job):
         if held_part is None or state is not PartState.ARRIVING:
             return state
 
-        # Somebody is already writing the part. A second writer does no harm, but a member that only
+        # Somebody is already writing the part. A second writer does no harm, but a node that only
         # sends a redundant copy should wait for the first writer.
         is_redundant_copy = args.evicts <= Evicts.LESSER
         is_first_request = args.via == Via.CHANNEL or args.end == 0  # relays begin with no bytes

@@ -286,7 +286,7 @@ class DiskBudget:
         """The disk space that the log needs in order to keep all its live entries."""
         live_bytes = self.live_log_bytes + self.next_write_bytes
         needed_bytes = LOG_FACTOR * live_bytes + 3 * self.longest_write_bytes
-        # The clock hand stays two segments ahead. With less room it would move entries for ever.
+        # The clock hand stays two segments ahead. With less room it would move entries forever.
         return int(needed_bytes) + self.old_segment_bytes + self.limit // EVICTION_ZONE_DIVISOR // 2
 
     @property
