@@ -71,10 +71,10 @@ markdown_extensions:
 # Each section for users is a folder of docs/.
 nav:
   - Get started:
-      - Why tiercluster: README.md
+      - Overview: README.md
       - Install and uninstall: start/install.md
       - Quickstart: start/quickstart.md
-      - Compared with other caches: start/comparison.md
+      - Compare and switch: start/comparison.md
   - Cache functions:
       - What makes a function recompute: functions/recomputing.md
       - Find out why it recomputed: functions/debugging.md
@@ -82,11 +82,11 @@ nav:
       - Warnings and their fixes: functions/warnings.md
       - Databases and SQLAlchemy: functions/databases.md
       - Batches and embeddings: functions/batches.md
-      - Limit the size of the cache: functions/local-cache.md
+      - The local cache: functions/local-cache.md
       - Test code that uses a cache: functions/testing.md
   - Share:
       - Share results with a colleague: share/one-server.md
-      - Cache in CI: share/ci.md
+      - Cache in CI and batch jobs: share/ci.md
       - Export and import results: share/archives.md
   - Integrations:
       - PyTorch: integrations/pytorch.md

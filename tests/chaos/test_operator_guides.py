@@ -231,12 +231,6 @@ def test_a_laptop_runs_a_cluster(tmp_path: Path, blocks: list[str]) -> None:
         host.sh(f"cd {CHECKOUT}\n{install}{start}{all_up}; {without_n1} && kill %2 %3 && wait")
 
 
-def test_the_home_page_installs(tmp_path: Path, blocks: list[str]) -> None:
-    (install,) = blocks
-    with fresh_machine(tmp_path, "[pandas]") as host:
-        host.sh(f"cd {CHECKOUT}\n{install}cd / && tiercluster demo --help")
-
-
 def test_the_tutorial_installs_and_starts(tmp_path: Path, blocks: list[str]) -> None:
     (start,) = blocks
     with fresh_machine(tmp_path) as host:

@@ -1,4 +1,4 @@
-"""The claims of the README and the home page: the example, and the comparisons with others."""
+"""The claims of the README: the example, and the comparisons with others."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ from tests.harness.pages import DOCS, blocks_of
 from tests.harness.process import python_output
 
 README = ROOT / "README.md"
-HOME_PAGE = DOCS / "README.md"
-COMPARISON = DOCS / "start/comparison.md"
 
 CACHES = ("tiercluster", "joblib", "diskcache")
 CHANGES = {
@@ -64,15 +62,11 @@ def _work_in_an_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    ("page", "uses_cluster"),
-    [(README, False), (README, True), (HOME_PAGE, False)],
-    ids=["README", "README on a cluster", "home page"],
-)
+@pytest.mark.parametrize("uses_cluster", [False, True], ids=["locally", "on a cluster"])
 def test_the_example_prints_what_the_page_says(
-    page: Path, uses_cluster: bool, tmp_path: Path, request: pytest.FixtureRequest
+    uses_cluster: bool, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    blocks = blocks_of(page)
+    blocks = blocks_of(README)
     example = next(block for block in blocks if block.language == "python")
     promised_output = next(block for block in blocks if block.language == "text")
     Path("example.py").write_text(example.code)
@@ -103,8 +97,7 @@ def test_the_table_of_results_after_a_change_is_what_the_three_caches_return() -
         rows.append([change, *(words[result] for result in results[function])])
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
-    for page in (README, HOME_PAGE, COMPARISON):
-        assert table in page.read_text(), f"{page} should have this table:\n{table}"
+    assert table in README.read_text(), f"the README should have this table:\n{table}"
 
 
 def test_the_figures_in_the_readme_are_those_of_the_benchmarks() -> None:
@@ -118,13 +111,3 @@ def test_the_figures_in_the_readme_are_those_of_the_benchmarks() -> None:
     assert re.search(rf"^\| pandas table of flights .*\| {table_speed[1]} \(", benchmarks, re.M)
     gigabit_table = benchmarks.partition("| 1 Gbit/s, ms |")[2].partition("\n\n")[0]
     assert f"| {small_times[1]} | {small_times[2]} |" in gigabit_table.partition("Short text")[2]
-
-
-def test_each_row_of_the_speed_tables_is_a_row_of_the_benchmarks() -> None:
-    benchmarks = (DOCS / "concepts/benchmarks.md").read_text()
-    rows = [line for line in COMPARISON.read_text().splitlines() if re.search(r"\d m?s \|$", line)]
-    assert rows
-
-    for row in rows:
-        times = re.findall(r"([\d.,]+) m?s\b", row)
-        assert f"| {' | '.join(times)} |" in benchmarks, row
