@@ -552,7 +552,7 @@ class Replicator:
         if retry_state.stage is _SearchStage.STRANDED:
             # No node took the part last time, so try again.
             self._set_retry_state(
-                held_part, _RetryState(_SearchStage.INSISTING, retry_state.full_members)
+                held_part, _RetryState(_SearchStage.INSISTING, retry_state.full_nodes)
             )
         is_retry = held_part in self._retry_states and not self._is_leaving
 
@@ -566,7 +566,7 @@ class Replicator:
             is_done = self._queue_copies(held_part, placement, states)
 
         if is_done:
-            self._mark_verified(held_part, was_refused=bool(retry_state.full_members))
+            self._mark_verified(held_part, was_refused=bool(retry_state.full_nodes))
         elif not is_retry:
             # Check the part again later, unless this was already the retry of a copy that was
             # refused. Such a part does not count as unverified, so that nobody waits for it.
@@ -650,7 +650,7 @@ class Replicator:
         disk. If that leaves none and this node is leaving, it is the next node that can take it.
         """
         part = held_part.part
-        full_nodes = self._retry_state_of(held_part).full_members
+        full_nodes = self._retry_state_of(held_part).full_nodes
         candidates = [
             node
             for node in placement.takers(part)
@@ -723,7 +723,7 @@ class Replicator:
             self._set_retry_state(held_part, _RetryState(_SearchStage.INSISTING, full_nodes=()))
             return False
 
-        full_nodes = self._retry_state_of(held_part).full_members
+        full_nodes = self._retry_state_of(held_part).full_nodes
         stays_on_this_disk = stops_with_disk(self.view.me) and bool(full_nodes)
         if not stays_on_this_disk:
             self._set_retry_state(held_part, _RetryState(_SearchStage.STRANDED, full_nodes))
@@ -817,7 +817,7 @@ class Replicator:
             if is_still_held:
                 retry_state = self._retry_state_of(held_part)
                 self._set_retry_state(
-                    held_part, _RetryState(retry_state.stage, (*retry_state.full_members, node))
+                    held_part, _RetryState(retry_state.stage, (*retry_state.full_nodes, node))
                 )
             self._next_round_at = 0.0  # look for another node at once
         elif state in (PartState.BUSY, PartState.QUEUED) and is_still_held:
