@@ -5,9 +5,9 @@ Unlike NumPy and PyTorch, `random` keeps no record of that, and wrapping `random
 
 - Python fills a new state from a *key*, which it repeats to 624 words. The operating system
   provides 624 different words, but a seed has only a few. The filling can be undone, so a state
-  that is at most a few blocks old shows whether its key repeats. That settles the state that we
-  find when this module is imported.
+  from which nothing has been drawn yet shows whether its key repeats.
 - From then on, the generator is unseeded for as long as its numbers continue that same sequence.
+- Any other state counts as seeded, which can only cause a miss.
 
 Source: M. Matsumoto and T. Nishimura: Mersenne Twister. ACM TOMACS 8(1), 1998, and
 ``init_by_array`` in their revision of 2002. Python promises that seeding will not change.
@@ -24,42 +24,44 @@ from weakref import WeakKeyDictionary
 from tiercluster.platforms.portable import system
 
 WORDS: Final = 624  # in the state, and in each block of numbers that it yields
-MAX_BLOCKS_BEFORE_IMPORT: Final = 16  # after more draws than these, the generator counts as seeded
 CHUNK_BYTES: Final = 2**15
 # If more numbers are drawn between two checks, the generator counts as seeded, which is safe.
 MAX_CHUNKS: Final = 256
 SAMPLE_BYTES: Final = 16  # of the next numbers, which identify a position in a sequence
 
-_MIDDLE = 397
-_TWIST = 0x9908B0DF
 _TOP_BIT = 0x80000000
 _WORD = 0xFFFFFFFF
 
 State = tuple[Any, ...]  # as from `random.getstate`
 
 
-class SeedDetector:
-    """Follows a generator from a state; by default, the global one from its present state."""
+class _SeedDetector:
+    """Follows one generator from the first state that we see of it."""
 
-    def __init__(self, first_state: State | None = None) -> None:
-        self._first_state: State | None = first_state or random.getstate()
+    def __init__(self, first_state: State) -> None:
+        self._unchecked_first_state: State | None = first_state  # checking it would slow imports
         self._unseeded_state: State | None = None  # a recent one; None once there was a seed
+        self._latest_answer: tuple[State, bool] | None = None
 
     def is_seeded(self, state: State) -> bool:
         """Return whether a recent state of the generator comes from a seed."""
-        first_state = self._first_state
+        latest = self._latest_answer
+        if latest is None or latest[0] != state:
+            latest = self._latest_answer = (state, self._detect_seed(state))
+        return latest[1]
+
+    def _detect_seed(self, state: State) -> bool:
+        first_state = self._unchecked_first_state
         if first_state is not None:
-            if not _may_be_seeded(first_state):
+            if _is_new_and_unseeded(first_state):
                 self._unseeded_state = first_state
-            self._first_state = None
+            self._unchecked_first_state = None
 
         if self._continues_unseeded_sequence(state):
             return False
 
         # ``random.seed()`` without an argument starts a new unseeded sequence.
-        words = _words_of(state)
-        is_new = words[0] == _TOP_BIT
-        if is_new and not _has_repeating_key(words):
+        if _is_new_and_unseeded(state):
             self._unseeded_state = state
             return False
 
@@ -94,21 +96,12 @@ def _generator_in(state: State) -> random.Random:
     return generator
 
 
-def _words_of(state: State) -> Sequence[int]:
+def _is_new_and_unseeded(state: State) -> bool:
+    """Return whether the operating system has filled a state, and nothing was drawn since."""
     _version, words_and_position, _normal_number = state
-    return tuple(words_and_position[:WORDS])
-
-
-def _may_be_seeded(state: State) -> bool:
-    """Return False if a state, or one of the few before it, was filled without a seed."""
-    words = _words_of(state)
-    for _ in range(MAX_BLOCKS_BEFORE_IMPORT):
-        if _has_repeating_key(words):
-            return True
-        if words[0] == _TOP_BIT:  # Only a new state begins like this.
-            return False
-        words = _previous_block(words)
-    return True
+    words = words_and_position[:WORDS]
+    is_new = words[0] == _TOP_BIT  # `init_by_array` ends by setting this word
+    return is_new and not _has_repeating_key(words)
 
 
 def _has_repeating_key(words: Sequence[int]) -> bool:
@@ -142,51 +135,24 @@ def _scramble(word: int, factor: int) -> int:
     return ((word ^ (word >> 30)) * factor) & _WORD
 
 
-def _previous_block(words: Sequence[int]) -> Sequence[int]:
-    """Return the state from which the generator has computed this one, except its first word."""
-    sequence = [0] * WORDS + list(words)
-    for index in reversed(range(WORDS)):
-        # This recovers the top bit of one word, and the other bits of the next.
-        twisted = sequence[index + WORDS] ^ sequence[index + _MIDDLE]
-        mixed = ((twisted ^ _TWIST) << 1 | 1) if twisted & _TOP_BIT else twisted << 1
-        sequence[index] = mixed & _TOP_BIT
-        if index + 1 < WORDS:
-            sequence[index + 1] |= mixed & ~_TOP_BIT
-    return [0, *sequence[1:WORDS]]
-
-
-_detector = SeedDetector()
+_global_detector = _SeedDetector(random.getstate())
+_other_detectors = WeakKeyDictionary[random.Random, _SeedDetector]()
 
 
 def is_seeded(state: State) -> bool:
     """Return whether a recent state of the generator in `random` comes from a seed."""
-    return _detector.is_seeded(state)
-
-
-class _Followed:
-    """The detector for a generator other than the global one, and its latest answer."""
-
-    def __init__(self, state: State) -> None:
-        self.detector = SeedDetector(state)
-        self.latest = (state, self.detector.is_seeded(state))
-
-
-_followed = WeakKeyDictionary[random.Random, _Followed]()
+    return _global_detector.is_seeded(state)
 
 
 def has_seed(generator: random.Random) -> bool:
     """Like `is_seeded`, for the present state of a generator that the program has created."""
     state = generator.getstate()
-    followed = _followed.get(generator) or _followed.setdefault(generator, _Followed(state))
-    latest = followed.latest
-    if state != latest[0]:
-        latest = followed.latest = (state, followed.detector.is_seeded(state))
-    return latest[1]
+    return _other_detectors.setdefault(generator, _SeedDetector(state)).is_seeded(state)
 
 
 def _start_over() -> None:
-    global _detector
-    _detector = SeedDetector()
+    global _global_detector
+    _global_detector = _SeedDetector(random.getstate())
 
 
 # In the child of a fork, `random` takes a new key from the operating system.
