@@ -8,8 +8,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import fsspec
+import matplotlib.style
 import numpy as np
 import pandas as pd
+import polars as pl
 import pytest
 import sklearn
 
@@ -20,7 +22,8 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from .programs import program
 
 LIBRARIES = (
-    "import datetime, decimal, time, numpy as np, pandas as pd\n"
+    "import datetime, decimal, time, numpy as np, pandas as pd, polars as pl\n"
+    "from matplotlib.lines import Line2D\n"
     "from sklearn.preprocessing import StandardScaler"
 )
 
@@ -44,6 +47,13 @@ def key_of(project: Project, body: str, options: str = "") -> Any:
             lambda: pd.option_context("mode.string_storage", "python"),
             "return pd.Series(['a'], dtype='string').dtype.storage",
         ),
+        (
+            lambda: matplotlib.rc_context({"lines.linewidth": 7}),
+            "return Line2D([], []).get_linewidth()",
+        ),
+        (lambda: matplotlib.style.context("bmh"), "return Line2D([], []).get_linewidth()"),
+        (lambda: pl.Config(tbl_rows=2), "return str(pl.Series(range(9)))"),
+        (lambda: pl.Config(float_precision=1), "return str(pl.Series([0.123]))"),
         (
             lambda: sklearn.config_context(transform_output="pandas"),
             "return type(StandardScaler().fit_transform([[1], [2]])).__name__",
@@ -79,6 +89,8 @@ def test_an_error_that_numpy_is_told_to_raise_is_raised(project: Project) -> Non
         ),
         (lambda: pd.option_context("mode.string_storage", "python"), "return str(x)", ""),
         (lambda: np.errstate(all="ignore"), "return np.ones(1)", ""),
+        (lambda: matplotlib.rc_context({"lines.linewidth": 7}), "return pd.Series([1])", ""),
+        (lambda: pl.Config(tbl_rows=2), "return pl.Series([1]).sum()", ""),
         (lambda: decimal.localcontext(prec=3), "return x", "untracked=['decimal.*']"),
     ],
 )

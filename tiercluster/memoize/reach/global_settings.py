@@ -39,7 +39,14 @@ _LOCAL_TIME_NAMES = frozenset(
     )
 )
 _LOCALE_NAMES = frozenset(("locale", "strftime", "strptime", "calendar"))
-RELEVANT_NAMES: Final = _TEXT_NAMES | _LOCAL_TIME_NAMES | _LOCALE_NAMES
+# Many libraries can plot, but Matplotlib's settings matter only to code that has them do so.
+_PLOT_NAMES = frozenset(
+    (
+        *("matplotlib", "seaborn", "plot", "plotting", "hist", "boxplot", "savefig"),
+        *("get_figure", "figure", "figure_"),
+    )
+)
+RELEVANT_NAMES: Final = _TEXT_NAMES | _LOCAL_TIME_NAMES | _LOCALE_NAMES | _PLOT_NAMES
 
 _DECIMAL_FIELDS = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
 _decimal_values_of = attrgetter(*_DECIMAL_FIELDS)
@@ -73,6 +80,20 @@ _TORCH_DEFAULTS = {
     "float32_matmul_precision": "highest",
     "deterministic_algorithms": False,
 }
+# These only affect windows, and a notebook or the first plot may set them.
+_MATPLOTLIB_WINDOW_SETTINGS = ("backend", "interactive", "toolbar", "webagg.", "savefig.directory")
+_POLARS_FORMAT_DEFAULTS = {
+    "set_fmt_float": "mixed",
+    "set_thousands_separator": "",
+    "set_decimal_separator": ".",
+    "set_trim_decimal_zeros": False,
+}
+_XARRAY_DEFAULTS = {
+    "arithmetic_broadcast": True,
+    "arithmetic_join": "inner",
+    "keep_attrs": "default",
+    "use_new_combine_kwarg_defaults": False,
+}
 _PANDAS_DISPLAY_GROUPS = ("display.", "styler.")
 _PANDAS_WARNING_OPTIONS = ("mode.chained_assignment", "mode.performance_warnings")
 
@@ -84,7 +105,7 @@ class SettingGroup(NamedTuple):
         module: The module that has them. Until it is loaded, they have their defaults.
         read: Returns those that differ from their defaults, for the calling thread.
         library: The distribution that the call has to use for them to matter, if any.
-        names: The call's code has to have one of these names for them to matter, if any are given.
+        names: The call has to use one of these names or libraries for them to matter, if given.
     """
 
     module: str
@@ -96,8 +117,9 @@ class SettingGroup(NamedTuple):
 def groups_for(libraries: Collection[str], names: AbstractSet[str]) -> list[SettingGroup]:
     """Return the settings that may affect code which uses these libraries, and has these names."""
     groups = []
+    all_names = {*names, *libraries}
     for group in _GROUPS:
-        if group.names is not None and group.names.isdisjoint(names):
+        if group.names is not None and group.names.isdisjoint(all_names):
             continue
         package = group.module.partition(".")[0]
         if (
@@ -184,6 +206,47 @@ def _read_torch(torch: Any) -> Settings:
     return _differences("torch.", values, _TORCH_DEFAULTS)
 
 
+def _read_matplotlib(matplotlib: Any) -> Settings:
+    """Return the changed ``rcParams`` as one setting, since a style changes dozens of them."""
+    # The methods of `dict` are used, because a lookup in ``rcParams`` may load a backend.
+    defaults = dict(dict.items(matplotlib.rcParamsDefault))
+    changed = [
+        (name, repr(value))
+        for name, value in dict.items(matplotlib.rcParams)
+        if value != defaults.get(name) and not name.startswith(_MATPLOTLIB_WINDOW_SETTINGS)
+    ]
+    return {"matplotlib.rcParams": sorted(changed)} if changed else {}
+
+
+def _read_polars_formats(config: Any) -> Settings:
+    """Return the options of `polars.Config` that say how tables and numbers become text."""
+    formats = {
+        name: value
+        for name, value in config.Config.state().items()
+        if name.startswith(("POLARS_FMT_", "POLARS_TABLE_", "set_")) and value is not None
+    }
+    return _differences("polars.", formats, _POLARS_FORMAT_DEFAULTS)
+
+
+def _read_xarray(options: Any) -> Settings:
+    values = {name: options.OPTIONS[name] for name in _XARRAY_DEFAULTS if name in options.OPTIONS}
+    return _differences("xarray.", values, _XARRAY_DEFAULTS)
+
+
+def _attribute_group(library: str, module: str, path: str, *, default: object) -> SettingGroup:
+    """Describe a setting that is an attribute below a module, such as ``mp.prec`` in mpmath."""
+    read_attribute = attrgetter(path)
+
+    def read(loaded_module: Any) -> Settings:
+        try:
+            value = read_attribute(loaded_module)
+        except AttributeError:  # This version of the library lacks the setting.
+            return {}
+        return {} if value == default else {f"{library}.{path}": value}
+
+    return SettingGroup(module, read, library, names={library})
+
+
 class _PandasOptions(NamedTuple):
     """Options of pandas in parallel lists. The value of each is ``holders[i][keys[i]]``."""
 
@@ -248,5 +311,11 @@ _GROUPS = (
     ),
     SettingGroup("sklearn._config", _read_sklearn, "scikit-learn"),
     SettingGroup("torch", _read_torch, "torch"),
+    SettingGroup("matplotlib", _read_matplotlib, "matplotlib", _PLOT_NAMES),
+    SettingGroup("polars.config", _read_polars_formats, "polars", _TEXT_NAMES),
+    SettingGroup("xarray.core.options", _read_xarray, "xarray", {"xarray"}),
+    _attribute_group("mpmath", "mpmath", "mp.prec", default=53),
+    _attribute_group("plotly", "plotly.io._templates", "templates.default", default="plotly"),
+    _attribute_group("jax", "jax", "config.jax_enable_x64", default=False),
     SettingGroup("fsspec.implementations.memory", _read_memory_files, "fsspec"),
 )
