@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy
 import pytest
 
 from tests.harness.projects import Project
+from tiercluster import Client
+from tiercluster.memoize.inputs.generators import OPAQUE_GENERATORS
 
 from .programs import program
 
@@ -119,3 +123,88 @@ def test_a_loop_over_many_seeds_hits_for_each(project: Project) -> None:
         assert len({random.seed(seed) or app.f() for seed in range(10)}) == len(app.RUNS) == 10
     random.seed(9)
     assert app.f.explain().reason == "hit"
+
+
+@pytest.mark.parametrize(
+    ("name", "get", "put"),
+    [("random", "getstate", "setstate"), ("numpy.random", "get_state", "set_state")],
+)
+def test_a_draw_counts_even_if_the_state_is_put_back(
+    project: Project, name: str, get: str, put: str
+) -> None:
+    body = f"""state = {name}.{get}()
+ number = {name}.random()
+ {name}.{put}(state)
+ return number"""
+    app = project.load(program(IMPORTS, body))
+    results = [MODULES[name].seed(seed) or app.f() for seed in (1, 2, 1)]
+    assert (len(set(results)), len(app.RUNS)) == (2, 2)
+
+
+@pytest.mark.parametrize(("library", "runs"), [("lottery", 2), ("patient", 1)])
+def test_a_librarys_draw_is_jitter_only_if_that_library_retries(
+    monkeypatch: pytest.MonkeyPatch, project: Project, tmp_path: Path, library: str, runs: int
+) -> None:
+    installed = tmp_path / "site-packages"
+    installed.mkdir()
+    (installed / "lottery.py").write_text("from random import random\ndef run(): return random()")
+    (installed / "patient.py").write_text("import random\ndef run(): backoff = random.random()")
+    monkeypatch.syspath_prepend(installed)
+
+    body = f"time.sleep(random.random() / 1000)\n return {library}.run()"
+    app = project.load(program(f"{IMPORTS}, {library}", body))
+    for seed in (1, 2):
+        random.seed(seed)
+        app.f()
+    del sys.modules[library]
+    assert len(app.RUNS) == runs
+
+
+def test_a_sample_of_polars_is_cached_only_until_the_program_seeds_polars(
+    project: Project, caplog: pytest.LogCaptureFixture
+) -> None:
+    source = program("import polars", "return polars.Series(range(10**5)).sample(1).item()")
+    app = project.load(source)
+    assert app.f() == app.f()
+
+    seeder = OPAQUE_GENERATORS["polars"].seeder  # this file must not mention it
+    app = project.load(f"{source}\ndef seed(n): polars.{seeder}(n)")
+    results = [app.seed(seed) or app.f() for seed in (1, 2, 1)]
+    assert results[0] == results[2] != results[1]
+    assert "seed:polars" in caplog.text
+
+
+class FakeGpu:
+    """Stands in for both `torch.cuda` and the generator of its only device."""
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.offset = 0
+        self.default_generators = [self]
+
+    def is_initialized(self) -> bool:
+        return True
+
+    def initial_seed(self) -> int:
+        return self.seed
+
+    def get_offset(self) -> int:
+        return self.offset
+
+    def draw(self) -> int:
+        self.offset += 4
+        return self.seed + self.offset
+
+
+def test_a_draw_on_a_gpu_is_cached_only_while_that_is_unseeded(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gpu = FakeGpu(seed=2**60)
+    monkeypatch.setitem(sys.modules, "torch.cuda", gpu)
+    draw = cache.cached(lambda device: device.draw(), hash_by={FakeGpu: lambda device: 0})
+    assert draw(gpu) == draw(gpu)
+
+    for seed in (100, 200):
+        gpu.seed = seed
+        gpu.offset = 0
+        assert [draw(gpu), draw(gpu)] == [seed + 4, seed + 8]

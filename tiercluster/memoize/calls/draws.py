@@ -14,19 +14,26 @@ See docs/design/inputs.md#random-generators.
 from __future__ import annotations
 
 import os
+import random
+import re
+import sys
 from collections.abc import Collection
-from typing import Final, NamedTuple
+from functools import lru_cache
+from types import BuiltinMethodType, MethodType
+from typing import Final, NamedTuple, cast
 
+from tiercluster.memoize.code.libraries import is_library, read_or_empty
+from tiercluster.memoize.code.origins import MAX_MODULES, file_of, globals_in
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import generators
-from tiercluster.memoize.inputs.generators import UNSEEDED, Snapshot
+from tiercluster.memoize.inputs.generators import OPAQUE_GENERATORS, UNSEEDED, Snapshot
 from tiercluster.memoize.inputs.traces import STATE_BYTES, GeneratorChange, Input, Kind, Root
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.reach.random_draws import may_run
 
 # These draw their pauses from Python's generator, as API clients do when they retry a request.
 RETRY_LIBRARIES: Final = frozenset(("tenacity", "backoff", "stamina", "retry", "retrying"))
-
+_RETRY_WORDS = re.compile(rb"(?i)retry|retries|backoff|jitter|reconnect")
 
 # These libraries draw real samples from a generator, which a pause in the same run must not hide.
 _SAMPLERS = {
@@ -74,20 +81,21 @@ class DrawDetector:
             is_batch: Whether the result is stored by item.
         """
         draws = Draws(inputs=[], changes=[], hidden_inputs=[])
-        seeded_by_function = call.reaches[0].seeded_generators
+        seeded_first = call.reaches[0].seeded_generators
+        used_without_change = {*used_by_hits, *_generators_used_without_change(call)}
 
         for name, after in self._after.items():
             before = self._before.get(name)  # None if the run has imported the module
-            is_unchanged = before is not None and before.state == after.state
-            if is_unchanged and name not in used_by_hits and name not in seeded_by_function:
+            is_seeded_first = name in seeded_first or name.partition(".")[0] in seeded_first
+            is_used = name in used_without_change
+            if not (is_used or is_seeded_first or _has_moved(before, after)):
                 continue
 
             start = None
-            if name not in seeded_by_function:
+            if not is_seeded_first:
                 start = (UNSEEDED if before is None else before.digest())[:STATE_BYTES]
 
-            is_jitter = name not in used_by_hits and _is_only_jitter(call, name, used_network)
-            if start is not None and not is_jitter:
+            if start is not None and (is_used or not _is_only_jitter(call, name, used_network)):
                 draws.inputs.append(
                     Input(Kind.GENERATOR, Root.NONE, os.fsencode(name), b"", (start,))
                 )
@@ -97,9 +105,27 @@ class DrawDetector:
                 if was_seeded and (is_batch or not after.pack()):
                     draws.hidden_inputs.append(_describe_unrepeatable_draw(name))
 
-            if after.is_seeded() and not is_batch:
+            if after.pack() and after.is_seeded() and not is_batch:
                 draws.changes.append(GeneratorChange(name, start, after.pack()))
         return draws
+
+
+def _has_moved(before: Snapshot | None, after: Snapshot) -> bool:
+    """Return whether a run may have drawn from a generator, judging by its states."""
+    if before is None:  # The run has imported the module.
+        return bool(after.state)
+    return before.state != after.state
+
+
+def _generators_used_without_change(call: Call) -> set[str]:
+    """Return the generators that the code may use although their snapshots stay equal."""
+    names = {read.generator for code in call.reaches for read in code.random_use.state_reads}
+
+    for library in OPAQUE_GENERATORS.keys() & call.library_packages:
+        samplers = OPAQUE_GENERATORS[library].samplers
+        if any(not code.names.read.isdisjoint(samplers) for code in call.reaches):
+            names.add(library)
+    return names
 
 
 def _is_only_jitter(call: Call, generator: str, used_network: bool) -> bool:
@@ -107,11 +133,36 @@ def _is_only_jitter(call: Call, generator: str, used_network: bool) -> bool:
     packages = call.library_packages
     if _has_own_draws(call, generator) or not packages.isdisjoint(_SAMPLERS.get(generator, ())):
         return False
-    if any(generator in code.random_use.pausing_generators for code in call.reaches):
-        return True
 
-    may_have_retried = used_network or not RETRY_LIBRARIES.isdisjoint(packages)
-    return generator == "random" and may_have_retried
+    may_pause = any(generator in code.random_use.pausing_generators for code in call.reaches)
+    if generator != "random":
+        return may_pause
+
+    may_pause = may_pause or used_network or not RETRY_LIBRARIES.isdisjoint(packages)
+    libraries = filter(is_library, packages - RETRY_LIBRARIES - {"tiercluster"})
+    return may_pause and not any(_may_sample(library, len(sys.modules)) for library in libraries)
+
+
+@lru_cache(MAX_MODULES)
+def _may_sample(library: str, module_count: int) -> bool:
+    """Return whether a library has a module that uses `random`, and never speaks of retrying.
+
+    Only loaded modules are searched, so another ``module_count`` repeats the search.
+    """
+    for name, module in sys.modules.copy().items():
+        namespace = globals_in(module)
+        if name.partition(".")[0] == library and any(map(_is_random, list(namespace.values()))):
+            source = read_or_empty(file_of(namespace) or "")
+            if not _RETRY_WORDS.search(source):
+                return True
+    return False
+
+
+def _is_random(value: object) -> bool:
+    """Return whether a value is the module `random`, or one of its functions."""
+    if type(value) not in (MethodType, BuiltinMethodType):
+        return value is random
+    return cast("MethodType", value).__self__ is cast("MethodType", random.choice).__self__
 
 
 def _has_own_draws(call: Call, generator: str) -> bool:
@@ -131,7 +182,7 @@ def _describe_unrepeatable_draw(generator: str) -> HiddenInput:
     return HiddenInput(
         f"it draws from the seeded global generator of {generator}, and a cache hit could not "
         "repeat those draws",
-        "Create a generator from a seed in the arguments, or make sure that the draws cannot "
+        "Seed the generator in the function's first statement, or make sure that the draws cannot "
         "affect the result",
         name=f"seed:{generator}",
     )

@@ -1,21 +1,28 @@
-"""Reads and restores the global random generators of Python, NumPy and PyTorch.
+"""Reads and restores the global random generators of Python and of libraries.
 
-A generator is named by its module: "random", "numpy.random" or "torch". Until the program has
-seeded a generator, one draw is as good as another, so all its unseeded states count as one.
+A generator is named by its module, such as "numpy.random". Until the program has seeded a
+generator, one draw is as good as another, so all its unseeded states count as one.
+
+A hit can restore the generators of Python, NumPy and PyTorch on the CPU. For the others, such as
+those on a GPU or inside Polars, we can tell only whether they are seeded. A result that is drawn
+from such a generator is stored only if the generator is unseeded, or the function seeds it first.
 """
 
 from __future__ import annotations
 
 import _random
+import linecache
 import struct
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, NamedTuple, cast
 
 from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.libraries import read_or_empty
+from tiercluster.memoize.code.origins import file_of, globals_in, is_in_library
 
 from . import seeds
 
@@ -36,12 +43,31 @@ _python_states: dict[tuple[bytes, float | None], Any] = {}  # the latest one, by
 _packed_numpy_states: dict[bytes, bytes] = {}  # the latest one, by that memory
 
 
+class OpaqueGenerator(NamedTuple):
+    """A library's generator whose state Python cannot read, so that only the code shows its use.
+
+    Attributes:
+        seeder: The name of the function that seeds it.
+        samplers: The names of the functions and methods that draw from it.
+    """
+
+    seeder: str
+    samplers: tuple[str, ...]
+
+
+OPAQUE_GENERATORS: Final = {
+    "polars": OpaqueGenerator("set_random_seed", ("sample", "shuffle")),
+    "cv2": OpaqueGenerator("setRNGSeed", ("randu", "randn", "randShuffle", "kmeans")),
+    "tensorflow": OpaqueGenerator("set_seed", ("random", "shuffle", "fit")),
+}
+
+
 class Snapshot:
     """The state of one global generator at some moment. Equal snapshots mean that nothing drew.
 
     Args:
         state: The state, in any form that can be compared.
-        pack: Returns the state as the bytes that `restore` takes.
+        pack: Returns the state as the bytes that `restore` takes; empty if it cannot be restored.
         is_seeded: Returns whether the state comes from a seed.
     """
 
@@ -79,7 +105,9 @@ def current_digest(name: str) -> bytes:
 def restore(name: str, packed: bytes) -> None:
     """Put a generator into a seeded state from `Snapshot.pack`. An invalid state is ignored."""
     with suppress(KeyError, ImportError, struct.error, ValueError, RuntimeError):
-        _GENERATORS[name].restore(import_module(name), packed)
+        restore_state = _GENERATORS[name].restore
+        if restore_state is not None:
+            restore_state(import_module(name), packed)
 
 
 @cache
@@ -104,7 +132,6 @@ def _snapshot_python(random: Any) -> Snapshot:
 
 
 def _snapshot_of_python_state(state: Any) -> Snapshot:
-
     _version, words_and_position, normal = state
     return Snapshot(
         state,
@@ -165,15 +192,68 @@ def _restore_torch(torch: Any, packed: bytes) -> None:
     torch.default_generator.set_state(torch.frombuffer(bytearray(packed), dtype=torch.uint8))
 
 
+def _snapshot_gpus(backend: Any) -> Snapshot:
+    """Describe the generators of `torch.cuda` or `torch.xpu`, without initializing a device."""
+    if backend.is_initialized():
+        devices = backend.default_generators
+        is_seeded = any(device.initial_seed() < MAX_TORCH_SEED for device in devices)
+    else:
+        devices = ()
+        is_seeded = any(backend._lazy_seed_tracker.get_calls())  # seeds that wait for the device
+
+    # A generator's offset counts its draws. Omitting unused ones makes initialization no change.
+    state = [(each.initial_seed(), each.get_offset()) for each in devices if each.get_offset()]
+    return Snapshot(state, pack=bytes, is_seeded=lambda: is_seeded)
+
+
+def _snapshot_apple_gpu(backend: Any) -> Snapshot:
+    """Describe the generator of `torch.mps`, which PyTorch exposes once the program seeds it."""
+    device = backend._default_mps_generator
+    if device is None:
+        return Snapshot(None, pack=bytes, is_seeded=lambda: False)
+    is_seeded = device.initial_seed() < MAX_TORCH_SEED
+    return Snapshot(device.get_state().tolist(), pack=bytes, is_seeded=lambda: is_seeded)
+
+
+def _snapshot_opaque(seeder: str, library: Any) -> Snapshot:
+    """Describe an `OpaqueGenerator`, which counts as seeded if the program mentions its seeder."""
+
+    def is_seeded() -> bool:
+        loaded_code = (*map(id, list(sys.modules.values())), len(linecache.cache))
+        return _is_in_user_source(seeder, loaded_code)
+
+    return Snapshot(None, pack=bytes, is_seeded=is_seeded)
+
+
+@lru_cache(len(OPAQUE_GENERATORS))
+def _is_in_user_source(word: str, loaded_code: object) -> bool:
+    """Search the user's modules and notebook cells. Another ``loaded_code`` repeats the search."""
+    for module in list(sys.modules.values()):
+        file = file_of(globals_in(module))
+        if file and not is_in_library(file) and word.encode() in read_or_empty(file):
+            return True
+
+    # A notebook's cells have no files, but IPython keeps their lines for tracebacks.
+    cells = [name for name in list(linecache.cache) if not is_in_library(name)]
+    return any(word in line for cell in cells for line in linecache.getlines(cell))
+
+
 class _Generator(NamedTuple):
     """The two operations on a generator. Each takes the generator's module."""
 
     take_snapshot: Callable[[Any], Snapshot]
-    restore: Callable[[Any, bytes], None]
+    restore: Callable[[Any, bytes], None] | None = None
 
 
 _GENERATORS = {
     "random": _Generator(_snapshot_python, _restore_python),
     "numpy.random": _Generator(_snapshot_numpy, _restore_numpy),
     "torch": _Generator(_snapshot_torch, _restore_torch),
+    "torch.cuda": _Generator(_snapshot_gpus),
+    "torch.xpu": _Generator(_snapshot_gpus),
+    "torch.mps": _Generator(_snapshot_apple_gpu),
+    **{
+        name: _Generator(partial(_snapshot_opaque, generator.seeder))
+        for name, generator in OPAQUE_GENERATORS.items()
+    },
 }

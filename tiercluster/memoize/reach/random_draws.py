@@ -14,6 +14,7 @@ from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import Use, analyze, statements_of
 from tiercluster.memoize.code.flows import only_pauses_or_prints
 from tiercluster.memoize.code.origins import innermost, is_user_code
+from tiercluster.memoize.inputs.generators import OPAQUE_GENERATORS
 
 from .string_references import RANDOM_MODULES, library_uses
 from .uses import static_attribute
@@ -24,7 +25,13 @@ _DRAWING_FUNCTION = lazy_pattern(
     r"(numpy\.)?random\.(?!seed|default_rng|[gs]et_?(state|bit_))[a-z_]+"
     r"|torch\.(rand(n|int|perm)?(_like)?|normal|bernoulli|multinomial|poisson)"
 )
-_SEEDS_OWN_GENERATOR = lazy_pattern(r"(numpy\.)?random\.seed|torch(\.random)?\.manual_seed")
+_READS_STATE = lazy_pattern(
+    r"(numpy\.)?random\.get_?state|torch(\.random)?\.(get_rng_state|initial_seed|fork_rng)"
+)
+_SEEDS_OWN_GENERATOR = lazy_pattern(
+    r"(numpy\.)?random\.seed|torch(\.random)?\.manual_seed"
+    r"|(polars|cv2|tensorflow)\.[\w.]*(set_random_seed|setRNGSeed|set_seed)"
+)
 _SEEDS_ALL_GENERATORS = lazy_pattern(r"[\w.]+\.(set_seed|seed_everything)")
 # These do not draw, so they may come before the seeding.
 _PREPARATION = lazy_pattern(r"(os|sys|time|logging|pathlib|torch\.(cuda|backends))\b.*")
@@ -43,20 +50,24 @@ class RandomUse(NamedTuple):
     Attributes:
         draws: Those that may affect a result.
         pausing_generators: The generators from which they draw the length of a pause.
+        state_reads: The places where they read a generator's state. They may draw and then put
+            that state back, so that comparing the states around a run would show nothing.
     """
 
     draws: list[Draw]
     pausing_generators: set[str]
+    state_reads: list[Draw]
 
 
 def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
     """Return the global generators that these functions draw from, and for what purpose."""
-
-    random_use = RandomUse(draws=[], pausing_generators=set())
+    random_use = RandomUse(draws=[], pausing_generators=set(), state_reads=[])
     for function in functions:
         code = function.__code__
         for use, full_name in _named_library_uses(function):
             generator = _generator_behind(full_name)
+            if generator is not None and _READS_STATE().fullmatch(full_name):
+                random_use.state_reads.append(Draw(generator, code))
             if generator is None or not _DRAWING_FUNCTION().fullmatch(full_name):
                 continue
 
@@ -136,7 +147,7 @@ def _named_library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
 
 def _generator_behind(function_name: str) -> str | None:
     """Return the module whose global generator a function uses, such as "numpy.random", if any."""
-    for module in RANDOM_MODULES:
+    for module in (*RANDOM_MODULES, *OPAQUE_GENERATORS):
         if function_name.startswith(f"{module}."):
             return module
     return None
