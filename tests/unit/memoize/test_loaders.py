@@ -136,3 +136,30 @@ def test_each_user_of_a_loader_inherits_from_its_cached_calls(
     app.f(1), app.f(2)
     app.cache.invalidate_tag("prices")
     assert [app.f.explain(n).reason for n in (1, 2)] == ["invalidated"] * 2
+
+
+@pytest.mark.parametrize("value", ["[str(n) for n in range(100_000)]", "numpy.array(['a'])"])
+def test_a_change_of_a_large_value_or_an_array_counts(project: Project, value: str) -> None:
+    loader = f"import numpy\n@functools.cache\ndef words(): return {value}"
+    app = project.load(program(loader, "return str(words()[0])"))
+    app.f()
+    for word in "xyz":
+        app.words()[0] = word
+        assert app.f() == word
+
+
+def test_a_change_counts_in_a_helper_with_too_many_values_to_check(
+    project: Project, caplog: pytest.LogCaptureFixture
+) -> None:
+    loader = "@functools.cache\ndef row(n): return [n]"
+    app = project.load(program(loader, "return sum(row(n)[0] for n in range(x))"))
+    assert (app.f(1), app.f(300)) == (0, 44850)
+    app.row(0)[0] = 1
+    assert (app.f(1), app.f(300)) == (1, 44851)
+    assert "loaded:row" in caplog.text
+
+
+def test_a_helper_may_hold_any_number_of_values_that_cannot_change(project: Project) -> None:
+    loader = "@functools.cache\ndef square(n): return n * n"
+    app = project.load(program(loader, "return sum(map(square, range(x)))"))
+    assert (app.f(300), app.RUNS) == (app.f(300), [300])

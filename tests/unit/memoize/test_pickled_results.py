@@ -441,15 +441,15 @@ def test_a_result_is_good_while_the_files_that_it_has_written_are_intact(
     assert Path("out/today/rows.csv").read_text() == "a\n1\n"
 
 
-@pytest.mark.parametrize("limit", ["MAX_NAMES", "MAX_ENTRIES"])
+@pytest.mark.parametrize(("limit", "is_stored"), [("MAX_NAMES", True), ("MAX_ENTRIES", False)])
 def test_the_search_for_files_has_limits(
-    cache: Client, monkeypatch: Patch, tmp_path: Path, limit: str
+    cache: Client, monkeypatch: Patch, tmp_path: Path, limit: str, is_stored: bool
 ) -> None:
     monkeypatch.setattr(outputs, limit, 0)
     function = Counted(cache, lambda: Box(Path(write(f"{tmp_path}/rows.csv", 1)).parent))
     function.call()
     write(f"{tmp_path}/rows.csv", 77)
-    assert function.call.explain()
+    assert bool(function.call.explain()) == is_stored
 
 
 APP = """

@@ -20,21 +20,20 @@ from types import SimpleNamespace
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from tiercluster.common.clock import cpu_time
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.fingerprints import Description, HashBy
 from tiercluster.memoize.hashing.labels import Labels
-from tiercluster.values.classes import module_of
+from tiercluster.values.classes import derives_from, module_of
 
 from .files import ABSENT
 from .value_strings import plain_strings_in
 from .watching import RUNNING
 
-MAX_ENTRIES: Final = 256  # of one helper, that are followed
-QUICK_HASH_S: Final = 0.005  # a value that takes longer, such as a model, is hashed only once
+MAX_ENTRIES: Final = 256  # of one helper; with more that could change, no result is stored
 UNHASHABLE: Final = b"unhashable"
 
-_PLAIN_CONTAINERS = (dict, list, set, SimpleNamespace)
+_PLAIN_CONTAINERS = (dict, list, set, bytearray, SimpleNamespace)
+_ARRAYS_AND_TABLES = ("numpy:ndarray", "pandas:DataFrame", "pandas:Series")
 
 
 @dataclass
@@ -55,30 +54,51 @@ class _Entry:
 
 
 class MemoValues:
-    """The entries of one helper. Each method takes the helper, which this must not keep alive."""
+    """The entries of one helper. Each method takes the helper, which this must not keep alive.
+
+    Attributes:
+        has_too_many: Whether the helper holds data that may change, and too many entries to check.
+    """
 
     def __init__(self, hash_by: HashBy) -> None:
+        self.has_too_many = False
+        self._size_at_last_scan = 0
         self._hash_by = hash_by
         self._entries: dict[tuple[int, int], _Entry] = {}  # by the ids of the key and the value
 
     def update(self, helper: Any, *, is_by_cached_call: bool) -> None:
         """Take note of the entries that were added or changed since the last update."""
+        if helper.cache_info().currsize > MAX_ENTRIES:
+            self._stop_following(helper)
+            return
+
+        self.has_too_many = False
+        self._size_at_last_scan = 0
         entries = {}
         for key, value in _items_of(helper):
             entry = self._entries.get((id(key), id(value)))
             if entry is None:
-                is_plain = type(value) in _PLAIN_CONTAINERS or is_user_code(type(value))
-                entry = _Entry(value, self._hash_key(key), is_by_cached_call, is_checked=is_plain)
+                is_checked = _is_mutable_data(type(value))
+                entry = _Entry(value, self._hash_key(key), is_by_cached_call, is_checked)
 
             earlier_digest = entry.digest
             if entry.is_checked or (earlier_digest is None and not entry.is_explained):
-                started_at = cpu_time()
                 entry.digest = self._hash(value)
-                entry.is_checked &= cpu_time() - started_at < QUICK_HASH_S or not earlier_digest
             if earlier_digest not in (None, entry.digest) and not is_by_cached_call:
                 entry.is_explained = False
             entries[id(key), id(value)] = entry
         self._entries = entries
+
+    def _stop_following(self, helper: Any) -> None:
+        """Forget the entries of a large helper, and find out whether any of them could change."""
+        self._entries = {}
+
+        # A scan at each call would take quadratic time, so repeat it when the size has doubled.
+        size = helper.cache_info().currsize
+        if size >= 2 * self._size_at_last_scan:
+            self._size_at_last_scan = size
+            classes = {type(value) for _key, value in _items_of(helper)}
+            self.has_too_many = any(map(_is_mutable_data, classes))
 
     def current_states(self) -> dict[str, bytes]:
         """Return the hash of each entry that is not explained, by that of its arguments."""
@@ -122,13 +142,22 @@ def values_of(helper: Any, hash_by: HashBy) -> MemoValues:
     return _values.setdefault(helper, MemoValues(hash_by))
 
 
-def read_states(name: str) -> dict[str, bytes]:
-    """Return `MemoValues.current_states` for the helper of this name, if it is known."""
+def read_states(name: str) -> dict[str, bytes] | None:
+    """Return `MemoValues.current_states` for the helper of this name; None if unknown."""
     helper = _helpers.get(name)
     if helper is None or _is_replaced(helper):
         return {}
-    _values[helper].update(helper, is_by_cached_call=bool(RUNNING))
-    return _values[helper].current_states()
+
+    values = _values[helper]
+    values.update(helper, is_by_cached_call=bool(RUNNING))
+    return None if values.has_too_many else values.current_states()
+
+
+def _is_mutable_data(cls: type) -> bool:
+    """Return whether programs change instances of a class in place, as they do with a dict."""
+    if cls in _PLAIN_CONTAINERS or is_user_code(cls):
+        return True
+    return any(derives_from(cls, name) for name in _ARRAYS_AND_TABLES)
 
 
 def _is_replaced(helper: Any) -> bool:
@@ -139,9 +168,9 @@ def _is_replaced(helper: Any) -> bool:
 
 
 def _items_of(helper: Any) -> list[tuple[Any, Any]]:
-    """Return a helper's keys and values, for which it has no method; nothing if there are many."""
+    """Return a helper's keys and values, for which it has no method."""
     info = helper.cache_info()
-    if not 0 < info.currsize <= MAX_ENTRIES:
+    if info.currsize == 0:
         return []
 
     parts = gc.get_referents(helper)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
+from tiercluster.errors import SerializationError
 from tiercluster.platforms.paths import os_path, slashed
 
 from .named_files import is_specific_path
@@ -26,15 +27,24 @@ def named_outputs(names: Iterable[str], is_written: Callable[[str], bool]) -> li
         names: The strings in the return value. A directory stands for everything in it, and a glob
             for the directory before its first wildcard.
         is_written: Returns whether the function wrote a path.
+
+    Raises:
+        SerializationError: There are such paths, and too many candidates to find them all.
     """
-    mentioned = dict.fromkeys(_strip_wildcards(name) for name in islice(names, MAX_NAMES))
+    first_names = list(islice(names, MAX_NAMES + 1))
+    mentioned = dict.fromkeys(map(_strip_wildcards, first_names))
     existing = [path for path in mentioned if os_path.exists(path) and is_specific_path(path)]
 
     directories = [path for path in existing if os_path.isdir(path)]
-    nested = islice(_walk_directories(directories), MAX_ENTRIES)
+    nested = list(islice(_walk_directories(directories), MAX_ENTRIES + 1))
 
     candidates = dict.fromkeys([*existing, *nested])
-    return [path for path in candidates if is_written(path)]
+    outputs = [path for path in candidates if is_written(path)]
+    if outputs and (len(first_names) > MAX_NAMES or len(nested) > MAX_ENTRIES):
+        raise SerializationError(
+            f"it names the output file {outputs[0]}, and too many other paths to check them all"
+        )
+    return outputs
 
 
 def _strip_wildcards(name: str) -> str:

@@ -522,7 +522,7 @@ class InputChecker(NamedTuple):
         self,
         wanted: Input,
         file_hashes: Mapping[str, bytes],
-        memo_states: Mapping[str, Mapping[str, bytes]],
+        memo_states: Mapping[str, Mapping[str, bytes] | None],
     ) -> bytes | None:
         """Return a hash of the current state of one input, or None if it cannot be determined.
 
@@ -546,7 +546,9 @@ class InputChecker(NamedTuple):
             case Kind.GLOBAL:  # a global variable
                 state = self.hash_global(name)
             case Kind.MEMO:
-                state = memo_states[name].get(os.fsdecode(wanted.pattern), files.ABSENT)
+                entries = memo_states[name]
+                arguments = os.fsdecode(wanted.pattern)
+                state = None if entries is None else entries.get(arguments, files.ABSENT)
             case Kind.VARIABLE:
                 state = environment.value_digest(os.environ.get(name))
             case Kind.SETTINGS:  # all environment variables that the code mentions

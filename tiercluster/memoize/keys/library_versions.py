@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from tiercluster.common.recent import Recent
+from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.libraries import is_library, required_versions
 from tiercluster.memoize.inputs.traces import (
@@ -49,7 +50,7 @@ class LibraryVersions:
         cache_key = (modules, len(sys.modules))
         libraries = self._recorded.get(cache_key)
         if libraries is None:
-            libraries = _describe_libraries(read_versions(modules)[:MAX_LIBRARIES])
+            libraries = _describe_libraries(read_versions(modules))
             self._recorded.put(cache_key, libraries)
         return libraries
 
@@ -106,6 +107,9 @@ def _packages_of(modules: Iterable[str]) -> set[str]:
 def _describe_libraries(used: Sequence[Input]) -> Libraries:
     if not used:
         return Libraries()
+    if len(used) > MAX_LIBRARIES:
+        raise SerializationError(f"it uses more than {MAX_LIBRARIES} libraries, too many to check")
+
     versions = required_versions(_distributions_of(used))
     hashes = [_hash_requirement(name, version) for name, version in sorted(versions.items())]
     return Libraries(tuple(used), b"".join(hashes))

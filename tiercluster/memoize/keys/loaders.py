@@ -172,24 +172,29 @@ class Loaders:
     def _record_values(
         self, helper: Any, values: memo_values.MemoValues, history: _History
     ) -> Iterator[HiddenInput]:
+        """Record the helper's values as inputs of the run, and yield why that is not possible."""
         name = memo_values.name_of(helper)
         short_name = name.rpartition(".")[2]
+        declaration = f"loaded:{short_name}"
+
         states = dict(values.valid_states())
-        has_too_many = (
-            history.has_unseen_values and helper.cache_info().currsize > memo_values.MAX_ENTRIES
-        )
-        if not (states or has_too_many) or self._watch.exclusions.excludes_name(
-            f"loaded:{short_name}"
-        ):
+        is_large = helper.cache_info().currsize > memo_values.MAX_ENTRIES
+        has_too_many = values.has_too_many or (is_large and history.has_unseen_values)
+        if not (states or has_too_many) or self._watch.exclusions.excludes_name(declaration):
             return
 
         self._watch.memo_values.update({(name, key): valid for key, valid in states.items()})
-        if has_too_many or memo_values.UNHASHABLE in values.current_states().values():
-            yield HiddenInput(
-                f"{short_name} holds values from outside any cached call, which cannot be checked",
-                f"List the files that {short_name} reads in depends_on=",
-                name=f"loaded:{short_name}",
-            )
+        if has_too_many:
+            problem = f"more than {memo_values.MAX_ENTRIES} values, too many to check for changes"
+        elif memo_values.UNHASHABLE in values.current_states().values():
+            problem = "values from outside any cached call, which cannot be checked"
+        else:
+            return
+        yield HiddenInput(
+            f"{short_name} holds {problem}",
+            f"List the files that {short_name} reads in depends_on=, and never change its values",
+            name=declaration,
+        )
 
 
 def _helpers_of(call: Call) -> list[Any]:
