@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, Protocol, TypeVar
@@ -27,11 +27,13 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import environment, patches
 from tiercluster.memoize.inputs.earlier_runs import CONNECTIONS, SERVICE_VARIABLES
+from tiercluster.memoize.inputs.job_wrappers import OLDER_PROCESSES, OLDER_THREADS
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import (
     MAX_CACHED_TRACES,
     Input,
     InputChecker,
+    InputId,
     Kind,
     Root,
     Trace,
@@ -229,6 +231,8 @@ class DefaultKeyRun:
             check_external_inputs(self._call, call_after, self._watch)
 
         self._check_no_hidden_imports(call_after)
+        if self._watch.has_workers:
+            self._workers.remember_new_workers(code.digest for code in call_after.reaches)
         return call_after
 
     def _reread_external_inputs(self) -> Procedure[Call]:
@@ -374,7 +378,34 @@ class DefaultKeyRun:
             self._settings, call_with_plugins, guessed=states.guessed, seen=states.seen
         )
         self._hidden_inputs += [*self._plugins.hidden_inputs, *recording.hidden_inputs]
+        self._hidden_inputs += self._find_older_workers(call, [*states.seen, *states.guessed])
         return inputs_per_result
+
+    def _find_older_workers(self, call: Call, inputs: Iterable[InputId]) -> Iterator[HiddenInput]:
+        """Yield the threads and processes from before the run that may have given old answers."""
+        if self._watch.has_unwatched_thread:
+            yield HiddenInput(
+                "it sends work to a thread that was already running, and whose inputs are unknown",
+                "Use a ThreadPoolExecutor, or list what the thread uses in depends_on=",
+                name=OLDER_THREADS,
+            )
+
+        workers = self._watch.receiving_workers
+        if not workers:
+            return
+
+        functions = [function for code in call.reaches for function in code.definitions.functions]
+        paths = {function.__code__.co_filename for function in functions}
+        if any(code.memo_digests for code in call.reaches):  # A worker may have loaded data, too.
+            paths.update(call.files, (each.name for each in inputs if each.kind is Kind.FILE))
+
+        if self._workers.may_be_outdated(workers, [code.digest for code in call.reaches], paths):
+            yield HiddenInput(
+                "it sends work to processes that were already running, and that may have older "
+                "code or variables",
+                "Create the pool inside the function, or restart it after each change",
+                name=OLDER_PROCESSES,
+            )
 
     def _record_settings_of_reused_clients(self, call: Call) -> None:
         """Record variables such as ``OPENAI_BASE_URL`` that the code read during an earlier run.

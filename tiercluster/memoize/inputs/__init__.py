@@ -2,7 +2,8 @@
 
 While the function runs:
 
-    patches        installs the audit hook and the wrappers, some of them from `path_wrappers`
+    patches        installs the audit hook and the wrappers, such as `path_wrappers`
+    job_wrappers   sees the work that is sent to other threads and processes
     events         interprets what they report, with the help of `callers`
     watching       collects that for each run
     earlier_runs   remembers the settings that a library has read only once

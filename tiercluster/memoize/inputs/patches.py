@@ -23,6 +23,7 @@ from functools import cache, partial
 from importlib import _bootstrap, util
 from operator import itemgetter
 from pathlib import PurePath
+from queue import Queue
 from typing import Any, Final
 
 from tiercluster.common.patching import Patch
@@ -30,12 +31,10 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.operations.steps import Compute, Procedure
 from tiercluster.platforms.paths import NATIVE_TESTS
 from tiercluster.platforms.portable import system
-from tiercluster.values.classes import derives_from
+from tiercluster.values.classes import class_named
 
-from . import events, path_wrappers, watching
+from . import events, job_wrappers, path_wrappers, watching
 from .watching import RUNNING, Watch
-
-_INTERPRETER_POOL = "concurrent.futures.interpreter:InterpreterPoolExecutor"
 
 
 def running(watch: Watch, step: Compute) -> Procedure[Any]:
@@ -67,7 +66,8 @@ def _start_watching(watch: Watch) -> None:
         if RUNNING:
             _check_patches()
         watching.begin(watch)
-        for patch in PATCHES:
+        _patch_newly_loaded_classes()
+        for patch in _all_patches:
             patch.apply()
 
 
@@ -81,8 +81,18 @@ def _stop_watching(watch: Watch) -> None:
             _remove_patches()
 
 
+def _patch_newly_loaded_classes() -> None:
+    """Create the `LAZY_PATCHES` whose modules the program has imported by now."""
+    for module in _waiting_modules & sys.modules.keys():
+        class_name, methods, wrap = LAZY_PATCHES[module]
+        cls = class_named(f"{module}:{class_name}")
+        if cls is not None:  # Another thread may still be importing the module.
+            _waiting_modules.discard(module)
+            _all_patches.extend(Patch(cls, method, wrap) for method in methods)
+
+
 def _remove_patches() -> None:
-    for patch in PATCHES:
+    for patch in _all_patches:
         patch.remove()
 
 
@@ -91,7 +101,7 @@ def _check_patches() -> None:
 
     That happens when a mock of the same function, installed before our wrapper, is undone.
     """
-    for patch in filter(Patch.is_undone, PATCHES):
+    for patch in filter(Patch.is_undone, _all_patches):
         for watch in list(RUNNING):
             watch.interruption = f"a mock or patch of {patch} was removed"
 
@@ -203,18 +213,6 @@ def _wrap_thread_start(start: Callable[[Any], None]) -> Callable[[Any], None]:
     return watched
 
 
-def _wrap_pool_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
-    def watched(pool: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if derives_from(type(pool), _INTERPRETER_POOL):
-            # Its jobs are copied to other interpreters, which we see no more than other processes.
-            for watch in watching.active_watches():
-                watch.has_workers = True
-            return submit(pool, fn, *args, **kwargs)
-        return submit(pool, watching.bind_to_active_watches(fn), *args, **kwargs)
-
-    return watched
-
-
 def _wrap_import_check(check: Callable[..., None]) -> Callable[..., None]:
     """Wrap the check of `import_module`'s arguments, since a loaded module raises no audit event.
 
@@ -239,9 +237,36 @@ PATCHES: Final = (
     Patch(os._Environ, "__getitem__", _wrap_environ_getitem),
     Patch(os._Environ, "__iter__", _wrap_environ_iter),
     Patch(threading.Thread, "start", _wrap_thread_start),
-    Patch(ThreadPoolExecutor, "submit", _wrap_pool_submit),
+    Patch(ThreadPoolExecutor, "submit", job_wrappers.wrap_thread_executor),
+    Patch(Queue, "put", job_wrappers.wrap_queue_put),
+    Patch(Queue, "_get", job_wrappers.wrap_queue_take),
     Patch(_bootstrap, "_sanity_check", _wrap_import_check),
     *(Patch(os.path, name, _portable_test) for name in NATIVE_TESTS.values()),
 )
+
+# The class, its methods and their wrapper, by module. Importing these modules would take too long,
+# and no pool can exist before the program has imported its module.
+LAZY_PATCHES: Final = {
+    "multiprocessing.pool": (
+        "Pool",
+        ("apply_async", "_map_async", "imap", "imap_unordered"),
+        job_wrappers.wrap_pool_method,
+    ),
+    "multiprocessing.queues": ("Queue", ("put",), job_wrappers.wrap_send_to_process),
+    "multiprocessing.connection": ("Connection", ("send",), job_wrappers.wrap_send_to_process),
+    "concurrent.futures.process": (
+        "ProcessPoolExecutor",
+        ("submit",),
+        job_wrappers.wrap_process_executor,
+    ),
+    "joblib.externals.loky.process_executor": (
+        "ProcessPoolExecutor",
+        ("submit",),
+        job_wrappers.wrap_process_executor,
+    ),
+}
+
+_all_patches = list(PATCHES)
+_waiting_modules = set(LAZY_PATCHES)
 
 system.register_at_fork(after_in_child=_end_inherited_runs)

@@ -142,6 +142,9 @@ class Watch:
         command_words: The arguments of the programs that the run started, and their words.
         programs: The names of those programs that are not declared, and whose code started each.
         has_workers: Whether worker processes existed during the run. Set after its end.
+        receiving_workers: The processes to which the run may have sent work.
+        filled_queues: The queues into which the user's code has put items, by id.
+        has_unwatched_thread: Whether a thread that does not work for the run took such an item.
         running_jobs: An item for each job that a thread pool is now running for the run.
         unpickled: The module and name of each class or function that a pickle referred to.
         imports: The modules that Python began to import, or that `import_module` was asked for.
@@ -194,6 +197,9 @@ class Watch:
         self.command_words: set[str] = set()
         self.programs: dict[str, Caller] = {}
         self.has_workers = False
+        self.receiving_workers: set[Any] = set()
+        self.filled_queues: dict[int, Any] = {}
+        self.has_unwatched_thread = False
         self.running_jobs: list[None] = []  # unlike a counter, a list needs no lock
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
@@ -444,6 +450,14 @@ def watches_of_variable(name: str) -> Iterator[Watch]:
         yield watch
 
 
+def watches_of_name(name: str) -> Iterator[Watch]:
+    """Yield the active watches, innermost first, up to one that declares a hidden input."""
+    for watch in active_watches():
+        if watch.exclusions.excludes_name(name):
+            return
+        yield watch
+
+
 def record_files(names: Sequence[str]) -> None:
     """Record files as inputs of all the cached functions that are running around this call.
 
@@ -458,9 +472,7 @@ def record_files(names: Sequence[str]) -> None:
 
 def record_program(name: str, caller: Caller) -> None:
     """Record a started program for the running cached functions, up to one that declares it."""
-    for watch in active_watches():
-        if watch.exclusions.excludes_name(f"program:{name}"):
-            return
+    for watch in watches_of_name(f"program:{name}"):
         watch.programs[name] = max(caller, watch.programs.get(name, caller))
 
 

@@ -1,10 +1,25 @@
-"""Detects worker processes, whose imports and reads a cached function cannot observe."""
+"""Detects worker processes, whose imports and reads a cached function cannot observe.
+
+A worker that a run starts has the code and variables that the key describes. One that was already
+running may have older ones, depending on how it was started:
+
+- A forked worker has a copy of the program from the moment of the fork. That copy is known to be
+  current only if a run with the same code and variables has forked it.
+- Any other worker imports the user's modules itself, so it is current while their files are.
+"""
 
 from __future__ import annotations
 
 import sys
+import time
+from collections.abc import Collection, Iterable
 from itertools import count
-from typing import Final
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from tiercluster.common.clock import IMPORTED_AT_NS
+
+from .files import status_of
 
 # These libraries run the user's code on other machines.
 REMOTE_EXECUTORS: Final = frozenset(("distributed", "ray", "pyspark"))
@@ -13,25 +28,73 @@ REMOTE_EXECUTORS: Final = frozenset(("distributed", "ray", "pyspark"))
 _UNUSED_COUNTER = repr(count(1))
 
 
+class _Start(NamedTuple):
+    """What is known about the start of a worker.
+
+    Attributes:
+        earliest_ns: A Unix time before it.
+        code_digests: The hashes of the code and variables of the run that started the worker.
+    """
+
+    earliest_ns: int = IMPORTED_AT_NS
+    code_digests: frozenset[bytes] = frozenset()
+
+
+_starts = WeakKeyDictionary[Any, _Start]()  # by process
+
+
 class WorkerDetector:
-    """Detects whether any worker process has existed since this object was created.
+    """Compares the worker processes before and after one run. Create it right before the run.
 
     It sees the workers of `multiprocessing`, on which `concurrent.futures`, joblib and PyTorch
     build.
     """
 
     def __init__(self) -> None:
-        self._had_workers_at_start = _has_live_workers()
+        self._began_ns = time.time_ns()
+        self._earlier_workers = live_workers()
         self._counter_at_start = _read_process_counter()
 
     def have_workers_existed(self) -> bool:
         # A pool that was closed again shows only in the counter that numbers processes.
-        return self._had_workers_at_start or _read_process_counter() != self._counter_at_start
+        return bool(self._earlier_workers) or _read_process_counter() != self._counter_at_start
+
+    def remember_new_workers(self, code_digests: Iterable[bytes]) -> None:
+        """Note for later runs which code and variables the workers that this run started have."""
+        start = _Start(self._began_ns, frozenset(code_digests))
+        for worker in live_workers() - self._earlier_workers:
+            _starts.setdefault(worker, start)
+
+    def may_be_outdated(
+        self, workers: Iterable[Any], code_digests: Collection[bytes], paths: Iterable[str]
+    ) -> bool:
+        """Return whether any of some workers may have other code or variables than the run.
+
+        Args:
+            workers: The processes to which the run has sent work.
+            code_digests: The hashes of the run's code and variables.
+            paths: The files that a worker reads once, and then keeps in memory.
+        """
+        statuses = filter(None, map(status_of, paths))
+        last_edit_ns = max((status.st_ctime_ns for status in statuses), default=0)
+
+        for worker in self._earlier_workers.intersection(workers):
+            start = _starts.get(worker, _Start())
+            if last_edit_ns > start.earliest_ns:
+                return True
+            if _is_forked(worker) and not start.code_digests.issuperset(code_digests):
+                return True
+        return False
 
 
-def _has_live_workers() -> bool:
+def live_workers() -> set[Any]:
+    """Return the running child processes that `multiprocessing` knows."""
     process_module = sys.modules.get("multiprocessing.process")
-    return process_module is not None and bool(process_module.active_children())
+    return set() if process_module is None else set(process_module.active_children())
+
+
+def _is_forked(worker: Any) -> bool:
+    return getattr(worker._popen, "method", "fork") == "fork"
 
 
 def _read_process_counter() -> str:
