@@ -52,6 +52,7 @@ from tiercluster.memoize.keys.external_inputs import (
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.library_versions import LibraryVersions, read_versions
 from tiercluster.memoize.keys.loaders import Loaders
+from tiercluster.memoize.keys.other_caches import find_other_caches
 from tiercluster.memoize.keys.stale_memos import check_memos
 from tiercluster.memoize.reach.imports import is_loaded
 from tiercluster.operations.steps import Compute, FileWork, Procedure, YieldToEventLoop
@@ -464,6 +465,7 @@ class DefaultKeyRun:
     def _check_no_hidden_inputs(self, call: Call, from_draws: Sequence[HiddenInput]) -> None:
         """Raise `HasHiddenInputs` unless the user has declared all that the run has revealed."""
         hidden_inputs = [*self._hidden_inputs, *from_draws, *find_missing_dependencies(call)]
+        hidden_inputs += find_other_caches(call, list(self._watch.read))
 
         # It imports modules by computed names, and we could not see which ones.
         if self._watch.has_workers or not self._call.is_watched:

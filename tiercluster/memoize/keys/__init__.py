@@ -12,6 +12,7 @@ errors            why a call has no key, or why its result is not stored
 call_strings      the strings in a call that may name files
 loaders           the files behind the values that the program keeps in memory
 stale_memos       whether such a value is outdated
+other_caches      the user's functions that another library caches
 project_options   the options that a client gives to all its functions
 templates         the keys and tags that are written like "user:{id}"
 arguments         the arguments by parameter, without the ignored ones
