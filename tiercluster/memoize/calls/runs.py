@@ -520,14 +520,16 @@ class Exclusions:
     def __init__(self, checker: InputChecker, ignored_paths: tuple[str, ...]) -> None:
         self._checker = checker
         self._ignored_paths = ignored_paths
+        self.has_excluded_paths = bool(ignored_paths)
         self._used_patterns: set[str] = set()
 
     def excludes_path(self, path: str) -> bool:
         pattern = self._checker.pattern_for_path(path)
         if pattern:
             self._used_patterns.add(pattern)
-            return True
-        return f"{path}/".startswith(self._ignored_paths)
+        is_excluded = bool(pattern) or f"{path}/".startswith(self._ignored_paths)
+        self.has_excluded_paths |= is_excluded
+        return is_excluded
 
     def excludes_variable(self, name: str) -> bool:
         pattern = self._checker.pattern_for_variable(name)

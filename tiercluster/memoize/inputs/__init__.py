@@ -20,6 +20,7 @@ After the run:
     file_rules     decides which of all those files the result depends on
     file_choices   tells which files of a folder the run has chosen
     file_changes   tells which files the run has written
+    reader_calls   tells which files the code can only have read
     private_names  decides which names of missing files may be stored
     environment    decides which environment variables matter
     doubles        lists the mocks and patches that tests have put in place

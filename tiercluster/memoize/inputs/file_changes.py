@@ -92,7 +92,9 @@ class FileChanges:
         may_have_written = (
             self.may_write_natively or os_path.dirname(path) in self._library_output_directories
         )
-        return may_have_written and path not in self.read and self.has_changed(path)
+        if not may_have_written or path in self.read or not self.has_changed(path):
+            return False
+        return not self._strings.is_only_given_to_readers(path)
 
     @lazy_property
     def may_write_natively(self) -> bool:

@@ -41,6 +41,7 @@ from .files import (
     user_cache_directories,
 )
 from .folders import NO_SUFFIX, file_type_of, names_that_may_exist
+from .reader_calls import Operand, find_reader_operands
 from .value_strings import (
     MAX_SEARCHED,
     HeldString,
@@ -304,6 +305,34 @@ class CallStrings:
     def may_vary_between_calls(self, path: str) -> bool:
         """Return whether a path's last segment is not hard-coded, or is an item of a global."""
         return not self.is_hard_coded(path) or _base_name(path) in self._base_names_in_containers
+
+    def is_only_given_to_readers(self, path: str) -> bool:
+        """Return whether the code uses a file's name only in calls such as ``read_csv(name)``."""
+        name = _base_name(path)
+        operands = [Operand(text, is_literal=True) for text in self._literals_by_base_name[name]]
+        for holder, text, _is_path in (*self.variable_strings, *self._strings_in_arguments):
+            if _base_name(text) == name:
+                operands.append(Operand(holder or "", is_literal=False))
+
+        # An f-string or a query may name the file as well, and write it.
+        is_named_elsewhere = self.guess_output_pattern(path) != file_type_of(path) or any(
+            name in text and _base_name(text) != name for text in self.code_strings
+        )
+        if is_named_elsewhere or not operands:
+            return False
+        return all(self._reader_operands.get(operand) for operand in operands)
+
+    @lazy_property
+    def _reader_operands(self) -> dict[Operand, bool]:
+        return find_reader_operands(self.codes)
+
+    @lazy_property
+    def _literals_by_base_name(self) -> dict[str, list[str]]:
+        literals = defaultdict[str, list[str]](list)
+        for operand in self._reader_operands:
+            if operand.is_literal:
+                literals[_base_name(operand.text)].append(operand.text)
+        return literals
 
     def is_argument(self, path: str) -> bool:
         """Return whether a path is a `Path` in the arguments, or a string argument of its own."""

@@ -8,11 +8,12 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from io import IOBase
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.lazy import lazy_property
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.bytecode import Use, analyze, digest_of
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.libraries import is_installed_module
 from tiercluster.memoize.code.projects import user_home_prefixes
@@ -41,6 +42,11 @@ _NATIVE_READERS = frozenset(
         *("faiss", "lightgbm", "catboost", "tables", "pyogrio", "fiona", "pysam", "av", "librosa"),
         *("torchaudio", "tensorflow", "sentencepiece", "tokenizers", "fasttext", "datasets"),
     )
+)
+_FILE_READER = re.compile(r"(read|scan)_(csv|parquet|ipc|(nd)?json|avro|table|file)|imread")
+# With these, code gives a reader data that is in memory, or a temporary file.
+_BUFFER_NAMES = frozenset(
+    ("BytesIO", "StringIO", "encode", "content", "read", "getvalue", "tempfile")
 )
 _LARGE_FOLDER_REMEDY = "In depends_on=, list one file that changes whenever the others do"
 # With these, code reads the times of a file, which can change without its contents.
@@ -114,7 +120,7 @@ class Recording:
                 self._rules.add_indirectly_named(databases.names_in_views(self._database_names()))
             if self._files:
                 self._read_file_states()
-            self.hidden_inputs += self._find_hidden_inputs()
+            self.hidden_inputs += [*self._find_hidden_inputs(), *self._find_unnamed_reads()]
             return self._inputs_by_item(result, items)
         except (OSError, ValueError) as error:  # The working directory may have been deleted.
             raise SerializationError(f"its files cannot be checked ({error})") from error
@@ -526,6 +532,36 @@ class Recording:
                     "names them all",
                     name=f"program:{program}",
                 )
+
+    def _find_unnamed_reads(self) -> Iterator[HiddenInput]:
+        """Yield the native readers that each run calls, if no file that they read was found."""
+        code = self._strings.function_code
+        libraries = _NATIVE_READERS.intersection(self._strings.packages)
+        if code is None or not libraries or self._has_possible_source():
+            return
+
+        for use, always_runs in analyze(code).events:
+            reader = use.path[-1] if isinstance(use, Use) and use.path else ""
+            is_native = any(f"{each}.{reader}" in self._strings.libraries for each in libraries)
+            if always_runs and is_native and _FILE_READER.fullmatch(reader):
+                yield HiddenInput(
+                    f"it calls {reader}, and tiercluster cannot tell which file that reads",
+                    "Pass the file's path as an argument, or list the file in depends_on=",
+                    name=f"reader:{reader}",
+                )
+
+    def _has_possible_source(self) -> bool:
+        """Return whether a reader may have got a known file, a URL, or data that is in memory."""
+        if self._files or self._files_in_key or self._watch.written or self._watch.used_network:
+            return True
+        if self._watch.exclusions.has_excluded_paths:
+            return True
+
+        has_url = any("://" in text for text in self._strings.all_strings)
+        constants = [constant for code in self._strings.codes for constant in code.co_consts]
+        values = [*self._strings.argument_values, *self._strings.variable_values, *constants]
+        has_bytes = any(issubclass(type(value), bytes | IOBase) for value in values)
+        return has_url or has_bytes or not _BUFFER_NAMES.isdisjoint(self._strings.identifiers)
 
     def _is_named_program(self, program: str) -> bool:
         """Return whether the user's code gives a command to a library that wraps `subprocess`."""

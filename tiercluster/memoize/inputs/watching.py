@@ -81,7 +81,13 @@ class VariableRead(NamedTuple):
 
 
 class Exclusions(Protocol):
-    """The files and variables that the options of a cached function exclude from its inputs."""
+    """The files and variables that the options of a cached function exclude from its inputs.
+
+    Attributes:
+        has_excluded_paths: Whether `excludes_path` has returned True.
+    """
+
+    has_excluded_paths: bool
 
     def excludes_path(self, path: str, /) -> bool:
         """Return whether the file or directory at an absolute path is excluded."""
