@@ -432,13 +432,13 @@ def test_a_name_that_goes_from_a_file_to_a_native_reader_counts(
     assert function.explain().changed == changed
 
 
-def test_a_name_is_sought_only_in_so_many_directories(project: Project) -> None:
+def test_a_name_is_sought_in_all_named_directories(project: Project) -> None:
     places = [f"d{n:03}" for n in range(MAX_DIRECTORIES)]
     create(*(f"{place}/.w.xyz" for place in places))  # hidden, so the folder does not cover it
     app = defined(project, "return '.w.xyz'")
     app.f(places)
     create("d000/.w.xyz", f"{places[-1]}/.w.xyz", text="2")
-    assert app.f.explain(places).changed == ("file d000/.w.xyz",)
+    assert app.f.explain(places).changed == ("file d000/.w.xyz", f"file {places[-1]}/.w.xyz")
 
 
 def test_only_so_many_entries_of_directories_are_remembered(monkeypatch: Patch) -> None:

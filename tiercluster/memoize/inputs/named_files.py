@@ -51,7 +51,7 @@ from .value_strings import (
     text_of,
 )
 
-MAX_DIRECTORIES: Final = 100  # in which each name is looked up
+MAX_DIRECTORIES: Final = 100  # in which a missing file, or each cell of a table, is looked up
 MAX_LEVELS: Final = 4  # of directories above and below a path in which a name is looked up
 # If a helper's f-string matches more files, the call's arguments are filled in to narrow it.
 MAX_GUESSED: Final = 100
@@ -163,7 +163,7 @@ class CallStrings:
             if _WORD().fullmatch(text):
                 names.add(text)
 
-        for directory in self._search_directories[:MAX_DIRECTORIES]:
+        for directory in self._search_directories:
             paths = [_join(directory, name) for name in names_that_may_exist(directory, names)]
             yield from sorted(path for path in paths if os_path.isfile(path))
 
@@ -539,10 +539,9 @@ class CallStrings:
 
     def _listings_for(self, pattern: str) -> list[Listing]:
         """Return a listing for a glob in each named directory, and in the working directory."""
-        max_named = MAX_DIRECTORIES - 1  # leaves room for the working directory
         listings = [
             Listing.from_glob(pattern.lstrip("/"), directory)
-            for directory in self.named_directories[:max_named]
+            for directory in self.named_directories
         ]
         if self._may_apply_to_working_directory(pattern):
             listings.append(Listing.from_glob(expand_home(pattern), start=""))
