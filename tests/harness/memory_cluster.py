@@ -48,8 +48,9 @@ from tiercluster.node.common.messages import (
 )
 from tiercluster.node.control.admin_requests import AdminRequests
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.shard.core import ShardCore, drive
+from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Event, PeerReplied, Requested, Started, TurnEnded
+from tiercluster.node.shard.outbound import drive
 from tiercluster.tiermap import (
     Command,
     InvalidateLedger,

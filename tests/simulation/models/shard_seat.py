@@ -25,9 +25,10 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.messages import ShardOrder, ShardReport, ShardStopped, UseMap
 from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUSTER_PEERS
-from tiercluster.node.shard.core import ShardCore, drive
+from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import ChannelArrived, Event, Requested, TurnBegan
 from tiercluster.node.shard.loop import ShardLoop
+from tiercluster.node.shard.outbound import drive
 from tiercluster.tiermap import TierMap
 
 from .channel_model import End

@@ -7,8 +7,9 @@ from dataclasses import replace
 from tiercluster.cluster.protocol.messages import Fields, Get, Kind, Pong, Reply, Request, Status
 from tiercluster.node.common.cold_messages import ColdCommand
 from tiercluster.node.common.messages import ShardReport, UseMap, Withhold
-from tiercluster.node.shard.core import ShardCore, drive
+from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Event, PeerReplied, Requested, TurnEnded
+from tiercluster.node.shard.outbound import drive
 from tiercluster.tiermap import MapState, Member, TierMap
 
 from .shard_world import CLIENT, KINDS, key, settings

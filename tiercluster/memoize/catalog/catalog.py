@@ -43,6 +43,7 @@ from tiercluster.operations.operations import (
     Use,
 )
 from tiercluster.operations.parts import Sizes, manifest_in, value_sizes
+from tiercluster.operations.record_subjects import LONG_RETENTION_S, SHORT_RETENTION_S
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import (
@@ -87,12 +88,10 @@ from .entry_keys import (
     version_of_entry,
 )
 from .records import (
-    LONG_RETENTION_S,
     MAX_LABEL_CHARS,
     MAX_SYMBOLS,
     NO_TOKENS,
     NO_VERSION,
-    SHORT_RETENTION_S,
     CodeVersion,
     Digests,
     FunctionName,

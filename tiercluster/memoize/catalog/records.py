@@ -6,7 +6,7 @@ records for only a *sample* of them; see `is_sampled`. The other rows are found 
 name the function and its version. The sample may be invalidated or evicted before those rows, so
 the entry of their `CodeVersion` names the function, too.
 
-A node reads records too, to find those whose results have gone (`node/store/ledger/orphans.py`).
+A store finds a record's result by the positions of three fields (`operations/record_subjects.py`).
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from typing import Annotated, Any, Final, TypeVar
 
 from tiercluster.common import codec
 from tiercluster.common.codec import Range, Size, Unsigned
+from tiercluster.operations.record_subjects import retention_s_for
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_KEY_BYTES
-from tiercluster.values.result_keys import ResultKey
-from tiercluster.values.serialization import COSTLY_S, RAW, Metadata, in_envelope, unseal
+from tiercluster.values.serialization import RAW, Metadata, in_envelope, unseal
 
 T = TypeVar("T")
 
@@ -32,8 +32,6 @@ MAX_SYMBOLS: Final = 1000
 MAX_LABEL_CHARS: Final = 200
 MAX_ENTRY_BYTES: Final = 2**20
 MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 24  # CBOR items in an entry; a symbol takes three
-LONG_RETENTION_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
-SHORT_RETENTION_S: Final = 600.0  # the same for a cheap result, of which there may be millions
 NO_VERSION: Final = ""  # the code version of a result with a custom key
 NO_TOKENS: Final = in_envelope(b"", RAW, Metadata())  # the `Record.tokens` of a result without tags
 
@@ -43,7 +41,6 @@ SAMPLE_ROWS: Final = (
     8  # the rows that get a record in any other batch, if it is the first of its call
 )
 
-_NO_ARGUMENTS: Final = b"0" * 32  # a hash that no real call has
 
 _Seconds = Annotated[float, Range(0, 2**40)]
 Label = Annotated[str, Size(4 * MAX_LABEL_CHARS)]  # in UTF-8
@@ -100,19 +97,13 @@ class Record:
         return is_sampled(self.version, self.batch_size, self.cost_s)
 
     @property
-    def is_of_no_call(self) -> bool:
-        """Whether version 0.1 has stored this record only to name the function of quick rows."""
-        key = ResultKey.parse(self.key)
-        return key is not None and key.arguments == _NO_ARGUMENTS
-
-    @property
     def age_s(self) -> float:
         return max(time.time() - self.stored_at, 0.0)
 
     @property
     def retention_s(self) -> float:
         """How long the record outlives its result, so that a miss can be explained."""
-        return LONG_RETENTION_S if self.cost_s >= COSTLY_S else SHORT_RETENTION_S
+        return retention_s_for(self.cost_s)
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 from math import inf
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import (
     KINDS,
@@ -40,7 +40,6 @@ from tiercluster.cluster.protocol.node_status import HANDOFF_STUCK_S, encode_slo
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
-    ColdCommand,
     ColdDied,
     ColdFailed,
     ColdOpen,
@@ -51,7 +50,6 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.effects import (
     Effect,
-    LinkPeers,
     Origin,
     ToClient,
     ToCold,
@@ -69,7 +67,6 @@ from tiercluster.node.common.messages import (
     RunProbe,
     ServingChanged,
     ShardOrder,
-    ShardReport,
     ShardTurn,
     StopServing,
     UseCredentials,
@@ -85,11 +82,10 @@ from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import work_of
 from tiercluster.node.store.slot_states import status_of_slot
-from tiercluster.tiermap import TierMap
 
 from . import events
 from .engine import ShardEngine
-from .events import Event, NotSent
+from .events import Event
 from .map_steps import MapSteps
 from .pending_admin import PendingAdmin
 from .requests import DATA, Replies, RequestGate, Requests, keys_of
@@ -795,57 +791,3 @@ def _sender_waits_for_slow_disk(request: Fields) -> bool:
     if isinstance(request, MovePart):
         return request.is_patient
     return isinstance(request, ReplicaGet)
-
-
-# --- the shell ------------------------------------------------------------------------------------
-
-
-class Outbound(Protocol):
-    """The connections over which the shard sends to clients, peers and this node's other workers.
-
-    No method blocks. A result of False means that the message could not be queued.
-    """
-
-    def reply(self, identity: bytes, reply: Reply) -> bool: ...
-
-    def send_peer(
-        self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
-    ) -> bool: ...
-
-    def link_peers(self, tier_map: TierMap) -> None: ...
-
-    def tell_cold(self, command: ColdCommand) -> bool: ...
-
-    def tell_control(self, report: ShardReport) -> object: ...
-
-
-def drive(core: ShardCore, outbound: Outbound, event: Event, now: float) -> None:
-    """Give the core an event, and send the resulting messages in order.
-
-    If a message cannot be queued, the core gets a `NotSent` event. Whatever that causes is sent
-    after the other messages.
-    """
-    effects = core.step(event, now)
-    for effect in effects:
-        # Hot path: comparing exact types is faster than `match`.
-        is_queued = True
-        if type(effect) is ToClient:
-            is_queued = outbound.reply(effect.identity, effect.reply)
-        elif type(effect) is ToPeer:
-            is_queued = outbound.send_peer(
-                effect.node,
-                effect.kind,
-                effect.request_id,
-                core.view.version,
-                effect.fields,
-                effect.body,
-            )
-        elif type(effect) is ToCold:
-            is_queued = outbound.tell_cold(effect.command)
-        elif type(effect) is ToControl:
-            is_queued = outbound.tell_control(effect.report) is not False
-        elif type(effect) is LinkPeers:
-            outbound.link_peers(effect.tier_map)
-
-        if not is_queued:
-            effects += core.step(NotSent(effect), now)  # this extends the running loop

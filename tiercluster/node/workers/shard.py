@@ -40,9 +40,10 @@ from tiercluster.node.common.messages import (
     UseKeys,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.shard.core import ShardCore, drive
+from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import ChannelArrived
 from tiercluster.node.shard.loop import Receive, ShardLoop
+from tiercluster.node.shard.outbound import drive
 from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.heap import resident_bytes, return_holes
 from tiercluster.tiermap import MAX_MEMBERS, TierMap

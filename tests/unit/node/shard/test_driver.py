@@ -13,8 +13,8 @@ from tiercluster.cluster.protocol.messages import Get, Hello, Kind, Replicate, R
 from tiercluster.node.common.effects import ToClient, ToCold
 from tiercluster.node.common.messages import Withhold
 from tiercluster.node.peers.replication.stream import REFUSED_PAUSE_S
-from tiercluster.node.shard.core import drive
 from tiercluster.node.shard.events import Event, NotSent, Requested, Started, TurnEnded
+from tiercluster.node.shard.outbound import drive
 
 HELLO = Requested(b"c", Request(Kind.HELLO, 7, 0, 0, CLIENT, False, Hello()))
 

@@ -21,7 +21,7 @@ from tiercluster.node.store.entries import accounts
 from tiercluster.node.store.entries.accounts import ENTRY_BYTES
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.tables.key_hashes import SHARED
-from tiercluster.node.usage import quotas
+from tiercluster.node.usage import candidates, quotas
 from tiercluster.operations.parts import Part
 from tiercluster.tiermap import DiskExcluded, Drain, LimitNamespace, Tier
 from tiercluster.values.keys import Space, scope_prefix
@@ -208,7 +208,7 @@ def test_only_so_many_records_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_sample_finds_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "MAX_SAMPLE", 32)
+    monkeypatch.setattr(candidates, "MAX_SAMPLE", 32)
     monkeypatch.setattr(quotas, "MAX_KEPT_ENTRIES", 32)
     keys = fill(node := Node(), TEAM.prefix, 300)
     limit(node, 200)
