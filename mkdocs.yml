@@ -151,6 +151,7 @@ nav:
               - internals/stories/16-a-disk-that-seems-well.md
               - internals/stories/17-a-proposal-without-a-majority.md
           - internals/data-loss.md
+          - internals/node-limits.md
           - Simulation: internals/simulation.md
           - internals/evidence.md
       - Design:

@@ -1,4 +1,4 @@
-"""Reports a scenario's measurements, which docs/concepts/reliability.md quotes.
+"""Reports a scenario's measurements, which docs/internals/evidence.md quotes.
 
 They are printed, and appended as a JSON line to the file named by TIERCLUSTER_FIGURES.
 """

@@ -22,7 +22,7 @@ from .process import WAIT_TIMEOUT_S
 DOCS = ROOT / "docs"
 FOR_CONTRIBUTORS = {*DOCS.glob("internals/**/*.md"), *DOCS.glob("design/*.md")}
 USER_PAGES = sorted({*DOCS.rglob("*.md")} - FOR_CONTRIBUTORS)
-WITH_EXAMPLES = [ROOT / "README.md", *USER_PAGES]
+WITH_EXAMPLES = [ROOT / "README.md", *USER_PAGES, DOCS / "internals/evidence.md"]
 
 _BLOCK = re.compile(
     r"^(?:<!-- (?P<note>tested by|sample)(?:: (?P<detail>[^\n]+))? -->\n)?"
