@@ -1,6 +1,31 @@
-"""The state that the cluster agrees on: the tier map, its commands, and the consensus behind it.
+"""The tier map: the cluster's agreed record of its nodes, and the commands that change it.
 
-This package is cheap to import: it loads neither the consensus (`tiermap.raft`) nor pysyncobj.
+A node *proposes* a command, the consensus (Raft or etcd) *commits* it, and every node *applies* it,
+which gives the next *version* of the map. The package uses these terms without explaining them:
+
+- A *node* is a running server, and a *member* is its record in the map (`Member`). A member is
+  *present* until an operator removes it.
+- An *incarnation* is one period of a node's membership. Each restart or rejoin starts a new one, so
+  commands and messages that were meant for an earlier one can be ignored.
+- Each node has three *tiers*: hot, warm and cold (its disk). Raising a tier's *generation*
+  invalidates all entries in the tier.
+- Keys are hashed into *slots*. The hash *ring* gives each slot an *owner*, which serves it, and
+  *replicas*. Together they are the slot's *holders*.
+- A *backfill* copies the entries that a holder is missing. A replica is *out of sync* while its
+  owner cannot reach it, and then *catching up*. Meanwhile it has a *temporary replica*.
+- A *guest replica* is a returning node that joins slots which have moved away, until their holders
+  have fetched the values on its disk.
+- An *excluded disk* has failed or is drained, and no longer counts as a copy. Other nodes, its
+  *stand-ins*, store its data.
+- The *ledger* is a node's database of persistent entries. It is *invalid* once a write has been
+  acknowledged without it.
+- The *voters* take part in Raft. The *grantors* give each node its *lease* to serve, and report the
+  nodes that fall silent. They are the voters or, on etcd, a few chosen members.
+- The *autopilot* promotes members until there are three voters. A *forced reconfiguration* replaces
+  lost voters without a quorum.
+- In a *cluster stop*, no node serves, and each saves its entries to its disk.
+
+The package is cheap to import: it loads neither the consensus (`tiermap.raft`) nor pysyncobj.
 Commands are loaded on first use, because a client of the cache only reads maps.
 """
 

@@ -59,11 +59,10 @@ class CommandHeader:
 class NodeJoined(CommandHeader):
     """Reports that a node has started, restarted, or returned after it was marked DOWN.
 
-    Each join has a new id, the ``incarnation``. The node's entries in memory are invalidated. Those
-    on its disk stay valid only if no other node has taken over their keys since the incarnation
-    ``saved_incarnation``: the stopped cluster awaits that disk, or the map still shows that
-    incarnation as serving. If that incarnation also belongs to the joining process, the entries in
-    memory stay valid too.
+    The node's entries in memory are invalidated. Those on its disk stay valid only if no other node
+    has taken over their keys since ``saved_incarnation``. That is so if the stopped cluster awaits
+    that disk, or if the map still shows that incarnation as serving. If the same process has run on
+    since that incarnation, the entries in memory stay valid too.
 
     Attributes:
         expected: The node's incarnation in the map, or "" for none. The command is stale otherwise.
@@ -77,7 +76,7 @@ class NodeJoined(CommandHeader):
     """
 
     node: NodeId
-    cluster: Name  # becomes the cluster's id if it has none yet; otherwise must match
+    cluster: Name  # becomes the cluster's name if it has none yet; otherwise must match
     address: Address
     raft: Address = ""
     weight: Weight = 1.0
@@ -171,8 +170,7 @@ class NodeStopped(CommandHeader):
 class ReportUnreachable(CommandHeader):
     """Reports that ``node`` has not been heard from within the failure detector's timeout.
 
-    The reporter ``by`` is a grantor: one of the members that grant serving leases. Reports by half
-    of the grantors make a member DOWN.
+    The reporter ``by`` is a grantor. Reports by half of the grantors make a member DOWN.
 
     Attributes:
         by_incarnation: The reporter's incarnation, so that a report from before the reporter's
@@ -523,7 +521,7 @@ class ReplicaInSync(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetGuestSlots(CommandHeader):
-    """Sets the slots of which a returning node is temporarily an extra replica (a "guest").
+    """Sets the slots of which a returning node is a guest replica.
 
     These slots moved to other members while the node was away. The node stays a guest until those
     members have fetched the persistent values that are still on its disk.
@@ -538,14 +536,13 @@ class SetGuestSlots(CommandHeader):
 class UseLedgers(CommandHeader):
     """Reports that a member has stored the cluster's first persistent entry.
 
-    From now on every member keeps a ledger (its on-disk table of persistent entries), and a crash
-    of all members counts as a cluster stop.
+    From now on every member keeps a ledger, and a crash of all members counts as a cluster stop.
     """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InvalidateLedger(CommandHeader):
-    """Marks a node's ledger (its on-disk table of persistent entries) as out of date.
+    """Marks a node's ledger as invalid.
 
     The node is about to acknowledge changes that are missing from the ledger. A ledger whose header
     names map version ``known_version``, or an earlier one, must no longer be trusted.

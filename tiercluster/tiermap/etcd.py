@@ -76,13 +76,13 @@ class Content:
 
     Attributes:
         revision: The revision of etcd at the time of the read.
-        snapshot_at: The revision that wrote the snapshot; 0 if there is no snapshot.
+        snapshot_revision: The revision that wrote the snapshot; 0 if there is no snapshot.
         snapshot: The compressed state; empty if only the log was requested.
         entries: The log entries, ordered by revision.
     """
 
     revision: int
-    snapshot_at: int
+    snapshot_revision: int
     snapshot: bytes
     entries: tuple[EtcdEntry, ...]
 
@@ -101,7 +101,7 @@ class MapLog:
         self._revision = 0  # All entries up to this etcd revision have been applied.
 
         self._snapshot_state = MapState()
-        self._snapshot_at = 0  # the revision that wrote the snapshot; 0 if there is none
+        self._snapshot_revision = 0  # the revision that wrote the snapshot; 0 if there is none
         self._entries: list[EtcdEntry] = []  # the entries since the snapshot
 
     def append(self, entry_id: str, frames: Iterable[bytes]) -> None:
@@ -128,7 +128,9 @@ class MapLog:
         """
         content = self._fetch(since=self._revision + 1)
 
-        has_same_snapshot = bool(content.snapshot_at) and content.snapshot_at == self._snapshot_at
+        has_same_snapshot = (
+            bool(content.snapshot_revision) and content.snapshot_revision == self._snapshot_revision
+        )
         has_etcd_gone_back = content.revision < self._revision
         if not has_same_snapshot or has_etcd_gone_back:
             return self._read_all()
@@ -146,13 +148,14 @@ class MapLog:
 
         older_entries = self._entries[: MAX_ENTRIES // 2]
         newer_entries = self._entries[MAX_ENTRIES // 2 :]
-        snapshot_state = [self._snapshot_state, *_replay(self._snapshot_state, older_entries)][-1]
+        states = [self._snapshot_state, *_replay(self._snapshot_state, older_entries)]
+        snapshot_state = states[-1]
 
         revision = self._write_snapshot(snapshot_state, older_entries)
         if revision is not None:
             self._snapshot_state = snapshot_state
             self._entries = newer_entries
-            self._snapshot_at = revision
+            self._snapshot_revision = revision
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -162,11 +165,11 @@ class MapLog:
         This happens on the first read, and whenever the snapshot has changed.
         """
         content = self._fetch(since=0)
-        is_new_cluster = not content.snapshot_at and not self._snapshot_at
+        is_new_cluster = not content.snapshot_revision and not self._snapshot_revision
         if is_new_cluster:
             self._write_snapshot(MapState(), [])  # If several nodes start at once, one succeeds.
             content = self._fetch(since=0)
-        if not content.snapshot_at:
+        if not content.snapshot_revision:
             raise EtcdError(OTHER_HISTORY)
 
         snapshot_state = _decode_snapshot(content.snapshot)
@@ -175,7 +178,7 @@ class MapLog:
         new_states = [state for state in states if state.map.version > self.state.map.version]
 
         self._revision = content.revision
-        self._snapshot_at = content.snapshot_at
+        self._snapshot_revision = content.snapshot_revision
         self._snapshot_state = snapshot_state
         self._entries = list(content.entries)
         self.state = states[-1]
@@ -230,7 +233,7 @@ class MapLog:
             "key": b64(self._state_key),
             "target": "MOD",
             "result": "EQUAL",
-            "mod_revision": str(self._snapshot_at),
+            "mod_revision": str(self._snapshot_revision),
         }
         put = {"request_put": _put_request(self._state_key, zlib.compress(encode_state(state)))}
         deletes = [{"request_delete_range": {"key": b64(entry.key)}} for entry in covered_entries]
@@ -279,8 +282,7 @@ class EtcdDriver:
         """Append the encoded commands to the command log in etcd, and then read its new entries.
 
         Returns:
-            An event for each new state, followed by an event for each request to catch up (barrier)
-            that this read has completed.
+            An event for each new state, followed by one for each barrier that this read completed.
 
         Raises:
             EtcdError: A request failed. The commands may have been lost.
@@ -396,15 +398,15 @@ def _parse_content(response: dict[str, Any]) -> Content:
     entries = [_parse_entry(pair) for pair in log_pairs]
     entries.sort(key=lambda entry: entry.revision)
 
-    snapshot_at = 0
+    snapshot_revision = 0
     snapshot = b""
     if snapshot_pairs:
-        snapshot_at = int(snapshot_pairs[0]["mod_revision"])
+        snapshot_revision = int(snapshot_pairs[0]["mod_revision"])
         snapshot = b64decode(snapshot_pairs[0].get("value", ""))
 
     return Content(
         revision=int(response["header"]["revision"]),
-        snapshot_at=snapshot_at,
+        snapshot_revision=snapshot_revision,
         snapshot=snapshot,
         entries=tuple(entries),
     )

@@ -1,6 +1,6 @@
 """Defines the tier map: the cluster's agreed record of its members and their storage tiers.
 
-All of them are frozen and plain, so they cross threads, sockets and snapshots unchanged. Their
+All types here are frozen and plain, so they cross threads, sockets and snapshots unchanged. Their
 annotations carry their limits, which `encoding` enforces.
 
 Health of a tier (proposed by its own node, from evidence):
@@ -12,10 +12,9 @@ Admin state of a tier (the operator's intent; a probe never changes it):
 
     IN --Drain--> DRAINING --Drained--> OUT --Restore--> IN (with health RECOVERING)
 
-Placement of a member's disk (whether it counts as one of a slot's copies;
-docs/design/failover.md#dead-disks):
+Whether a member's disk counts as one of a slot's copies (docs/design/failover.md#dead-disks):
 
-    placed --DiskExcluded, or a drain of cold--> unplaced --DiskIncluded--> placed
+    included --DiskExcluded, or a drain of cold--> excluded --DiskIncluded--> included
 
 docs/internals/protocol.md compares the version stamps.
 """
@@ -388,10 +387,7 @@ class TierRecord:
 
 
 def process_of(incarnation: str) -> str:
-    """Return the part of an incarnation that identifies the process: ``abc`` for ``abc#2``.
-
-    An incarnation is one period of a node's membership; each restart or rejoin starts a new one.
-    """
+    """Return the part of an incarnation that identifies the process: ``abc`` for ``abc#2``."""
     return incarnation.partition("#")[0]
 
 
@@ -414,45 +410,94 @@ TierRecords = Annotated[tuple[TierRecord, ...], Size(len(TIERS)), _check_tiers]
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One node as the map records it: its addresses, its state, and its three tiers.
+    """One node's record in the tier map.
 
-    The tiers are in the order of TIERS. `lifecycle` combines the stored flags into one named state.
+    The fields are stored by position, so new ones go at the end. Below they are grouped by subject,
+    each with its invariant. Tuples of ids are sorted. `lifecycle` combines the flags into one
+    state.
+
+    Identity, which only a join changes:
+        id: Never changes.
+        incarnation: Differs for each join. Empty only between a readmission and the next join.
+        address: The host:port to which clients and peers connect.
+        weight: The member's share of the slots, relative to the other members.
+        host, zone: Its failure domains. Without a host, the member shares its machine with nobody.
+
+    Role in the consensus:
+        raft: The host:port of a voter's Raft port, or ON_ETCD. Empty for any other member.
+        declines_vote: The autopilot never promotes this member (`start --no-vote`, `voter remove`).
+        grants_leases: The member is a chosen grantor. Set only on etcd.
+
+    State:
+        state: UP from a join until the member stops, is reported unreachable, or is removed.
+        since_version: The last version that changed ``state`` or ``incarnation``.
+        reason, reason_code: Why it did, for people and for code.
+        tiers: One record for each of TIERS, in that order.
+        stopping: The member was asked to stop. Set only while it is UP.
+        handed_over: It has given up its slots in a planned exit. Cleared when it rejoins or is
+            removed, or when one of its tiers becomes usable again.
+
+    Failure reports, which are empty unless the member is UP:
+        unreachable_by: The grantors that report it unreachable. All of them are UP.
+        long_unreachable_by: The subset of those that has heard nothing for several timeouts.
+
+    Replication. A cluster stop freezes these fields, and the invariants hold outside such a stop:
+        backfilling: It receives the entries of its future slots, and owns none. Implies
+            `can_hold_entries`.
+        out_of_sync: The owners that acknowledge writes without it. All of them are UP.
+        catching_up: The owners whose writes it has missed, and must still copy. Shares no owner
+            with ``out_of_sync``. A rejoin clears both.
+        out_of_sync_version: The last version that added an owner to ``out_of_sync``. Never falls.
+        emptied_version: The last version that invalidated all its entries. Never falls.
+        guest_slots: The slots of which it is a guest replica. Empty unless `may_be_guest`.
+
+    Disk:
+        disk_excluded_version: The version that excluded its disk; 0 while the disk counts as a
+            copy.
+        ledger_invalid_until: A ledger last written under this version, or an earlier one, may have
+            missed acknowledged writes. Never falls.
+        keeps_last_copies: It has left with values that no other member may have. Cleared when it
+            reports them back or gone, or is readmitted.
+
+    Restart:
+        saved_incarnation: The incarnation that wrote its disk, if that disk is still valid. A
+            stopped cluster waits for exactly the members that have one.
+        has_crashed: That incarnation did not close the disk, so only the ledger is valid. Means
+            nothing without ``saved_incarnation``.
+        intact_version: The version in which the cluster last resumed, if this member had kept all
+            its entries while others had crashed. Otherwise 0.
     """
 
     id: NodeId
-    address: Address  # host:port that clients and members connect to
-    raft: Address = ""  # host:port of its consensus port, or ON_ETCD; empty for a non-voter
-    weight: Weight = 1.0  # its share of the slots, relative to the other members
+    address: Address
+    raft: Address = ""
+    weight: Weight = 1.0
     state: NodeState = NodeState.UP
-    incarnation: Name = ""  # unique for each start and each rejoin
-    unreachable_by: NodeIds = ()  # grantors that report the member unreachable, sorted
-    # Those of them that have not heard from it for several timeouts.
+    incarnation: Name = ""
+    unreachable_by: NodeIds = ()
     long_unreachable_by: NodeIds = ()
-    reason: Reason = ""  # why the state or the incarnation last changed
-    since_version: Count = 0  # the version of that change
+    reason: Reason = ""
+    since_version: Count = 0
     tiers: TierRecords = tuple(TierRecord(t) for t in TIERS)
-    backfilling: bool = False  # receives copies of its future keys, and owns nothing yet
-    out_of_sync: NodeIds = ()  # owners whose writes do not reach it, sorted
-    out_of_sync_version: Count = 0  # the last version that added an owner to ``out_of_sync``
-    handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
-    catching_up: NodeIds = ()  # owners whose writes it missed while out of sync, and must copy
-    host: DomainName = ""  # its machine; if empty, the member shares no machine
-    zone: DomainName = ""  # the hosts that may fail together with its own; empty: not known
-    stopping: bool = False  # it is UP, and was asked to stop
-    saved_incarnation: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
-    grants_leases: bool = False  # on etcd: it is one of `TierMap.grantors`
-    emptied_version: Count = 0  # the last version in which its earlier entries became invalid
-    has_crashed: bool = False  # it did not stop cleanly, so only its persistent entries are valid
-    ledger_invalid_until: Count = (
-        0  # the last version under which its ledger may have missed changes
-    )
-    disk_excluded_version: Count = 0  # the version since which its disk is not a replica, or 0
-    intact_version: Count = 0  # the resumption at which it had all entries while others had crashed
-    declines_vote: bool = False  # it gets no vote unasked (`start --no-vote`, `voter remove`)
-    # The slots of which it is temporarily an extra replica (`SetGuestSlots`).
+    backfilling: bool = False
+    out_of_sync: NodeIds = ()
+    out_of_sync_version: Count = 0
+    handed_over: bool = False
+    catching_up: NodeIds = ()
+    host: DomainName = ""
+    zone: DomainName = ""
+    stopping: bool = False
+    saved_incarnation: Name = ""
+    grants_leases: bool = False
+    emptied_version: Count = 0
+    has_crashed: bool = False
+    ledger_invalid_until: Count = 0
+    disk_excluded_version: Count = 0
+    intact_version: Count = 0
+    declines_vote: bool = False
     guest_slots: Slots = ()
-    keeps_last_copies: bool = False  # it left with values that no other member may have
-    reason_code: ReasonCode | None = None  # says the same as ``reason``, for code to decide on
+    keeps_last_copies: bool = False
+    reason_code: ReasonCode | None = None
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -511,11 +556,7 @@ class Member:
 
     @property
     def disk_counts_as_copy(self) -> bool:
-        """Whether the member's disk counts as one of the replicas of the keys that it holds.
-
-        A failed or drained disk stops counting. The member then keeps its keys, but other members
-        store additional copies of them.
-        """
+        """Whether the member's disk is not excluded. A member keeps its slots either way."""
         return not self.disk_excluded_version
 
     @property
@@ -583,10 +624,7 @@ class Member:
 
     @property
     def may_be_guest(self) -> bool:
-        """Whether the member may temporarily be an extra replica of other members' slots.
-
-        It must be serving, and no owner may have reported that its writes do not reach the member.
-        """
+        """Whether the member may be a guest replica: it serves, and is in sync with every owner."""
         return self.serves and not self.out_of_sync
 
     @property
@@ -680,7 +718,7 @@ def _number_names(names: list[str]) -> list[int]:
 
 
 def are_different_clusters(cluster_id: str, other: str) -> bool:
-    """Return whether two founding ids (`TierMap.cluster_id`) belong to different clusters.
+    """Return whether two values of `TierMap.cluster_id` belong to different clusters.
 
     An empty value, from a map that no node has joined, matches every cluster.
     """
@@ -700,7 +738,7 @@ class VoterChange:
         since: The version in which the change was requested.
         node: The member that gains or loses a vote.
         raft: The member's Raft address; empty if the member loses its vote.
-        ready: The sorted incarnations (join ids) of the resulting voters that have reported, with
+        ready: The sorted incarnations of the resulting voters that have reported, with
             `VoterReady`, that they are ready for the change.
         is_automatic: The cluster has begun the change itself while growing to three voters; no
             operator asked for it.
@@ -728,7 +766,7 @@ class AutopilotState:
     Attributes:
         is_off: Automatic promotion is paused, from a forced recovery of the voters until an
             operator next changes them.
-        standby: The incarnation (join id) of the member that has tested its disk and its
+        standby: The incarnation of the member that has tested its disk and its
             connections to the voters, and waits to become the third voter.
         second: The member that keeps its vote only if a third voter follows.
     """
@@ -791,8 +829,6 @@ class History:
 
     A forced reconfiguration cannot stop the lost voters from continuing their log, so one cluster
     may have several histories with overlapping versions. The fields are those of `TierMap`.
-
-    A forced reconfiguration replaces lost Raft voters without a quorum.
     """
 
     recovery_version: int
@@ -951,13 +987,13 @@ class TierMap:
     @_CachedProperty
     def may_hide_entries(self) -> bool:
         """Whether all copies of some entry may be on nodes or disks that are out of service."""
-        holders = [m for m in self.present if m.tier(Tier.COLD).state is not TierState.DRAINED]
-        unreadable = [m for m in holders if not (m.serves and _has_readable_disk(m))]
+        members = [m for m in self.present if m.tier(Tier.COLD).state is not TierState.DRAINED]
+        unreadable = [m for m in members if not (m.serves and _has_readable_disk(m))]
         if len(unreadable) < self.copies:
             return False
 
         # The copies of an entry are spread over as many failure domains as possible.
-        domains_per_entry = min(self.copies, len({member.domain for member in holders}))
+        domains_per_entry = min(self.copies, len({member.domain for member in members}))
         affected_domains = {member.domain for member in unreadable}
         return len(affected_domains) >= domains_per_entry
 
@@ -1002,7 +1038,7 @@ class TierMap:
 
     @_CachedProperty
     def excluded_disks(self) -> frozenset[str]:
-        """Return the ids of the members whose failed or drained disks do not count as replicas."""
+        """Return the ids of the members whose disks are excluded."""
         return frozenset([m.id for m in self.present if not m.disk_counts_as_copy])
 
     @_CachedProperty
@@ -1167,10 +1203,7 @@ class TierMap:
         return last_possible_loss <= earlier.version
 
     def invalidates_ledger(self, node: str, earlier: TierMap) -> bool:
-        """Return whether a node's ledger may be missing an acknowledged write.
-
-        The ledger keeps a node's persistent entries on disk. If it may be missing a write, it must
-        not be trusted after a restart.
+        """Return whether a node's ledger may have missed a write, and so must not be trusted.
 
         Args:
             node: The node's id. Only the slots that it owns in both maps are considered.
@@ -1194,8 +1227,7 @@ class TierMap:
     def distrusts_ledger(self, node: str, earlier: TierMap) -> bool:
         """Return whether this map ensures that a node's ledger would be ignored after a crash.
 
-        The ledger keeps a node's persistent entries on disk. If it would be ignored anyway, writes
-        can be acknowledged without waiting for them to reach it.
+        If so, writes can be acknowledged without waiting for them to reach the ledger.
 
         Args:
             node: The node's id.

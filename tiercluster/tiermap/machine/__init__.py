@@ -6,8 +6,8 @@ members hold the same map. ``digest``, a hash chain over the effective commands,
 
 `apply` takes a command through three steps:
 
-    judge     one function for each command checks its conditions, and returns a `Verdict` with the
-              new map; the `Guard` refuses what would take too many tiers out of service
+    handle    the command's handler checks its conditions, and returns a `Verdict` with the new map;
+              the `Guard` refuses what would take too many tiers out of service
     normalize derive the consequences: members go DOWN, begin to backfill, or begin to serve
     commit    version and digest advance, changed members and tiers are stamped with version and
               proposer, events record the changes, and an outcome records the result

@@ -1,7 +1,4 @@
-"""Handles the tier map commands about disks: which count as replicas, and which are outdated.
-
-A failed or drained disk is "unplaced": it no longer counts as a copy of its entries, and other
-members store an extra copy instead. A ledger is a node's on-disk table of persistent entries.
+"""Handles the tier map commands about disks: which count as copies, and which are outdated.
 
 See docs/design/failover.md#dead-disks and docs/design/persistence.md#the-ledger.
 """
@@ -88,8 +85,7 @@ def disk_included(tier_map: TierMap, command: DiskIncluded) -> Verdict:
     if member.disk_counts_as_copy:
         return noop(f"{member.id}/cold already counts as a replica")
 
-    # The member had all its entries under map version `known_version`, but may not under a later
-    # one:
+    # The member had all its entries when it proposed this, but may not under a later map:
     #   1. X has all its entries, and proposes DiskIncluded.
     #   2. Its disk fails again, or it restarts, falls out of sync, or gains slots.
     #   3. DiskIncluded is committed. The other members would now drop entries that X is missing.
@@ -149,11 +145,10 @@ def last_copies(tier_map: TierMap, command: LastCopies) -> Verdict:
 
 
 def invalidate_ledger(tier_map: TierMap, command: InvalidateLedger) -> Verdict:
-    """Mark a member's ledger (its on-disk table of persistent entries) as no longer trusted.
+    """Record that a member's ledger has missed writes, and must not be trusted after a crash.
 
-    This applies only to a ledger that was last written under tier map version
-    ``command.known_version`` or earlier. So a late duplicate of the command does not affect a newer
-    ledger.
+    This applies only to a ledger that was last written under ``command.known_version`` or earlier.
+    So a late duplicate of the command does not affect a newer ledger.
     """
     member = tier_map.member(command.node)
     if member is None:

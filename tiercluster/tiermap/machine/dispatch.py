@@ -1,8 +1,4 @@
-"""Applies one committed command to the tier map, and produces the map's next version.
-
-The tier map is the cluster's replicated record of its members. Keys are grouped into slots, and
-the map determines which member owns each slot, and which members replicate it.
-"""
+"""Applies one committed command to the tier map, the replicated record of the cluster's nodes."""
 
 from __future__ import annotations
 
@@ -217,7 +213,7 @@ def _build_next_version(before: TierMap, verdict: Verdict, command: Command) -> 
     # A forced replacement of the voters makes the version jump ahead.
     version = max(before.version + 1, verdict.after.recovery_version)
 
-    # Add the side effects of the change, such as members that go DOWN or must copy entries.
+    # Derive the consequences of the change, such as members that go DOWN or must backfill.
     after = replication.with_backfills(before, verdict.after)
     after = reports.normalize_grantors(before, after)
     after = reports.normalize_reports(after)
@@ -336,7 +332,7 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
 
     # During a rebalance, or with replicas spread over hosts, even moving up can cost a slot.
     is_rebalancing = bool(before.old_ring)
-    spreads_over_hosts = any(host for *_, host in before.ring)
+    spreads_over_hosts = any(host_number != 0 for *_, host_number in before.ring)
 
     has_placement_changed = before.ring != after.new_ring or before.copies != after.copies
     has_disk_returned = bool(before.excluded_disks - after.excluded_disks)
@@ -363,14 +359,11 @@ def _has_member_entered_service(before: TierMap, after: TierMap) -> bool:
 
 
 def _has_guest_given_up_slot(before: TierMap, after: TierMap) -> bool:
-    """Return whether a guest replica has voluntarily given up one of its slots.
-
-    A guest is a returning member that is an extra replica until its values have been fetched.
-    """
+    """Return whether a guest replica has voluntarily given up one of its slots."""
     for node, earlier_slots in before.guests:
         guest = after.member(node)
         if guest is None or not guest.may_be_guest:
-            continue  # It had no choice.
+            continue  # It has lost its guest slots by failing, and not by choice.
         if set(earlier_slots) - set(guest.guest_slots):
             return True
     return False
@@ -379,8 +372,7 @@ def _has_guest_given_up_slot(before: TierMap, after: TierMap) -> bool:
 def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
     """Return whether this map change may take a slot away from a temporary replica.
 
-    A temporary replica substitutes for a regular replica that the slot's owner cannot reach (it is
-    out of sync), or that is still catching up on missed writes.
+    That can happen only while some regular replica is out of sync or catching up.
     """
     old_members = {member.id: member for member in before.members if member.can_hold_entries}
     new_members = {member.id: member for member in after.members if member.can_hold_entries}

@@ -209,7 +209,7 @@ def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> E
 
 
 def placement_events(before: MapState, after: TierMap, command: Command) -> Iterator[Event]:
-    """Yield an event if a failed disk has stopped counting as a replica, or counts again."""
+    """Yield an event if the command has excluded a failed disk, or included it again."""
     if not isinstance(command, DiskExcluded | DiskIncluded) or after is before.map:
         return
     member = before.map.member(command.node)
@@ -240,7 +240,7 @@ def placement_events(before: MapState, after: TierMap, command: Command) -> Iter
 
 
 def _has_exclusion_event(state: MapState, member: Member) -> bool:
-    """Return whether an event has announced that the member's disk stopped being a replica."""
+    """Return whether an event has announced the current exclusion of the member's disk."""
     return any(
         event.version == member.disk_excluded_version
         and event.reason_code is ReasonCode.DISK_UNPLACED

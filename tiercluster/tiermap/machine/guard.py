@@ -44,7 +44,7 @@ class Guard:
     The first two do not apply while all of those tiers are in one host or zone: `is_one_fault`.
 
     For planned work, they ignore failed disks whose data other members already store:
-    `_failed_disks_with_substitutes`.
+    `_failed_disks_with_stand_ins`.
 
     A slow tier has a stricter rule: `refusal_of_slow`. Whether other members may stand in for a
     disk is decided by `refusal_of_exclusion`.
@@ -99,7 +99,7 @@ class Guard:
             return None
 
         if is_planned and tier is Tier.COLD:
-            out_after -= _failed_disks_with_substitutes(after)
+            out_after -= _failed_disks_with_stand_ins(after)
         members = after.present
         affected = [member for member in members if member.id in out_after]
         if is_one_fault(after, affected):
@@ -118,7 +118,7 @@ class Guard:
         return None
 
 
-def _failed_disks_with_substitutes(tier_map: TierMap) -> set[str]:
+def _failed_disks_with_stand_ins(tier_map: TierMap) -> set[str]:
     """Return the ids of the members with a failed disk whose data other members already store.
 
     Such disks are ignored when deciding if a drain is safe, provided that enough working disks
@@ -141,7 +141,7 @@ def _is_working_replica(member: Member) -> bool:
 
 
 def refusal_of_exclusion(tier_map: TierMap, node: str) -> str | None:
-    """Check whether other members may store the replicas of a member's failed or drained disk.
+    """Check whether a member's failed or drained disk may be excluded, so that others stand in.
 
     At least half of all disks must still work, unless all missing disks are in one host or zone
     that the cluster can do without. Otherwise the replicas would overload the few disks that work,
@@ -166,8 +166,8 @@ def _is_healthy(record: TierRecord) -> bool:
 def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
     """Return whether losing all these members counts as a single fault, however many they are.
 
-    That is so if they share a host or zone that the cluster can do without. It must have fewer than
-    half of the grantors, which are the nodes that monitor the members and grant them leases.
+    That is so if they share a host or zone that the cluster can do without, because it has fewer
+    than half of the lease grantors.
     """
     grantor_ids = tier_map.grantors
     grantors = [member for member in tier_map.members if member.id in grantor_ids]
@@ -200,7 +200,7 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
 
     others = [member for member in tier_map.present if member.id not in ignored]
     for member in others:
-        problem = _why_no_substitute(member, ref.tier)
+        problem = _why_cannot_take_over(member, ref.tier)
         if problem is not None:
             return (
                 f"{member.id}/{ref.tier} is {problem}; a slow tier stays in service unless all "
@@ -212,7 +212,7 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
     return None
 
 
-def _why_no_substitute(member: Member, tier: Tier) -> str | None:
+def _why_cannot_take_over(member: Member, tier: Tier) -> str | None:
     """Explain why this member's tier cannot take over from a slow tier; None if it can."""
     if not is_available(member, tier):
         return "already out of service"

@@ -1,4 +1,4 @@
-"""Handles the commands for nodes that join (each time as a new "incarnation"), stop or leave.
+"""Handles the tier map commands for nodes that join the cluster, stop, or are removed.
 
 `MemberState` describes each state. The usual path runs along the top:
 
@@ -196,7 +196,7 @@ def _with_joined_member(tier_map: TierMap, member: Member, command: NodeJoined) 
     The very first join also sets the cluster's name.
     """
     after = with_member(tier_map, member)
-    # What this node has reported as unreachable before it rejoined no longer counts.
+    # The failure reports of the node's earlier incarnation no longer count.
     after = without_reports_of({member.id}, after)
     return replace(after, cluster=tier_map.cluster or command.cluster)
 
@@ -295,12 +295,9 @@ def _tiers_after_rejoin(
 
 
 def _is_disk_current(tier_map: TierMap, member: Member, command: NodeJoined) -> bool:
-    """Return whether the entries on a rejoining member's disk are still up to date.
-
-    ``command.saved_incarnation`` is the incarnation that wrote the disk, and is empty if none did.
-    """
+    """Return whether the entries on a rejoining member's disk are still up to date."""
     if not command.saved_incarnation:
-        return False
+        return False  # The node has found nothing on its disk.
     if tier_map.is_stopped:
         # The map has recorded which disk the stopped cluster waits for.
         return command.saved_incarnation == member.saved_incarnation

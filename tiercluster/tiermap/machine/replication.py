@@ -15,7 +15,7 @@ When members join or leave for good, keys move between the other members too
 (`cluster/protocol/routing.py`). ``old_ring`` keeps them with their old owners until the new
 owners have copies:
 
-    placed --a member is new, LEFT, or changes weight or domain--> old_ring --Rebalanced--> placed
+    stable --a member is new, LEFT, or changes weight or domain--> old_ring --Rebalanced--> stable
 
 Rebalanced also ends the backfill of the new members.
 
@@ -166,6 +166,7 @@ def _find_handover_obstacle(
     if any(leaving_owners.intersection(member.out_of_sync) for member in remaining):
         return f"writes of {_describe_leaving_members(command)} do not reach all others"
 
+    # A later change of owners or replicas may have given the remaining members more to copy.
     last_change = before.ring_version
     for member in remaining:
         last_change = max(last_change, member.out_of_sync_version, member.disk_excluded_version)
@@ -232,10 +233,10 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
     if owner not in replica.out_of_sync:
         return noop(f"{replica.id} is not out of sync with {owner}")
 
-    # While the replica is marked as catching up, its temporary substitute stays. Without that:
-    #   1. The owner acknowledges writes that only the owner and the substitute have.
-    #   2. The replica returns without those entries, and the substitute drops its copies.
-    #   3. The owner dies before the replica has copied them, and keys that had two copies are lost.
+    # The temporary replica T stays while this replica R is marked as catching up. Otherwise:
+    #   1. The owner acknowledges writes that only the owner and T have.
+    #   2. R returns without those entries, and T drops its copies.
+    #   3. The owner dies before R has copied them, and keys that had two copies are lost.
     updated_replica = replace(
         replica,
         out_of_sync=tuple(node for node in replica.out_of_sync if node != owner),
@@ -246,7 +247,7 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
 
 
 def set_guest_slots(tier_map: TierMap, command: SetGuestSlots) -> Verdict:
-    """Record the slots of which a returning member is temporarily an extra replica (it visits).
+    """Record the slots of which a returning member is a guest replica.
 
     If an outdated command arrives late, the member corrects the map with another command.
     """
@@ -289,11 +290,10 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
     This decides which members must copy missing entries, which drained disks stop counting as
     replicas, and whether a rebalance begins. ``version`` is the version that ``after`` will get.
     """
-    is_still_up = {
-        member.id: member.state is NodeState.UP
-        and not _has_rejoined_or_left(before.member(member.id), member)
-        for member in after.members
-    }
+    is_still_up = {}
+    for member in after.members:
+        has_rejoined = _has_rejoined_or_left(before.member(member.id), member)
+        is_still_up[member.id] = member.state is NodeState.UP and not has_rejoined
 
     members = []
     for member in after.members:
@@ -310,7 +310,7 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
 
 
 def _skip_backfill(member: Member, before: TierMap, after: TierMap) -> Member:
-    """Let a member serve without copying entries first, as no other member serves to copy from."""
+    """Let a member serve without a backfill, because there is no serving member to copy from."""
     member = replace(member, backfilling=False)
     if not _has_rejoined_or_left(before.member(member.id), member):
         return member
@@ -401,8 +401,8 @@ def _with_replication_state(
         is_still_up: For each member's id, whether it is UP and has not just rejoined.
         version: The version of the new map.
     """
-    # Sort the owners whose writes this member has missed. Once such an owner has died or restarted,
-    # the member is no longer out of sync with it, but must still catch up on its entries.
+    # Divide the owners whose writes this member has missed. It is out of sync with an owner that is
+    # still running without it. Once that owner has died or restarted, it only has to catch up.
     out_of_sync = []
     catching_up = []
     if not _has_rejoined_or_left(previous, member):

@@ -1,7 +1,4 @@
-"""Marks a member DOWN once enough of the monitoring nodes (grantors) report it as unreachable.
-
-The grantors are a few nodes that monitor all members, and grant them leases to serve.
-"""
+"""Marks a member DOWN once half of the grantors, which monitor all nodes, report it unreachable."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ MIN_DOMAINS = 3  # for a majority of the grantors to survive the loss of any one
 
 
 def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
-    """Record in the tier map that a monitoring node (a grantor) cannot reach some members.
+    """Record that a grantor cannot reach some members.
 
     `normalize_reports` then decides which members have enough such reports to be marked DOWN.
     """
@@ -150,7 +147,7 @@ def normalize_grantors(before: TierMap, after: TierMap) -> TierMap:
 
 
 def _chosen_grantors(members: Sequence[Member]) -> set[str]:
-    """Choose up to MAX_GRANTORS members to monitor the others and grant them leases to serve.
+    """Choose up to MAX_GRANTORS members as grantors.
 
     A majority of them should survive the loss of one failure domain. So they are spread over zones,
     or over hosts if there are too few zones.
@@ -197,10 +194,10 @@ def normalize_reports(tier_map: TierMap) -> TierMap:
         tier_map = without_reports_of(invalid_reporters, tier_map)
 
         voted_out = (m for m in tier_map.members if _is_voted_out(m, len(grantors), tier_map))
-        member = next(voted_out, None)
-        if member is None:
+        first_voted_out = next(voted_out, None)
+        if first_voted_out is None:
             return tier_map
-        tier_map = with_member(tier_map, _mark_unreachable(member, grantors))
+        tier_map = with_member(tier_map, _mark_unreachable(first_voted_out, grantors))
 
 
 def _is_voted_out(member: Member, grantor_count: int, tier_map: TierMap) -> bool:

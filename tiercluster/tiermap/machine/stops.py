@@ -1,4 +1,4 @@
-"""Stops the whole cluster, and resumes it from the disks that are still valid.
+"""Records a stop of the whole cluster, and resumes it from the disks that are still valid.
 
 See docs/design/persistence.md#cluster-stops.
 
@@ -84,8 +84,7 @@ def await_disks(tier_map: TierMap, command: AwaitDisks) -> Verdict:
 def with_stop(tier_map: TierMap) -> TierMap:
     """Return the tier map with the whole cluster marked as stopped, unless it already is.
 
-    For each member that holds entries, ``saved_incarnation`` records the id of its current run (its
-    incarnation), so that the next start waits for the disk of that run.
+    The next start will wait for the disk of each member that holds entries now.
     """
     if tier_map.is_stopped:
         return tier_map
@@ -135,7 +134,7 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
 def record_complete_disk(tier_map: TierMap, node: str, complete_version: int) -> TierMap:
     """Return the map with a note that a member had all its entries when the cluster stopped.
 
-    The member claims that for map version ``complete_version``. The claim counts only if that is
+    The member reports that for map version ``complete_version``. The report counts only if that is
     the last version before the stop, and the member was serving then.
     """
     stop = tier_map.stop
@@ -223,16 +222,18 @@ def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> b
     """Return whether entries are missing only in one host or zone, and others have their copies."""
     # A new member is not in the hash ring yet, and has had nothing to lose.
     nodes_in_ring = {node for node, *_ in tier_map.ring}
-    holders = [m for m in members if m.state is not NodeState.LEFT and m.id in nodes_in_ring]
-    incomplete = [m for m in holders if m.has_crashed or m.backfilling or not m.saved_incarnation]
+    ring_members = [m for m in members if m.state is not NodeState.LEFT and m.id in nodes_in_ring]
+    incomplete = [
+        m for m in ring_members if m.has_crashed or m.backfilling or not m.saved_incarnation
+    ]
 
-    # `is_one_fault` counts votes, which is not enough here: while a single server grows into a
-    # cluster, new members have votes before they have copies.
-    if not _are_in_one_domain(incomplete, holders):
+    # This check comes first, because `is_one_fault` only counts votes. While a single server grows
+    # into a cluster, the new members have votes before they have copies.
+    if not _are_in_one_domain(incomplete, ring_members):
         return False
-    return guard.is_one_fault(tier_map, incomplete) or _have_others_saved(
-        tier_map, holders, incomplete
-    )
+    if guard.is_one_fault(tier_map, incomplete):
+        return True
+    return _have_others_saved(tier_map, ring_members, incomplete)
 
 
 def _mark_intact_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
@@ -252,8 +253,10 @@ def _mark_intact_members(tier_map: TierMap, members: tuple[Member, ...]) -> tupl
     return tuple(marked_members)
 
 
-def _have_others_saved(tier_map: TierMap, holders: list[Member], incomplete: list[Member]) -> bool:
-    """Return whether all ``holders`` but the ``incomplete`` ones reported saving at the stop.
+def _have_others_saved(
+    tier_map: TierMap, ring_members: list[Member], incomplete: list[Member]
+) -> bool:
+    """Return whether all ``ring_members`` but the ``incomplete`` ones reported saving at the stop.
 
     If so, their replicas can replace the incomplete disks, however many Raft votes those members
     have. Replicas on a disk that was closed without a quorum, and so without a report, may be
@@ -261,7 +264,7 @@ def _have_others_saved(tier_map: TierMap, holders: list[Member], incomplete: lis
     """
     reported_disks = {(report.node, report.incarnation) for report in tier_map.stop.saved}
     incomplete_ids = {member.id for member in incomplete}
-    others = [member for member in holders if member.id not in incomplete_ids]
+    others = [member for member in ring_members if member.id not in incomplete_ids]
     return all((member.id, member.saved_incarnation) in reported_disks for member in others)
 
 
@@ -300,10 +303,10 @@ def _are_in_one_domain(affected: list[Member], all_members: list[Member]) -> boo
 
 
 def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Apply the side effects of a tier map change on replication and on a cluster-wide stop.
+    """Derive the consequences of a change of the map, for a running or a stopped cluster.
 
-    A running cluster updates its replication state, and is marked as stopped once all UP members
-    are stopping. ``version`` is the version that ``after`` will get.
+    A running cluster updates its replication state, and stops once all UP members are stopping.
+    ``version`` is the version that ``after`` will get.
     """
     if not after.is_stopped:
         after = normalize_replicas(before, after, version)
@@ -317,10 +320,10 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
         old_ring = before.ring if before.ring != after.new_ring else ()
         after = replace(after, old_ring=old_ring)
 
-    if not before.is_stopped:
+    has_just_stopped = not before.is_stopped
+    if has_just_stopped:
         last_serving = tuple(member.id for member in before.serving)
         after = replace(after, stop=replace(after.stop, served=last_serving))
-
     return _update_stopped_members(before, after)
 
 

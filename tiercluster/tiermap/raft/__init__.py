@@ -1,7 +1,15 @@
-"""The consensus: a hardened pysyncobj, driven by one worker. No other folder imports pysyncobj.
+"""The Raft consensus: a hardened pysyncobj, driven by one worker. Nothing else imports pysyncobj.
 
-admission.py explains how a member without a marker gets its vote,
-docs/design/pysyncobj.md which hazards of the library are closed, and how.
+- A *member* is here one participant in Raft, with its log. It runs inside a node that votes.
+- A *group* is one set of voters. Each change of the voters starts a new group, with a new log.
+- A *learner* is a node that is about to get a vote, and tests its links to the voters.
+- A *session* is a number that identifies one run of a member, and rises at each restart.
+- A *barrier* is a no-op entry. Once a node has applied its own barrier, it has applied everything
+  that was committed before.
+- The *reserve* is a file that only takes up room, and is shrunk when the disk is full.
+
+admission.py explains how a member with an empty disk gets its vote, and docs/design/pysyncobj.md
+which hazards of the library are closed, and how.
 """
 
 from . import groups

@@ -364,7 +364,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             case "append_entries" if self._admission.may_follow:
                 self._on_append_entries(node, message)
             case "next_node_idx":
-                self._on_next_node_idx(node, message)
+                self._on_follower_answer(node, message)
             case "apply_command" if is_append(message["command"]):  # no change of members (H4)
                 pass_to_library(node, message)
             case "apply_command_response":
@@ -535,7 +535,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
 
     # --- leading ----------------------------------------------------------------------------------
 
-    def _on_next_node_idx(self, node: Node, message: Body) -> None:
+    def _on_follower_answer(self, node: Node, message: Body) -> None:
         """Handle a follower's answer to append_entries, unless it belongs to another term."""
         if message["term"] > self.term:
             if self._admission.may_vote:
@@ -620,6 +620,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         entries = message["entries"]
         previous_index = message["prevLogIdx"]  # the index of the entry before the first one sent
 
+        # If our log does not reach that entry, ask for everything after its end.
         if previous_index is None or previous_index > journal.last_index:
             self._send_answer(leader, next_index=journal.last_index + 1, reset=True)
             return
@@ -632,6 +633,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             entries = entries[skipped:]
             previous_index += skipped
         elif journal.term_at(previous_index) != message["prevLogTerm"]:
+            # Our entry at that index conflicts with the leader's.
             self._raise_if_committed(previous_index)
             self._send_answer(leader, next_index=self._start_of_term(previous_index), reset=True)
             return
@@ -746,7 +748,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         """Propose a frame to the log. This body runs on every member once the frame is committed.
 
         This is the only replicated method. A frame is one byte for its kind, followed by the
-        application's command, or by the key of a barrier (a no-op that a node waits for).
+        application's command, or by the key of a barrier.
         """
         kind = frame[:1]
         payload = frame[1:]

@@ -1,4 +1,4 @@
-"""Queues a node's proposals and barriers (requests to catch up) for Raft, and reports results.
+"""Queues a node's proposals and barriers (no-ops that prove it is current) for the Raft log.
 
 A member ends when its disk fails, and another is opened in its place. The driver outlives them:
 
@@ -46,8 +46,6 @@ class _QueuedProposal(NamedTuple):
 
 class RaftDriver(Generic[S]):
     """Holds a node's pending proposals and barriers, across restarts of its Raft member.
-
-    A barrier is a request to be told once this node has applied everything committed before it.
 
     Args:
         settings: The limits and timeouts.

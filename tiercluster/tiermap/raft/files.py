@@ -109,10 +109,7 @@ def read_file(path: Path, max_bytes: int) -> bytes | None:
 
 
 def with_reserve(directory: Path, write: Callable[[], None]) -> None:
-    """Call ``write``; while the disk is full, shrink the reserve file and retry.
-
-    The reserve file in ``directory`` only occupies disk space, so that Raft can still write when
-    other data has filled the disk.
+    """Call ``write``. While the disk is full, shrink the directory's reserve file and retry.
 
     Raises:
         OSError: The write failed for another reason, or the reserve is used up.
@@ -149,10 +146,7 @@ def _shrink_file(path: Path, bytes_to_free: int) -> bool:
 
 
 def refill_reserve(directory: Path) -> None:
-    """Grow the reserve file back to RESERVE_BYTES, as far as the disk has room.
-
-    The file only occupies disk space, which is released for Raft's writes when the disk is full.
-    """
+    """Grow the reserve file back to RESERVE_BYTES, as far as the disk has room."""
     with suppress(OSError):
         fd = os.open(directory / RESERVE_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:

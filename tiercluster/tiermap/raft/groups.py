@@ -51,8 +51,6 @@ NOBODY = "(the last voters)"  # placeholder for the candidate voted for in term 
 class Participation:
     """A node's role in one group of voters.
 
-    Each change of the Raft voters starts a new numbered group, which has its own log.
-
     Attributes:
         node: The node's id.
         group: The map version that named the group's voters; 0 for the configured voters.
@@ -115,14 +113,14 @@ class Participation:
         return self.is_voter and tier_map.recovery_version > self.group
 
 
-def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool:
+def may_begin(group: int, version: int, had_vote: bool, has_run_since_change: bool) -> bool:
     """Return whether a member may start the Raft log of a new set of voters, and vote at once.
 
     Args:
         group: The map version that named the new voters.
         version: The version of the member's own map.
         had_vote: The member's disk has survived from an earlier set of voters.
-        was_there: The member's process has been running since the voters were changed.
+        has_run_since_change: The member's process has been running since the voters were changed.
     """
     has_initial_state = version == group
 
@@ -130,7 +128,7 @@ def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool
     #   1. B enters a new group, and votes for A in its first election.
     #   2. B loses its disk and restarts. It follows a member that still has the group's first map.
     #   3. B begins the group again from that map, and votes for C in the same term.
-    would_remember_vote = had_vote or was_there
+    would_remember_vote = had_vote or has_run_since_change
     return has_initial_state and would_remember_vote
 
 
@@ -230,8 +228,7 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
 def _prepare_staging_directory(staging: Path) -> None:
     """Make an empty directory for a new Raft log, and move an earlier log's reserve file into it.
 
-    A reserve file only occupies disk space, to be released when the disk is full. The largest one
-    is moved rather than recreated, because another program could take the freed space.
+    The reserve is moved rather than recreated, because another program could take the freed space.
     """
     reserve_directory = largest_reserve(staging.parent)
     # If the disk is too full even for a directory, this frees some of the reserve.

@@ -357,7 +357,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         file_bytes = sum(record_sizes)
 
         # The whole file is synced before it replaces the old one, so each record may say so.
-        data = b"".join(_record(entry, durable=file_bytes) for entry in new_entries)
+        data = b"".join(_record(entry, durable_bytes=file_bytes) for entry in new_entries)
         try:
             new_fd = self._replace_file(data)
         except OSError as error:
@@ -406,10 +406,10 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return self._broken
 
 
-def _record(entry: Entry, durable: int) -> bytes:
-    """Encode an entry for the log file, of which ``durable`` bytes are known to be on disk."""
+def _record(entry: Entry, durable_bytes: int) -> bytes:
+    """Encode an entry for the log file, of which ``durable_bytes`` are known to be on disk."""
     command, index, term = entry
-    body = _METADATA.pack(durable, index, term) + command
+    body = _METADATA.pack(durable_bytes, index, term) + command
     if len(body) > MAX_RECORD_BYTES:
         raise ValueError(
             f"cannot write a log entry of {len(command)} bytes; the limit is {MAX_RECORD_BYTES}"

@@ -1,6 +1,4 @@
-"""The connections between Raft voters: handshakes (hellos), keep-alives, and session numbers.
-
-A session number identifies one run of a member.
+"""Keeps a link to each other Raft voter, by exchanging hellos (handshakes and keep-alives).
 
 A hello names the member that it is meant for, and any other member ignores it: addresses change
 hands. A link is up once both sides know each other's session. Other messages count only
@@ -243,7 +241,7 @@ class Links(Transport):  # type: ignore[misc]
             self._send_hello(peer)
 
     def _answer_learner(self, data: bytes) -> bool:
-        """Answer a hello from a future voter (a learner), which is testing its connection to us.
+        """Answer a hello from a future voter, which is testing its connection to us.
 
         Returns:
             False if the data is not a hello that is meant for this member.

@@ -1,7 +1,7 @@
 """Encodes and validates the messages between Raft members, each as one CBOR array.
 
     [version, "hello", cluster, sender, session, echo, term, last_index, applied, digest,
-     group, founded, voters, address]
+     group, cluster_id, voters, address, to]
     [version, "raft", sender's session, receiver's session, kind, field, ...]
 
 ``decode`` returns a message or raises ValueError. The fields of a Raft message have the types that
@@ -76,11 +76,7 @@ class PeerHello:
 
 @dataclass(frozen=True, slots=True)
 class Raft:
-    """A Raft message, with the sessions of its sender and its intended receiver.
-
-    A session is a number that identifies one run of a Raft member. The message is dropped if either
-    side has a new session by the time it arrives.
-    """
+    """A Raft message, which is dropped if either side has a new session by the time it arrives."""
 
     session: int
     to_session: int
