@@ -19,7 +19,7 @@ VALUES = {f"result{number}": os.urandom(size) for number, size in enumerate([100
 # The disk opens only after the node has joined.
 LATE_DISK = """
 from tiercluster.cli.main import main
-from tiercluster.node.control.lifecycle import Lifecycle
+from tiercluster.node.control.joining import Joining
 from tiercluster.node.maintenance.restart import Startup
 
 def begin(self, original=Startup.begin):
@@ -31,7 +31,7 @@ def begin(self, original=Startup.begin):
     self.tick = tick
 
 Startup.begin = begin
-Lifecycle._has_disk_timed_out = lambda self, now: True
+Joining._has_disk_timed_out = lambda self, now: True
 main()
 """
 

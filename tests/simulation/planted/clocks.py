@@ -8,7 +8,7 @@ from tests.simulation.checkers.misses import COMPLETE, LOST
 from tests.simulation.worlds.plan import numbered_keys
 from tiercluster.node.common import wall_clock
 from tiercluster.node.common.wall_clock import WallClock
-from tiercluster.node.control.lifecycle import Lifecycle
+from tiercluster.node.control.joining import Joining
 
 from .planting import EXPIRED, WELL, Bug, only, set_to, wrapped
 
@@ -34,7 +34,7 @@ def _anew_at_each_tick(original: Any) -> Any:
 
 CLOCK_BUGS = {
     "a node waits until its clock reaches its last loss": Bug(
-        wrapped(Lifecycle, "_back_off_if_flapping", _anew_at_each_tick),
+        wrapped(Joining, "_back_off_if_flapping", _anew_at_each_tick),
         2,
         only(WELL),
         ("crash",),

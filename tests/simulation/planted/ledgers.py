@@ -12,7 +12,7 @@ from tests.simulation.worlds.crashes import REPORTED, SPARED
 from tests.simulation.worlds.large_users import KEPT
 from tests.simulation.worlds.plan import numbered_keys
 from tiercluster.node.common.tier_index import COLD
-from tiercluster.node.control.lifecycle import Lifecycle
+from tiercluster.node.control.joining import Joining
 from tiercluster.node.control.resumption import Resumption
 from tiercluster.node.maintenance.restart import Startup
 from tiercluster.node.peers.replication.barriers import Barriers
@@ -145,7 +145,7 @@ LEDGER_BUGS = {
         has_large_values=True,
     ),
     "a crashed node does not offer its ledger": _bug(
-        set_to(Lifecycle, "_crashed_incarnation", ""), 0, AWAITED, 3
+        set_to(Joining, "_crashed_incarnation", ""), 0, AWAITED, 3
     ),
     "one ping proves that the cluster went on": _bug(
         set_to(Resumption, "_do_pings_show_running_cluster", _any_ping), 0, STALLED, 3, "majority"

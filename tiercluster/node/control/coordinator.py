@@ -12,7 +12,7 @@ Each question is answered by one module, which returns the `Proposal`s that it w
     quorum              is there a leader, and has this node caught up with it?
     identity            is this node's cluster the one that the other members expect?
     room_check          do the costly values fit the disks with this node's weight?
-    lifecycle           does this process join, stop or exit?
+    lifecycle           does this process join (`joining`), stop (`stopping`) or exit?
     resumption          does a stopped cluster serve again?
     failure_detector    which members are silent?
     replica_health      is this node backfilled, and which of its replicas must be replaced?
@@ -87,7 +87,7 @@ from .disk_placement import DiskPlacement
 from .failure_detector import FailureDetector
 from .handovers import ForcedDrains, HandoverDeadline
 from .identity import Identity
-from .lifecycle import JoinStage, Lifecycle
+from .lifecycle import Lifecycle
 from .loss_reports import LossReports
 from .quorum import NextVoters, QuorumStatus, split_brain_proposals
 from .rebalance import Rebalancer
@@ -194,18 +194,18 @@ class Coordinator:
 
     @property
     def is_stopping(self) -> bool:
-        return self._lifecycle.is_stopping
+        return self._lifecycle.stopping.is_stopping
 
     @property
     def weight(self) -> float:
         """The weight with which this node joins, which determines its share of the keys."""
-        return self._lifecycle.weight
+        return self._lifecycle.joining.weight
 
     def view(self) -> NodeView:
         """Return a snapshot of this node's state for the HTTP port."""
         return NodeView(
             node=self._settings.id,
-            ready=self._quorum.is_caught_up and self._lifecycle.stage is JoinStage.JOINED,
+            ready=self._quorum.is_caught_up and self._lifecycle.is_joined,
             serving=self._serving.serving,
             serving_reason=self._serving.reason,
             awaits_disk=self._serving.awaits_disk,
@@ -280,7 +280,7 @@ class Coordinator:
         self._replicas.record_shard_report(report)
         self._lifecycle.record_shard_report(report, now)
         self._rebalance.record_sync_state(
-            node, self._lifecycle.incarnation, report.version, report.fully_synced
+            node, self._lifecycle.joining.incarnation, report.version, report.fully_synced
         )
         self._record_copy_progress(node, report, now)
 
@@ -325,25 +325,25 @@ class Coordinator:
 
             # Events about this node's start and stop.
             case ColdAwaited(until):
-                self._lifecycle.wait_for_disk_until = until
+                self._lifecycle.joining.wait_for_disk_until = until
             case ColdReady():
-                self._lifecycle.cold = event
+                self._lifecycle.joining.cold = event
                 self._identity.values_map = event.values_map
             case MissedChangesFound():
-                self._lifecycle.missed_changes = event
+                self._lifecycle.joining.missed_changes = event
             case ServingChanged():
                 self._serving = event
             case StoreClosed():
                 self._shard_report = replace(self._shard_report, lost=event.losses)
-                self._actions += self._lifecycle.on_store_closed(
+                self._actions += self._lifecycle.stopping.on_store_closed(
                     event, self._quorum.has_quorum, now
                 )
             case ShardStopped(error):
-                self._actions += self._lifecycle.on_shard_stopped(error, now)
+                self._actions += self._lifecycle.stopping.on_shard_stopped(error, now)
             case StopRequested():
                 self._warn_about_last_copies()
-                self._lifecycle.is_signalled = True
-                self._actions += self._lifecycle.stop(now)
+                self._lifecycle.stopping.is_signalled = True
+                self._actions += self._lifecycle.stopping.stop(now)
 
             case AdminRequested():
                 self._on_admin_request(event, now)
@@ -370,7 +370,7 @@ class Coordinator:
         If not, a new node exits, and an existing member keeps its previous share (weight).
         """
         self._actions += self._room.judge_weight(event.statuses, self._state.map)
-        self._lifecycle.weight = self._room.weight
+        self._lifecycle.joining.weight = self._room.weight
 
         refusal = self._room.refusal
         if refusal is not None:
@@ -425,7 +425,7 @@ class Coordinator:
 
     def _update_membership(self, tier_map: TierMap, now: float) -> None:
         """Update from a new map whether this process is a member of the cluster."""
-        was_joined = self._lifecycle.stage is JoinStage.JOINED
+        was_joined = self._lifecycle.is_joined
         self._actions += self._lifecycle.use_map(
             tier_map,
             now,
@@ -434,7 +434,7 @@ class Coordinator:
         )
 
         # The commit of this node's own join proves that there is a quorum.
-        is_joined = self._lifecycle.stage is JoinStage.JOINED
+        is_joined = self._lifecycle.is_joined
         if is_joined and not was_joined:
             self._quorum.note_commit(now)
 
@@ -537,7 +537,7 @@ class Coordinator:
 
     def _handover_deadlines(self) -> list[HandoverDeadline]:
         """Return the deadlines of this node's stop and of its drains, if those are under way."""
-        deadlines = (self._lifecycle.deadline, self._forced_drains.deadline)
+        deadlines = (self._lifecycle.stopping.deadline, self._forced_drains.deadline)
         return [deadline for deadline in deadlines if deadline is not None]
 
     def _on_ping(self, ping: PingReceived) -> None:
@@ -636,7 +636,7 @@ class Coordinator:
         self._sent_report = None
 
         self._actions.append(TellShard(UseMap(self._state)))
-        self._actions += [TellShard(order) for order in self._lifecycle.stop_orders]
+        self._actions += [TellShard(order) for order in self._lifecycle.stopping.stop_orders]
 
     # --- decisions ------------------------------------------------------------------------------
 
@@ -742,7 +742,7 @@ class Coordinator:
         proposals += self._replication_proposals(now)
 
         proposals += self._rebalance.proposals(tier_map)
-        may_leave = self._lifecycle.may_leave(now)
+        may_leave = self._lifecycle.stopping.may_leave(now)
         proposals += self._rebalance.hand_over_proposals(tier_map, is_stopping=may_leave)
 
         proposals += self._next_voters.proposals(tier_map, self._quorum.is_voting)
@@ -763,7 +763,11 @@ class Coordinator:
         others_are_synced = self._rebalance.are_serving_members_synced(tier_map)
         timeout_multiplier = self._detector.timeout_multiplier
         proposals = self._replicas.proposals(
-            tier_map, self._lifecycle.incarnation, now, timeout_multiplier, others_are_synced
+            tier_map,
+            self._lifecycle.joining.incarnation,
+            now,
+            timeout_multiplier,
+            others_are_synced,
         )
 
         me = tier_map.member(self._settings.id)
@@ -807,12 +811,12 @@ class Coordinator:
         timeout_multiplier = self._detector.timeout_multiplier
 
         # Which earlier membership has saved this node's disk is unknown until the disk is open.
-        has_disk_reported = lifecycle.cold is not None
-        saved_incarnation = lifecycle.saved_incarnation if has_disk_reported else None
+        has_disk_reported = lifecycle.joining.cold is not None
+        saved_incarnation = lifecycle.joining.saved_incarnation if has_disk_reported else None
         proposals = self._resumption.detect_unrecorded_stop(
-            tier_map, lifecycle.incarnation, saved_incarnation, timeout_multiplier, now
+            tier_map, lifecycle.joining.incarnation, saved_incarnation, timeout_multiplier, now
         )
-        if lifecycle.stage is not JoinStage.JOINED:
+        if not lifecycle.is_joined:
             return proposals
 
         if not self.is_stopping:
@@ -896,10 +900,10 @@ class Coordinator:
         has_keys_to_hand_over = self._rebalance.has_to_hand_over(tier_map)
         quorum_lost_s = self._quorum.quorum_lost_s(now)
         silent_members = self._detector.withheld
-        self._actions += self._lifecycle.advance_handover(
+        self._actions += self._lifecycle.stopping.advance_handover(
             tier_map, has_keys_to_hand_over, quorum_lost_s, now
         )
-        self._actions += self._lifecycle.dismiss_shard(silent_members, quorum_lost_s, now)
+        self._actions += self._lifecycle.stopping.dismiss_shard(silent_members, quorum_lost_s, now)
 
     def _update_shard(self) -> None:
         """Send the shard thread any change in this node's readiness or view of the cluster.
@@ -907,7 +911,7 @@ class Coordinator:
         That includes the consensus status, and the members that must get no more leases. Call this
         before proposing commands: a member must get no lease once it is reported as unreachable.
         """
-        is_member = self._quorum.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
+        is_member = self._quorum.is_caught_up and self._lifecycle.is_joined
         has_lost_split_brain = self._quorum.missed_recovery_version is not None
         is_ready = is_member and not has_lost_split_brain and not self._lifecycle.is_rejected
 

@@ -233,7 +233,7 @@ class Startup(Job):
         """Whether the disk store is not open yet, and this node may delay joining until it is.
 
         The cold tier is not marked as failed meanwhile, or the cluster would resume with entries
-        that nobody can read. See `control/lifecycle.py`.
+        that nobody can read. See `control/joining.py`.
         """
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
         has_joined = bool(self.view.incarnation)

@@ -36,8 +36,8 @@ from tiercluster.node.control.actions import (
     UseVoters,
 )
 from tiercluster.node.control.handovers import HAND_OVER_S
-from tiercluster.node.control.lifecycle import MAX_ELECTION_S, SILENT_SHARD_S
 from tiercluster.node.control.quorum import QuorumStatus
+from tiercluster.node.control.stopping import MAX_ELECTION_S, SILENT_SHARD_S
 from tiercluster.node.store.progress import Progress
 from tiercluster.tiermap import (
     Barrier,

@@ -26,11 +26,11 @@ class Process:
         tier_map = TierMap("c", version, version, (*others, Member("n4", "d:4", state=state)))
         self._lifecycle.use_map(tier_map, 1.0)
         self._lifecycle.proposals(MapState(tier_map), is_caught_up, 1.0, 1.0)
-        return self._lifecycle.is_stopping
+        return self._lifecycle.stopping.is_stopping
 
     def finish(self) -> Finish:
-        self._lifecycle.advance_handover(TierMap(), False, 0.0, 2.0)
-        self._lifecycle.on_shard_stopped(None, 2.0)
+        self._lifecycle.stopping.advance_handover(TierMap(), False, 0.0, 2.0)
+        self._lifecycle.stopping.on_shard_stopped(None, 2.0)
         finish = self._lifecycle.finish(2.0)[-1]
         assert isinstance(finish, Finish)
         return finish
@@ -85,7 +85,7 @@ def test_a_node_with_a_longer_deadline_for_its_disk_waits_longer_for_it_to_open(
 
 def test_a_node_does_not_join_while_its_disk_has_time_to_read_its_marker() -> None:
     lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0)
-    lifecycle.wait_for_disk_until = 100.0
+    lifecycle.joining.wait_for_disk_until = 100.0
     assert not lifecycle.proposals(MapState(), True, 99.0, 0)[0]
     assert lifecycle.proposals(MapState(), True, 101.0, 0)[0]
 

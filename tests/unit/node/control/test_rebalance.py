@@ -9,8 +9,8 @@ import pytest
 from tests.unit.node.control.coordinator_world import CoordinatorUnderTest
 from tiercluster.node.common.messages import PingReceived
 from tiercluster.node.control.actions import StopRequested
-from tiercluster.node.control.lifecycle import MAX_ELECTION_S
 from tiercluster.node.control.rebalance import Rebalancer
+from tiercluster.node.control.stopping import MAX_ELECTION_S
 from tiercluster.tiermap import HandedOver, MapState, Member, TierMap
 from tiercluster.tiermap.raft import Applied
 

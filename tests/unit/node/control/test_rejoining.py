@@ -8,12 +8,8 @@ from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import WALL, CoordinatorUnderTest, vote_out
 from tiercluster.node.common.messages import ShardStopped
 from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
-from tiercluster.node.control.lifecycle import (
-    FAILURE_WINDOW_S,
-    READY_TIMEOUT_S,
-    failures_of,
-    rejoin_delay_s,
-)
+from tiercluster.node.control.joining import FAILURE_WINDOW_S, failures_of, rejoin_delay_s
+from tiercluster.node.control.lifecycle import READY_TIMEOUT_S
 from tiercluster.tiermap import (
     ChangeVoters,
     Event,

@@ -20,7 +20,7 @@ from tiercluster.node.common.messages import (
 )
 from tiercluster.node.common.proposals import RESEND_INTERVAL_S
 from tiercluster.node.control.actions import Finish, StopRequested
-from tiercluster.node.control.lifecycle import MAX_ELECTION_S, OTHER_STOPS_WAIT_S
+from tiercluster.node.control.stopping import MAX_ELECTION_S, OTHER_STOPS_WAIT_S
 from tiercluster.node.failover.tier_failover import MAX_UNEXPLAINED_REPORTS
 from tiercluster.tiermap import (
     AdminState,
