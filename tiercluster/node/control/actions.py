@@ -47,7 +47,7 @@ class ProposeFrame:
 
 @dataclass(frozen=True, slots=True)
 class AskBarrier:
-    """Commit a no-op (a barrier), to ensure that this node has applied all earlier commits.
+    """Commit a barrier.
 
     The result arrives as a `BarrierDone` event with the same ``barrier_id``.
     """

@@ -1,8 +1,5 @@
 """Tracks requests from operators and other members to commit a tier map command or test a tier.
 
-The tier map is the cluster's shared state, and a command changes it once a quorum of Raft voters
-agrees. A probe is a test operation on a storage tier.
-
 A command is proposed repeatedly, unchanged and under its own id, until its outcome is applied here.
 Without a quorum the answer is NO_QUORUM, at once if the quorum has been missing for a while.
 

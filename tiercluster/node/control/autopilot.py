@@ -58,8 +58,7 @@ class Autopilot:
         self._settings = settings
         self._health_timer = _UnchangedTimer()
         self._voter_change_timer = _UnchangedTimer()
-        # The learner is the member that is about to gain a vote.
-        self._is_learner = False
+        self._is_being_promoted = False
         self._offer_failed_at = -inf
         self._backoff_factor = 1
         self.obstacle: str | None = None
@@ -101,10 +100,10 @@ class Autopilot:
 
         ``obstacle`` is the reason why this node cannot vote yet, if there is one.
         """
-        was_being_promoted = self._is_learner
-        self._is_learner = tier_map.voter_change.learner == me.id
+        was_being_promoted = self._is_being_promoted
+        self._is_being_promoted = tier_map.voter_change.learner == me.id
 
-        if self._is_learner:
+        if self._is_being_promoted:
             self.obstacle = obstacle
         elif me not in growth.candidates(tier_map) or me == growth.standby(tier_map):
             # This node needs no vote any more, or has shown that it could vote.

@@ -1,7 +1,4 @@
-"""Routes events to the components that manage this node's membership, and collects their actions.
-
-The tier map is the cluster's shared state, which components change by making proposals. The shard
-is the thread that serves requests, and a tick is a periodic run of all checks.
+"""Passes events to the components that decide which tier map commands this node proposes.
 
 The coordinator holds the last applied map, the shard's reports and the state of the consensus. At
 every event and tick it compares the three and returns the actions needed. No action is remembered
@@ -11,7 +8,7 @@ Each question is answered by one module, which returns the `Proposal`s that it w
 
     quorum              is there a leader, and has this node caught up with it?
     identity            is this node's cluster the one that the other members expect?
-    room_check          do the costly values fit the disks with this node's weight?
+    room_check          do the valuable entries fit the disks with this node's weight?
     lifecycle           does this process join (`joining`), stop (`stopping`) or exit?
     resumption          does a stopped cluster serve again?
     failure_detector    which members are silent?
@@ -222,8 +219,8 @@ class Coordinator:
     def _consensus_report(self) -> ConsensusReport:
         """Return the control plane's part of this node's status.
 
-        It covers the quorum, the tiers that stay out until an operator restores them, and nodes of
-        other clusters at members' addresses.
+        It covers the quorum, the tiers that stay out until an operator restores them, and any node
+        of another cluster that answers at a member's address.
         """
         report = self._quorum.report(map_mismatches=self.counters["digest_mismatches"])
         voting_obstacle = self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle
@@ -264,7 +261,7 @@ class Coordinator:
         return self.tick(now, wall)
 
     def _on_shard_report(self, report: ShardTurn, now: float) -> None:
-        """Pass the shard's periodic report to the components that use it.
+        """Pass the periodic report of the shard, which serves the requests, on to the components.
 
         The report says how far the node has got with copying entries, and which members it cannot
         reach. Its arrival also shows that the shard is not hung.
@@ -284,7 +281,7 @@ class Coordinator:
         )
         self._record_copy_progress(node, report, now)
 
-        # A node that is not voting gets its maps from another member, which may be one of these.
+        # A node that is not voting is subscribed to a peer, and must switch if that one is silent.
         if not self._quorum.is_voting:
             self._actions += [Suspect(member_id) for member_id in sorted(report.unreachable)]
 
@@ -377,10 +374,7 @@ class Coordinator:
             self._actions += self._lifecycle.exit_with_error(refusal, now, event="join_refused")
 
     def _on_barrier_done(self, done: BarrierDone, now: float) -> None:
-        """Pass on the result of a barrier: a no-op commit that proves the tier map to be current.
-
-        Both `Identity` and `QuorumStatus` request barriers, so both get the result.
-        """
+        """Pass the result of a barrier to both components that request barriers."""
         self._actions += self._identity.on_barrier_done(done, self._state.map)
         self._actions += self._quorum.handle(done, self._state, now)
 
@@ -558,9 +552,9 @@ class Coordinator:
             deadline.missing_slots[ping.node] = ping.lacking
         self._record_copy_progress(ping.node, ping, ping.at)
 
-        # Record that the member is alive. One that stays at an old map is eventually treated as
-        # silent, but only while there is a quorum. Without a quorum it could not be marked DOWN,
-        # and this node may need the leases that it grants.
+        # Record that the member is alive. If it is stuck at an old map, its pings soon stop
+        # counting. That applies only while there is a quorum: otherwise it could not be marked
+        # DOWN anyway, and this node may need the leases that it grants.
         self._resumption.ping_received(ping, has_quorum)
         is_member_behind = has_quorum and ping.map_version < our_map.version
         self._detector.ping_received(ping, is_member_behind)
@@ -682,9 +676,9 @@ class Coordinator:
         tier_map = self._state.map
         is_caught_up = self._quorum.is_caught_up
 
-        # A stopping node reports its losses at once, without the usual pause between reports.
-        report_losses_due_by = inf if self.is_stopping else now
-        loss_reports = self._losses.proposals(self._shard_report, report_losses_due_by)
+        # A stopping node reports its losses at once, as if the pause between reports were over.
+        reporting_time = inf if self.is_stopping else now
+        loss_reports = self._losses.proposals(self._shard_report, reporting_time)
         proposals = self._check_own_tiers(loss_reports, now)
 
         # An outdated map would lead to wrong proposals about the rest of the cluster.
@@ -810,7 +804,7 @@ class Coordinator:
         tier_map = self._state.map
         timeout_multiplier = self._detector.timeout_multiplier
 
-        # Which earlier membership has saved this node's disk is unknown until the disk is open.
+        # Which incarnation has saved this node's disk is unknown until the disk is open.
         has_disk_reported = lifecycle.joining.cold is not None
         saved_incarnation = lifecycle.joining.saved_incarnation if has_disk_reported else None
         proposals = self._resumption.detect_unrecorded_stop(
@@ -906,7 +900,7 @@ class Coordinator:
         self._actions += self._lifecycle.stopping.dismiss_shard(silent_members, quorum_lost_s, now)
 
     def _update_shard(self) -> None:
-        """Send the shard thread any change in this node's readiness or view of the cluster.
+        """Send the shard any change in this node's readiness, or in its view of the cluster.
 
         That includes the consensus status, and the members that must get no more leases. Call this
         before proposing commands: a member must get no lease once it is reported as unreachable.
@@ -915,10 +909,10 @@ class Coordinator:
         has_lost_split_brain = self._quorum.missed_recovery_version is not None
         is_ready = is_member and not has_lost_split_brain and not self._lifecycle.is_rejected
 
-        withhold = Withhold(self._detector.withheld, is_ready, self._detector.timeout_multiplier)
-        if withhold != self._sent_withhold:
-            self._sent_withhold = withhold
-            self._actions.append(TellShard(withhold))
+        lease_order = Withhold(self._detector.withheld, is_ready, self._detector.timeout_multiplier)
+        if lease_order != self._sent_withhold:
+            self._sent_withhold = lease_order
+            self._actions.append(TellShard(lease_order))
 
         consensus_report = self._consensus_report()
         if consensus_report != self._sent_report:
@@ -961,7 +955,7 @@ class Coordinator:
         self._send_answers(answers)
 
     def _request_barrier_if_due(self, now: float) -> None:
-        """Request a no-op commit if one is due, until one proves that the tier map is current."""
+        """Request a barrier if one is due, until this node has caught up."""
         barrier_id = self._quorum.next_barrier_id(now)
         if barrier_id is not None:
             self._actions.append(AskBarrier(barrier_id))

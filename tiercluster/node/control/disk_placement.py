@@ -1,15 +1,11 @@
-"""Decides whether this node's disk counts as a copy of its data (is placed), or has failed.
+"""Proposes to stop counting this node's disk as a copy during a long outage, and to resume after.
 
-A disk that accepts no writes for a long time is unplaced, so that other members store its copies
-until it works again.
+    included --no writes for LONG_OUTAGE_S--> excluded --it works, and has its copies--> included
 
-    placed --it takes no writes, LONG_OUTAGE_S after it first took none--> DiskExcluded
-    unplaced --it works, and this node has all its copies--> DiskIncluded
-
-While the disk is unplaced, the next members hold its copies (`cluster/protocol/routing.py`). Ceph
-likewise marks a disk "out" some time after "down". A drain needs no proposal: the map unplaces a
-drained disk by itself. A read-only disk is reported at once, because no breaker does that for it.
-See docs/design/failover.md#dead-disks.
+While the disk is excluded, the next members on each slot's list store its copies
+(`cluster/protocol/routing.py`). Ceph likewise marks a disk "out" some time after "down". A drain
+needs no proposal: the map excludes a drained disk by itself. A read-only disk is reported at once,
+because no breaker does that for it. See docs/design/failover.md#dead-disks.
 """
 
 from __future__ import annotations
@@ -56,7 +52,7 @@ class DiskPlacement:
         Args:
             tier_map: The current map.
             me: This node's record in the map.
-            shard_report: The latest report from the thread that serves requests.
+            shard_report: The shard's latest report.
             has_all_copies: Whether this node has all copies that the map assigns to it.
             now: Monotonic seconds.
         """
@@ -66,9 +62,9 @@ class DiskPlacement:
 
         proposals = self._propose_read_only_change(me, shard_report.is_read_only)
         if not shard_report.writes_to_disk:
-            proposals += self._unplace_after_long_outage(tier_map, me, now)
+            proposals += self._exclude_after_long_outage(tier_map, me, now)
         elif has_all_copies:
-            proposals += self._place_recovered_disk(tier_map, me)
+            proposals += self._include_recovered_disk(tier_map, me)
         return proposals
 
     def _propose_read_only_change(self, me: Member, is_read_only: bool) -> list[Proposal]:
@@ -81,7 +77,7 @@ class DiskPlacement:
         )
         return [Proposal("read-only", key=(me.incarnation, is_read_only), command=command)]
 
-    def _place_recovered_disk(self, tier_map: TierMap, me: Member) -> list[Proposal]:
+    def _include_recovered_disk(self, tier_map: TierMap, me: Member) -> list[Proposal]:
         """Propose that the refilled disk counts as a copy again, once it is back in service."""
         is_back_in_service = me.serves and has_working_disk(me)
         if me.disk_counts_as_copy or not is_back_in_service:
@@ -90,7 +86,7 @@ class DiskPlacement:
         command = DiskIncluded(id="", by=me.id, node=me.id, known_version=tier_map.version)
         return [Proposal(SUBJECT, key=tier_map.version, command=command)]
 
-    def _unplace_after_long_outage(
+    def _exclude_after_long_outage(
         self, tier_map: TierMap, me: Member, now: float
     ) -> list[Proposal]:
         """Time the disk's outage, and propose that it stops counting as a copy if that is long.
@@ -111,7 +107,7 @@ class DiskPlacement:
             return []
 
         command = DiskExcluded(
-            id="",  # assigned when the command is sent
+            id="",
             by=me.id,
             node=me.id,
             incarnation=me.incarnation,

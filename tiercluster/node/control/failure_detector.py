@@ -1,8 +1,7 @@
 """Stops granting leases to members whose pings have stopped, then reports them as unreachable.
 
-A member may serve only while it holds short leases, which a few nodes (the grantors) renew in reply
-to its pings. A grantor stops renewing a lease before it reports the member, so that two nodes never
-serve the same keys.
+A grantor renews a member's lease in reply to each ping. It stops doing so before it reports the
+member, so that two nodes never serve the same keys.
 
     HEARD --silent for almost the timeout--> WITHHELD --for the whole timeout--> REPORTED
     HEARD --its ping says that it leaves--> STOPPED
@@ -91,7 +90,7 @@ class FailureDetector:
         self._peers: dict[str, _Peer] = {}
         self._timeout_multiplier = TimeoutMultiplier(settings)
         self._ticked_at: float | None = None
-        self._shard_turned_at: float | None = None
+        self._shard_reported_at: float | None = None
         self._withheld_by_shard: frozenset[str] = frozenset()
         self.withheld: frozenset[str] = frozenset()
         self.proposals: list[Proposal] = []
@@ -144,15 +143,15 @@ class FailureDetector:
         peer.leased_until = max(peer.leased_until, ping.leased_until)
         peer.is_silent = False
 
-    def record_shard_report(self, turn: ShardTurn) -> float:
+    def record_shard_report(self, report: ShardTurn) -> float:
         """Record an iteration of the shard's loop, and return for how many seconds it was stalled.
 
         Pings arrive through that loop, so a stalled shard makes all members look silent.
         """
-        previous_turn_at = self._shard_turned_at
-        self._shard_turned_at = turn.at
-        self._withheld_by_shard = turn.withheld
-        return self._detect_local_stall(previous_turn_at, turn.at)
+        previous_report_at = self._shard_reported_at
+        self._shard_reported_at = report.at
+        self._withheld_by_shard = report.withheld
+        return self._detect_local_stall(previous_report_at, report.at)
 
     def _detect_local_stall(self, last_ran_at: float | None, now: float) -> float:
         """Return for how many seconds one of this node's loops was stalled; 0 if it ran on time.
@@ -257,9 +256,9 @@ class FailureDetector:
     def _would_invalidate_disks_needlessly(self, tier_map: TierMap, now: float) -> bool:
         """Return whether reporting the silent members would lose data without restoring service.
 
-        A member that is voted out loses its persistent values. If this node does not hear a
-        majority of the nodes that grant leases, the rest could not serve afterwards anyway. For
-        example, two of four could vote the others out, but would still get no leases.
+        A member that is voted out loses its persistent values. That is pointless unless the rest
+        can get leases, which takes a majority of the grantors. Two of four, for example, could vote
+        the others out, but would still get no leases.
         """
         if not tier_map.has_ledgers or tier_map.is_stopped:
             return False
@@ -299,7 +298,8 @@ class FailureDetector:
     def _may_declare_gone(self, member: Member, now: float) -> bool:
         """Return whether a member may be declared gone.
 
-        It must have timed out with its last lease ended, or announced its exit without a handover.
+        Either it has announced its exit without a handover, or it has timed out and its lease has
+        ended.
         """
         peer = self._peers[member.id]
         if peer.is_leaving and not member.handed_over:
@@ -319,9 +319,10 @@ class FailureDetector:
         silent_s = now - self._peers[member.id].heard_at
         is_about_to_time_out = silent_s > self._timeout_s - LEASE_MARGIN_S
 
-        # While our report is undecided or in the map, even a member that pings again gets no
-        # lease. The report may still make a majority and mark it DOWN. With a fresh lease, it
-        # would then go on serving keys that another member has taken over.
+        # A reported member gets no lease, even if it pings again. Otherwise:
+        # 1. We report A. A pings again, and we grant it a lease.
+        # 2. Our report is committed, and marks A as DOWN. B takes over its keys.
+        # 3. A still has the lease, and serves the same keys.
         is_reported = member.id in in_flight or self._node in member.unreachable_by
 
         # A member that has announced its exit may be gone without ever having been silent.
@@ -365,9 +366,10 @@ class FailureDetector:
         if is_reported and not is_newly_lost:
             return None
 
-        # Leases are granted by another thread, the shard. Wait until it confirms that it has
-        # stopped granting them to this member. Otherwise it might still answer a queued ping,
-        # and the member would be marked DOWN with most of a new lease still to run.
+        # The shard grants the leases, so wait until it confirms that it has stopped. Otherwise:
+        # 1. We order the shard to withhold A's leases, and report A at once.
+        # 2. The shard first answers a queued ping of A, with a new lease.
+        # 3. A is marked DOWN while that lease is still running.
         # The shard reports each grant before it confirms, so `leased_until` then covers them all.
         if member.id not in self._withheld_by_shard:
             return None

@@ -1,4 +1,4 @@
-"""Notices, on behalf of the thread that serves requests, that the control thread has stopped.
+"""Notices, on behalf of the shard, that the control thread has stopped running.
 
 A node without its control thread applies no new tier map and cannot fail a disk over. Its pings
 would still renew its lease, so no other node would take its keys either. It must therefore stop

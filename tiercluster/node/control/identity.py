@@ -1,13 +1,12 @@
 """Works out which cluster a starting node belongs to, and stops a node whose data does not fit.
 
-That happens if its data directory was emptied, or restored from an old backup. The tier map is the
-cluster's shared state, and its `cluster_id` field identifies the cluster.
+That happens if its data directory was emptied, or restored from an old backup.
 
 Every member saves its last tier map beside its Raft files. That map identifies the cluster and has
 the addresses of the members, so `plan_start` can start a node from it alone.
 
 A node cannot tell by itself that its directory was emptied, or restored from an older copy. So
-members send a `ClusterInfo` to the address of every member that they miss, and `Identity` judges
+members send a `ClusterInfo` to the address of every member that they miss, and `Identity` checks
 these messages at the receiver (docs/design/voters.md#identity):
 
     the receiver                                  what follows
@@ -133,7 +132,7 @@ class Start(NamedTuple):
     saved: MapState = NO_STATE
 
 
-def plan_start(settings: NodeSettings, found: DataFound) -> Start:
+def plan_start(settings: NodeSettings, stored: DataFound) -> Start:
     """Decide how a node starts, from its flags and its data directory.
 
     The directory wins where the two differ, because members and voters change while the flags stay
@@ -141,7 +140,7 @@ def plan_start(settings: NodeSettings, found: DataFound) -> Start:
 
     Args:
         settings: The settings as the operator has given them.
-        found: What the data directory contains.
+        stored: What the data directory contains.
 
     Returns:
         The settings to run with, and the saved map to begin with.
@@ -152,27 +151,27 @@ def plan_start(settings: NodeSettings, found: DataFound) -> Start:
     if settings.map:  # The map is kept in etcd, so a saved copy does not count.
         return Start(settings)
 
-    saved = _usable_saved_map(settings, found)
-    has_raft_directory = found.peers is not None
+    saved = _usable_saved_map(settings, stored)
+    has_raft_directory = stored.peers is not None
     if has_raft_directory:
-        return Start(_with_stored_voters(settings, found, saved.map), saved)
+        return Start(_with_stored_voters(settings, stored, saved.map), saved)
 
     other_members = [member for member in saved.map.present if member.id != settings.id]
     if other_members:
         return Start(_as_non_voter(settings, other_members), saved)
 
-    can_rebuild_log = is_only_machine(settings, found)  # see `workers/lost_log.py`
-    if found.damage and not settings.join and not settings.peers and not can_rebuild_log:
-        raise ValueError(UNKNOWN_CLUSTER.format(damage=found.damage, data=settings.data))
+    can_rebuild_log = is_only_machine(settings, stored)  # see `workers/lost_log.py`
+    if stored.damage and not settings.join and not settings.peers and not can_rebuild_log:
+        raise ValueError(UNKNOWN_CLUSTER.format(damage=stored.damage, data=settings.data))
     return Start(settings)
 
 
-def is_only_machine(settings: NodeSettings, found: DataFound) -> bool:
+def is_only_machine(settings: NodeSettings, stored: DataFound) -> bool:
     """Return whether the saved map shows this node as the only voter, with only its own shards."""
-    saved_map = found.saved.map
+    saved_map = stored.saved.map
     if settings.map or settings.join or settings.peers:
         return False
-    if found.owner != settings.id or saved_map.cluster != settings.cluster:
+    if stored.owner != settings.id or saved_map.cluster != settings.cluster:
         return False
 
     voter_ids = [node for node, _ in saved_map.raft_voters]
@@ -193,7 +192,7 @@ def _as_non_voter(settings: NodeSettings, other_members: list[Member]) -> NodeSe
     return replace(settings, peers=(), join=settings.join or known_addresses)
 
 
-def _usable_saved_map(settings: NodeSettings, found: DataFound) -> MapState:
+def _usable_saved_map(settings: NodeSettings, stored: DataFound) -> MapState:
     """Return the saved map if this node can start from it, else NO_STATE.
 
     The map is ignored if the node joins under a new id, or moves from etcd to Raft.
@@ -201,23 +200,27 @@ def _usable_saved_map(settings: NodeSettings, found: DataFound) -> MapState:
     Raises:
         ValueError: The directory belongs to another node, or to a cluster of another name.
     """
-    saved_map = found.saved.map
+    saved_map = stored.saved.map
     if not saved_map.members or saved_map.is_on_etcd:
         return NO_STATE
 
-    if found.owner != settings.id:
+    if stored.owner != settings.id:
         if settings.joins_through:
             return NO_STATE
-        raise ValueError(OTHER_NODE.format(data=settings.data, owner=found.owner, node=settings.id))
+        raise ValueError(
+            OTHER_NODE.format(data=settings.data, owner=stored.owner, node=settings.id)
+        )
 
     if saved_map.cluster != settings.cluster:
         raise ValueError(
             OTHER_NAME.format(data=settings.data, saved=saved_map.cluster, given=settings.cluster)
         )
-    return found.saved
+    return stored.saved
 
 
-def _with_stored_voters(settings: NodeSettings, found: DataFound, saved: TierMap) -> NodeSettings:
+def _with_stored_voters(
+    settings: NodeSettings, stored: DataFound, saved_map: TierMap
+) -> NodeSettings:
     """Choose between the voters in the Raft directory and those given with --peer.
 
     The directory wins if the voters were changed at runtime, or if there is no --peer.
@@ -225,10 +228,10 @@ def _with_stored_voters(settings: NodeSettings, found: DataFound, saved: TierMap
     Raises:
         ValueError: --peer is given to the only voter of an existing cluster.
     """
-    stored_peers = found.peers
+    stored_peers = stored.peers
     assert stored_peers is not None
 
-    were_voters_changed = found.group > 0
+    were_voters_changed = stored.group > 0
     if were_voters_changed:
         join = settings.join if stored_peers else ""  # The only voter has nobody to join.
         return replace(settings, peers=stored_peers, join=join)
@@ -236,7 +239,9 @@ def _with_stored_voters(settings: NodeSettings, found: DataFound, saved: TierMap
     if not settings.peers:
         return replace(settings, peers=stored_peers)
 
-    is_founding_sole_voter = not saved.voters_since and settings.is_sole_voter(saved.raft_voters)
+    is_founding_sole_voter = not saved_map.voters_since and settings.is_sole_voter(
+        saved_map.raft_voters
+    )
     if is_founding_sole_voter:
         # The nodes that --peer names would form a second cluster, while this one ran on alone.
         peers = listed(dict(settings.peers))
@@ -263,7 +268,7 @@ class _CommittedVersion(NamedTuple):
 class _LogCheck(NamedTuple):
     """A pending test of whether this node's Raft log contains a version known to be committed.
 
-    The test commits a no-op (a barrier), and then looks at the version that the log has reached.
+    The test commits a barrier, and then looks at the version that the log has reached.
 
     Attributes:
         committed: The version that the log must have reached.
@@ -300,7 +305,7 @@ class Identity:
         self.rollback: SplitBrainDetected | None = None
 
         # The message of another cluster that expects a member at this address; not judged yet.
-        self._pending_claim: ClusterInfo | None = None
+        self._expecting_cluster: ClusterInfo | None = None
         # For each of `strangers`, the member's incarnation when the other cluster answered.
         self._foreign_incarnations: dict[str, str] = {}
 
@@ -348,11 +353,12 @@ class Identity:
         """Stop reporting a foreign cluster at a member's address once it rejoins or is removed."""
         for node, incarnation in list(self._foreign_incarnations.items()):
             member = tier_map.member(node)
-            if (
-                member is None
-                or member.state is NodeState.LEFT
-                or member.incarnation != incarnation
-            ):
+            is_same_incarnation = (
+                member is not None
+                and member.state is not NodeState.LEFT
+                and member.incarnation == incarnation
+            )
+            if not is_same_incarnation:
                 del self._foreign_incarnations[node]
 
     def on_cluster_info(
@@ -373,9 +379,9 @@ class Identity:
         # Another cluster expects a member at this address. `tick` decides whether to exit, based
         # on the most credible such message.
         if info.expects:
-            previous = self._pending_claim
+            previous = self._expecting_cluster
             if previous is None or _credibility(info) > _credibility(previous):
-                self._pending_claim = info
+                self._expecting_cluster = info
             return []
 
         # Another cluster has merely answered at the address of one of our members.
@@ -426,7 +432,7 @@ class Identity:
         return [line]
 
     def on_barrier_done(self, result: BarrierDone, tier_map: TierMap) -> list[Action]:
-        """Use the result of a barrier (a no-op commit) to finish a pending test of the Raft log.
+        """Finish the pending test of whether our Raft log has lost versions, if this is its barrier.
 
         A barrier sees every map version that was committed before it was requested.
         """
@@ -476,29 +482,30 @@ class Identity:
         return [line]
 
     def tick(self, tier_map: TierMap, is_caught_up: bool, now: float) -> list[Action]:
-        """Decide whether to exit because another cluster expects one of its members here.
+        """Decide whether this node must exit because it does not belong to this cluster.
 
-        Return the actions that are due: a no-op commit that tests the Raft log for lost versions,
-        or a warning that this node still waits for a quorum.
+        Returns:
+            The actions that are due: a barrier that tests the Raft log for lost versions, or a
+            warning that this node still waits for a quorum.
         """
         # A node without a map may just be a member that lags. Only a sole voter that has caught up
         # with its own log can be sure that it has no cluster yet.
         is_sure_of_cluster = bool(tier_map.cluster_id) or (
             is_caught_up and self._settings.is_sole_voter(tier_map.raft_voters)
         )
-        if self._pending_claim is not None and is_sure_of_cluster:
-            self._judge_claim(self._pending_claim, tier_map)
-            self._pending_claim = None
+        if self._expecting_cluster is not None and is_sure_of_cluster:
+            self._exit_if_expected_elsewhere(self._expecting_cluster, tier_map)
+            self._expecting_cluster = None
 
         if self.values_map is not None and is_caught_up and self._is_map_reliable(tier_map, now):
-            self._judge_values(self.values_map, tier_map)
+            self._exit_if_values_do_not_fit(self.values_map, tier_map)
 
         actions = self._advance_log_check(now)
         if not is_caught_up:
             actions += self._log_wait(tier_map, now)
         return actions
 
-    def _judge_values(self, values_map: TierMap, tier_map: TierMap) -> None:
+    def _exit_if_values_do_not_fit(self, values_map: TierMap, tier_map: TierMap) -> None:
         """Decide whether this node must exit, because joining would erase the disk's values."""
         if tier_map.descends_from(values_map):
             self.values_map = None
@@ -509,7 +516,7 @@ class Identity:
             where = "--map" if self._settings.map else "--data"
             self.refusal = template.format(cold=self._settings.cold_directory, where=where)
 
-    def _judge_claim(self, sender: ClusterInfo, tier_map: TierMap) -> None:
+    def _exit_if_expected_elsewhere(self, sender: ClusterInfo, tier_map: TierMap) -> None:
         """Decide whether this node must exit, because another cluster expects a member here.
 
         ``sender`` describes the node that has sent that message, and its cluster.
@@ -518,9 +525,8 @@ class Identity:
             return  # This process founded the sender's cluster, and the sender applied that first.
 
         # This node was about to found a cluster of its own.
-        if not tier_map.cluster_id and (
-            sender.is_member or sender.cluster == self._settings.cluster
-        ):
+        is_relevant = sender.is_member or sender.cluster == self._settings.cluster
+        if not tier_map.cluster_id and is_relevant:
             self._refuse(NOT_FOUNDED, sender.address)
             return
 
@@ -546,7 +552,7 @@ class Identity:
         )
 
     def _advance_log_check(self, now: float) -> list[Action]:
-        """Request, once, the no-op commit that tests the Raft log for lost tier map versions.
+        """Request, once, the barrier that tests the Raft log for lost tier map versions.
 
         A test that times out is dropped, because a pending test keeps this node from joining.
         """

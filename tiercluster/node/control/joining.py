@@ -102,7 +102,7 @@ class Joining:
 
     @property
     def incarnation(self) -> str:
-        """The id of this process's current or next membership. Each join has a new id."""
+        """This process's current incarnation or, while it is not a member, its next one."""
         return f"{self.process_id}#{self._join_number}"
 
     @property
@@ -128,7 +128,7 @@ class Joining:
     # --- membership -----------------------------------------------------------------------------
 
     def use_map(self, tier_map: TierMap, now: float, *, is_stopping: bool) -> list[Action]:
-        """Work out from the tier map whether this process has joined, is outside, or was removed.
+        """Work out from a new tier map whether this process has joined, is outside, or was removed.
 
         If its membership has ended, choose a new incarnation id for the next join.
         """
@@ -212,14 +212,14 @@ class Joining:
             timeout_s = max(timeout_s, self._settings.start_wait_s)
         deadline = max(self._caught_up_at + timeout_s, self.wait_for_disk_until)
 
-        # Wait less if the join can offer the disk's values anyway. After a crash it can, from the
-        # record of the changes that the disk has missed, so the disk may open after the join.
+        # After a crash, the record of the changes that the disk has missed is enough to offer its
+        # values. The disk may then open after the join, so wait less.
         if self._crashed_incarnation:
             short_timeout_s = max(MISSED_CHANGES_WAIT_S, self._disk_wait_s)
             deadline = min(deadline, self._caught_up_at + short_timeout_s)
 
-        # Count only the time until the last report of the shard, the thread that serves requests.
-        # If it has been silent since, it may be busy loading the disk's index.
+        # Count only the time until the shard's last report. If the shard has been silent since, it
+        # may be busy loading the disk's index.
         waited_until = self._shard_reported_at or now
         return waited_until > deadline
 
@@ -321,7 +321,7 @@ class Joining:
         """Build the proposal that makes this process a member of the cluster."""
         settings = self._settings
 
-        # Naming the membership to be replaced keeps a delayed join from displacing a later one.
+        # Naming the incarnation to be replaced keeps a delayed join from displacing a later one.
         me = tier_map.member(settings.id)
         replaced_incarnation = me.incarnation if me is not None else ""
 
@@ -368,17 +368,12 @@ class Joining:
 
     @property
     def saved_incarnation(self) -> str:
-        """The id of the earlier membership whose data this node still has in full.
-
-        It is empty, as in `NodeJoined`, if there is none.
-        """
+        """The earlier incarnation whose data this node still has in full; empty if there is none."""
         me = self.map.member(self._settings.id)
         if me is None:
             return ""
         if self._has_run_through_stop:
-            return (
-                me.saved_incarnation
-            )  # This process has kept its entries while the cluster was stopped.
+            return me.saved_incarnation
 
         # The disk must have been closed cleanly, and not have been reset in the tier map since.
         disk = self.cold
@@ -389,9 +384,9 @@ class Joining:
 
     @property
     def _crashed_incarnation(self) -> str:
-        """The id of the crashed membership whose persistent values are on this node's disk.
+        """The crashed incarnation whose persistent values are on this node's disk.
 
-        It is empty, as in `NodeJoined`, unless the cluster is stopped and still trusts the values.
+        It is empty unless the cluster is stopped and still trusts those values.
         """
         me = self.map.member(self._settings.id)
         if me is None or not self.map.is_stopped:

@@ -1,8 +1,5 @@
 """Runs the control thread's event loop: passes events to the coordinator, and does what it says.
 
-The shard is the thread that serves requests, and the Raft worker is the thread that replicates the
-cluster's shared state (the map).
-
 Pure; `node/workers/control.py` has the thread, and the simulated worlds run the same turns.
 """
 
@@ -91,9 +88,10 @@ class ControlLoop:
             self.handle(message, now, wall)
         self._check_raft_worker(now, wall)
 
-        # Reuse `now` rather than read the clock again. If handling the messages was slow, newer
-        # pings are still waiting in the inbox, and a later time would make all members seem
-        # silent. This way, the next turn counts the delay as this node's own stall.
+        # Reuse `now`. If we read the clock again:
+        # 1. Handling the messages is slow, and newer pings pile up in the inbox.
+        # 2. The tick sees a late time and only old pings, so all members seem silent.
+        # This way, the next turn counts the delay as this node's own stall.
         actions = self._coordinator.tick(now, wall)
         self._carry_out(actions)
 

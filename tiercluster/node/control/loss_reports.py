@@ -1,7 +1,4 @@
-"""Records in the cluster's event log how many expensive cached values this node has lost.
-
-The counts come from the shard, the thread that serves requests.
-"""
+"""Records in the cluster's event log how many valuable entries this node has lost."""
 
 from __future__ import annotations
 
@@ -31,9 +28,8 @@ class LossReports:
         """Return a proposal for each loss in the shard's report that is not in the map yet."""
         proposals = []
 
-        # Report absent or returned members that may have the only copies of some values. Skip a
-        # report unless it is based on a newer map version (`known_version`) than the last decided
-        # one.
+        # Report the absent or returned members that may have the only copies of some values. Skip
+        # a report if one that was based on the same map, or a later one, has been decided.
         for last_copies in shard_report.last_copies:
             decided_version = self._decided_versions[last_copies.node, last_copies.whereabouts]
             if last_copies.known_version > decided_version:

@@ -1,12 +1,9 @@
-"""Gets tier maps from this node's Raft worker, or from a subscription to another member (a feed).
+"""Gets tier maps from this node's Raft worker, or through a subscription to a peer.
 
-The tier map is the cluster's shared state. Only the nodes that vote on changes to it run a Raft
-worker.
-
-A non-voter always uses a feed (`map_subscription`). A voter uses one while its Raft worker cannot
-use its log (a full disk, a damaged file) or is left behind (stalled by its disk, or cut off from a
+A non-voter always subscribes (`map_subscription`). A voter does so while its Raft worker cannot use
+its log (a full disk, a damaged file) or is left behind (stalled by its disk, or cut off from a
 leader that another member still reaches). The node then still gets every decision, and sends its
-proposals through that member.
+proposals through that peer.
 """
 
 from __future__ import annotations
@@ -74,11 +71,9 @@ class Consensus:
 
     Only the control thread calls it, and only `stop` blocks.
 
-    The subscription to another member's tier map is called a *feed*.
-
     Args:
         worker: The Raft worker; None on a non-voter.
-        make_feed: Makes a feed from a state and the first address to try.
+        make_feed: Makes a subscription from a state and the first address to try.
         workers: Makes the next Raft worker when the voters change.
         node: This node's id.
         saved: The map that the node starts with.
@@ -95,11 +90,11 @@ class Consensus:
         self._node = node
         self._worker = worker
         self._worker_maker = workers
-        self._make_feed = make_feed
-        self._feed = make_feed(saved, "") if worker is None else None
+        self._make_subscription = make_feed
+        self._subscription = make_feed(saved, "") if worker is None else None
 
     def start(self) -> None:
-        for source in (self._worker, self._feed):
+        for source in (self._worker, self._subscription):
             if source is not None:
                 source.start()
 
@@ -111,7 +106,7 @@ class Consensus:
     @property
     def _source(self) -> Source:
         """Where to send proposals: the member subscribed to, if any, or else the Raft worker."""
-        source = self._feed or self._worker
+        source = self._subscription or self._worker
         assert source is not None
         return source
 
@@ -120,17 +115,17 @@ class Consensus:
         return self._source.propose(frame)
 
     def barrier(self, barrier_id: str) -> None:
-        """Commit a no-op, to make sure that this node has applied all earlier commits.
+        """Commit a barrier.
 
         The result arrives as a `BarrierDone` event with this id.
         """
         self._source.barrier(barrier_id)
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Pass reloaded security keys to the Raft workers and the feed."""
+        """Pass reloaded security keys to the Raft workers and the subscription."""
         self._worker_maker.use_keys(keys)
-        if self._feed is not None:
-            self._feed.use_keys(keys)
+        if self._subscription is not None:
+            self._subscription.use_keys(keys)
 
     def subscribe_to_feed(self, state: MapState, first: str = "", anew: bool = False) -> None:
         """Start to get maps from another member, if one is known.
@@ -140,27 +135,27 @@ class Consensus:
             first: The address to try first; may be empty.
             anew: Whether to replace a running subscription with one that begins at ``first``.
         """
-        if anew and first and self._feed is not None:
-            self._feed.stop(0.0)
-            self._feed = None
-        if self._feed is not None:
+        if anew and first and self._subscription is not None:
+            self._subscription.stop(0.0)
+            self._subscription = None
+        if self._subscription is not None:
             return
 
         knows_other_member = any(member.id != self._node for member in state.map.members)
         if first or knows_other_member:
-            self._feed = self._make_feed(state, first)
-            self._feed.start()
+            self._subscription = self._make_subscription(state, first)
+            self._subscription.start()
 
     def suspect(self, node: str) -> None:
-        """Tell the feed that a member is silent, so that it stops waiting for maps from there."""
-        if self._feed is not None:
-            self._feed.suspect(node)
+        """Stop waiting for maps from this silent member, if we are subscribed to it."""
+        if self._subscription is not None:
+            self._subscription.suspect(node)
 
     def leave_feed(self) -> None:
         """Stop getting maps from another member, unless this node has no Raft worker."""
-        if self._feed is not None and self._worker is not None:
-            self._feed.stop(0.0)
-            self._feed = None
+        if self._subscription is not None and self._worker is not None:
+            self._subscription.stop(0.0)
+            self._subscription = None
 
     def use_voters(self, state: MapState, is_ours: bool = False) -> None:
         """Start, replace or stop the Raft worker, to match the voters that the tier map names.
@@ -193,6 +188,6 @@ class Consensus:
         self._worker.start()
 
     def stop(self) -> None:
-        for source in (self._feed, self._worker):
+        for source in (self._subscription, self._worker):
             if source is not None:
                 source.stop()

@@ -1,10 +1,7 @@
 """Gets tier maps by subscribing to another member (the upstream), on a node without a Raft worker.
 
-The tier map is the cluster's shared state. Commands that change it are forwarded to the upstream,
-including barriers: no-op commands whose commit proves that a map is current.
-
-A subscriber delivers the same events as a Raft worker (Applied, LeaderStatus, BarrierDone). The
-member that it subscribes at is its *upstream*. It keeps only an upstream of its own cluster that
+A subscriber delivers the same events as a Raft worker (Applied, LeaderStatus, BarrierDone), and
+forwards proposals and barriers to the upstream. It keeps only an upstream of its own cluster that
 sees a quorum first-hand: any other member's map may be outdated, and two non-voters that subscribed
 to each other would learn nothing.
 
@@ -103,7 +100,7 @@ class _ForwardedCommand(NamedTuple):
 
 
 def barrier_frame(node: str, barrier_id: str) -> bytes:
-    """Encode a no-op command whose commit proves that this node's tier map is current.
+    """Encode the command for one of this node's barriers.
 
     If it is passed to `MapSubscriber.propose`, a `BarrierDone` event with ``barrier_id`` follows.
     """
@@ -244,8 +241,7 @@ class MapSubscriber:
         if any(pending.frame == frame for pending in self._unanswered.values()):
             return  # The upstream is already retrying it. Our retries would multiply the load.
 
-        # A barrier is a no-op command that proves that the map is current. This node's own
-        # barriers have a marker in their id (see `barrier_frame`), and end in `BarrierDone`.
+        # This node's own barriers end in `BarrierDone`. `barrier_frame` marks their ids.
         command_id = decode_command(frame).id
         barrier_id = None
         if BARRIER_ID_MARKER in command_id:
@@ -268,8 +264,8 @@ class MapSubscriber:
     def _abandon(self, command: _ForwardedCommand) -> None:
         """Give up on a forwarded command that could not be sent or was not decided.
 
-        The failure of a barrier (a no-op commit) is reported as an event. Other commands need none,
-        because their proposers repeat them anyway.
+        A failed barrier is reported as an event. Other commands need none, because their proposers
+        repeat them anyway.
         """
         if command.barrier_id:
             self._deliver(BarrierDone(command.barrier_id, ok=False))
@@ -406,9 +402,8 @@ class MapSubscriber:
             LeaderStatus(leader=status.leader, is_leader=False, quorum=status.quorum, term=0)
         )
 
-        # Stay only with a member that has a quorum itself, and has not merely heard of one.
-        # Otherwise two members that subscribe to each other would repeat an outdated report of a
-        # quorum to each other forever.
+        # Stay only with a member that has a quorum itself. Otherwise two members that subscribe to
+        # each other would repeat an outdated report of a quorum to each other forever.
         if status.quorum:
             self._upstream.record_quorum(status.id, now)
 
@@ -418,11 +413,9 @@ def _is_of_current_voters(new: TierMap, known: TierMap) -> bool:
 
     If its voters are older, the sender lags, or runs alone on an older copy of its directory.
     """
-    is_current = (new.recovery_version, new.voters_since) >= (
-        known.recovery_version,
-        known.voters_since,
-    )
-    return is_current and new.identity == known.identity
+    new_voters_version = (new.recovery_version, new.voters_since)
+    known_voters_version = (known.recovery_version, known.voters_since)
+    return new_voters_version >= known_voters_version and new.identity == known.identity
 
 
 class SubscribedMap:
@@ -481,15 +474,16 @@ class SubscribedMap:
             self._queued_outcomes.append(outcome)
 
     def queue_barrier(self, barrier_id: str, version: int) -> None:
-        """Queue the success of a no-op commit, until this node's tier map reaches ``version``."""
+        """Queue the success of a barrier, until this node's tier map reaches ``version``."""
         self._queued_barriers[barrier_id] = version
 
     def deliver_ready_results(self) -> None:
         """Deliver the queued results of commands whose tier map version has now arrived.
 
-        A result is held back until its map is here, because the receiver acts on both. For example,
-        a member that this node has reported as unreachable gets no lease until the result arrives.
-        If the map still showed it as UP then, it would get a lease for keys that others now serve.
+        A result must not overtake its map. For example:
+        1. This node reports A as unreachable, and grants it no lease until the result arrives.
+        2. The result arrives, but our map still shows A as UP, without our report.
+        3. This node grants A a lease again, for keys that other nodes now serve.
         """
         map_version = self._state.map.version
 

@@ -1,17 +1,13 @@
-"""Tracks whether this node's Raft group has a quorum, and where the node gets its tier maps from.
+"""Tracks whether this node has a Raft quorum, and whether it must get its tier maps from a peer.
 
-The tier map is the cluster's shared state. It normally comes from the local Raft worker, and
-otherwise from a feed: a subscription to another member.
-
-    its own Raft worker --no log, left behind, lost split brain--> the feed of another member
+    its own Raft worker --no log, left behind, lost split brain--> a subscription to a peer
              ^---------------it takes part again------------------------+
 
 A Raft worker that cannot use its log reports `Sick`. It is *left behind* if it is *stalled* (it
-hangs with its disk), or *cut off* (it has no quorum, while other members may have one). The *feed*
-is a subscription to another member's map (`map_source`).
+hangs with its disk), or *cut off* (it has no quorum, while other members may have one). A node
+without a vote always subscribes (`map_source`).
 
-A node without a vote always uses the feed. After a start, a node has *caught up* once a barrier has
-gone through the log: before that its map may be arbitrarily old.
+Until a starting node has caught up, its map may be arbitrarily old.
 """
 
 from __future__ import annotations
@@ -36,7 +32,7 @@ from tiercluster.tiermap.types import MAX_COUNT
 from .actions import Action, ControlEvent, LeaveFeed, SubscribeToFeed, log
 
 BARRIER_TIMEOUT_S = 5.0
-# Wait before using a feed; an election is faster, and delivers the missing maps.
+# Wait before subscribing; an election is faster, and delivers the missing maps.
 ELECTION_GRACE_S = 0.5
 # Without a quorum for this long, the voters may have changed without this node.
 LONG_QUORUM_LOSS_S = 5.0
@@ -50,7 +46,7 @@ _NO_LEADER = LeaderStatus(leader=None, is_leader=False, quorum=False, term=0)
 class QuorumStatus:
     """Tracks whether this node has a Raft quorum and a current tier map.
 
-    It also decides when to get the map by subscribing to another member (a *feed*) instead.
+    It also decides when to get the map by subscribing to a peer instead.
 
     Args:
         process_id: Unique to this process; the prefix of its barriers' ids.
@@ -73,7 +69,7 @@ class QuorumStatus:
         self._joins_through = join or None  # None on a voter
         self._seed = seed
 
-        # The status in effect may come from the Raft worker or from a feed.
+        # The status in effect may come from the Raft worker or from a subscription.
         self._leader_status = _NO_LEADER
         self._worker_status = _NO_LEADER
         self._quorum_lost_at: float | None = now  # None while there is a quorum
@@ -109,7 +105,7 @@ class QuorumStatus:
         """Update the state of the quorum from an event of the consensus.
 
         Returns:
-            The log lines, and any switch between the Raft worker and a feed.
+            The log lines, and any switch between the Raft worker and a subscription.
         """
         match event:
             case LeaderStatus():
@@ -237,22 +233,22 @@ class QuorumStatus:
         if is_from_local_worker:
             self._worker_status = leader_status
 
-        if is_from_local_worker or self._uses_feed:
+        if is_from_local_worker or self._uses_subscription:
             self._use_status(leader_status, now)
 
     def note_commit(self, now: float) -> None:
-        """Record that there is a quorum now, because a no-op or join of this process committed.
+        """Record that there is a quorum now, as a barrier or join of this process has committed.
 
         Otherwise requests could be refused for lack of a quorum until the next status arrives.
         """
-        if self._uses_feed:  # the feed's next report, within seconds, confirms or corrects this
+        if self._uses_subscription:  # The peer's next report confirms or corrects this.
             self._use_status(replace(self._leader_status, quorum=True), now)
         elif self._quorum_lost_at is not None:
             # A Raft worker reports only changes, so it would never repeat that it has no quorum.
             self._quorum_lost_at = now
 
     @property
-    def _uses_feed(self) -> bool:
+    def _uses_subscription(self) -> bool:
         """Whether maps come from a subscription at another member, not from our Raft worker."""
         return not self.is_voter or self._log_error is not None or self.needs_subscription
 
@@ -386,19 +382,18 @@ class QuorumStatus:
         """Subscribe to another member when the Raft worker falls behind, and return afterwards."""
         # If the worker hangs, subscribe without waiting for a sign that the others are ahead. If it
         # was the leader, they may have nothing to decide except this node's own proposals.
-        # If all voters hang at once, they all subscribe to each other, which does no harm: none of
-        # them reports a quorum of its own, and each returns to its worker when that resumes.
+        # All voters may then subscribe to each other. That is harmless, as none reports a quorum.
         needed_subscription = self.needs_subscription
         self.needs_subscription = self._is_stalled or self._is_cut_off
 
         if self.needs_subscription and not needed_subscription:
-            return [SubscribeToFeed(state, first=self._best_feed_address(state.map))]
+            return [SubscribeToFeed(state, first=self._best_peer_address(state.map))]
         if needed_subscription and not self.needs_subscription:
             self._use_status(self._worker_status, now)
             return [LeaveFeed()]
         return []
 
-    def _best_feed_address(self, tier_map: TierMap) -> str:
+    def _best_peer_address(self, tier_map: TierMap) -> str:
         """Return the address of the member with the newest map, or else the configured address."""
         if self._newest_peer is not None:
             member = tier_map.member(self._newest_peer)
@@ -452,7 +447,7 @@ class QuorumStatus:
         return 0.0 if self._quorum_lost_at is None else now - self._quorum_lost_at
 
     def on_barrier_done(self, barrier_id: str, ok: bool, now: float) -> bool:
-        """Record the result of the no-op commit that proves a starting node's tier map current.
+        """Record the result of the barrier with which a starting node catches up.
 
         Return True only for the first success. After a failure, the next attempt is due at once.
         """
@@ -466,11 +461,7 @@ class QuorumStatus:
         return ok
 
     def next_barrier_id(self, now: float) -> str | None:
-        """Return the id of a barrier (a no-op commit) to send now, or None if none is due.
-
-        A starting node repeats barriers until one succeeds, because only that proves that its map
-        is current.
-        """
+        """Return the id of a barrier to send now, if one is due. They are repeated until one succeeds."""
         if self.is_caught_up or now < self._next_barrier_at:
             return None
 
@@ -578,8 +569,8 @@ class NextVoters:
         if not is_change_pending or me is None or me not in tier_map.next_voters:
             return []
 
-        # The learner, the member that is to gain a vote, is ready once nothing keeps it from
-        # voting. A current voter is ready only after the learner is.
+        # The new voter (the learner) is ready once nothing keeps it from voting. A current voter is
+        # ready only after the learner is.
         if change.learner == me.id:
             is_ready = not self.obstacle(tier_map)
         else:

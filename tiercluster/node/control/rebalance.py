@@ -1,15 +1,12 @@
 """Decides when keys may move to their new owners, which must have copied the entries first.
 
-A member is fully synced once it has all entries that the tier map (the cluster's shared state)
-assigns to it.
-
     old_ring in the map --all serving and new members are fully synced--> Rebalanced
     this node stops, or is drained --all other serving members are fully synced--> HandedOver
 
-A member is fully synced under a map if it has all entries that this map assigns to it. Members
-report that in their pings. Nobody waits for one whose disk has left the placement, but for its
-stand-ins (`members_that_must_sync`). The first serving member proposes `Rebalanced`. A member also
-stays until it has passed on its parts of large values (`node/store/parts/replicator.py`).
+Members report in their pings under which map they are fully synced. Nobody waits for a member whose
+disk is excluded, but for its stand-ins (`members_that_must_sync`). The first serving member
+proposes `Rebalanced`. A member also stays until it has passed on its parts of large values
+(`node/store/parts/replicator.py`).
 
 Members of one machine that stop together, or are drained together, hand over in one step. Otherwise
 each would wait until the previous member's keys had been copied again
@@ -55,7 +52,7 @@ class Rebalancer:
         self._leaving_incarnations: dict[str, str] = {}
         # By member, its last reported count of parts and values that it has yet to copy to others.
         self.sole_parts: dict[str, int] = {}
-        # By member, whether it is stopping with costly values for which no other member had room.
+        # By member, whether it is stopping with valuable entries for which no peer had room.
         self.keeps_last_copies: dict[str, bool] = {}
 
     def record_sync_state(
@@ -112,8 +109,7 @@ class Rebalancer:
     def _are_fully_synced(self, members: Sequence[Member], map_version: int) -> bool:
         """Return whether these members have reported having all their entries under this version.
 
-        Reports from before a member last joined do not count. A member whose disk is drained or
-        failed long ago is skipped, because the other members store its copies.
+        Reports by earlier incarnations do not count. A member whose disk is excluded is skipped.
         """
         return all(
             self._fully_synced.get(member.id) == _SyncedAt(member.incarnation, map_version)
@@ -155,7 +151,7 @@ class Rebalancer:
         if me.serves and not self._others_have_entries_of(leaving, tier_map):
             return []
 
-        # Large values are stored in parts, which are copied separately.
+        # The parts of large values are copied separately.
         has_uncopied_parts = any(self.sole_parts.get(member.id) for member in leaving)
         if has_uncopied_parts:
             return []
@@ -179,7 +175,7 @@ class Rebalancer:
         if not staying:
             return False
 
-        # `out_of_sync` lists the owners whose writes a member has missed.
+        # None of them may have missed writes of a leaving member.
         if any(leaving_ids.intersection(member.out_of_sync) for member in staying):
             return False
         return self._are_fully_synced(staying, tier_map.version)
@@ -206,7 +202,7 @@ def _find_members_leaving_with(me: Member, tier_map: TierMap, is_stopping: bool)
 
 
 def _can_do_without(leaving: list[Member], tier_map: TierMap) -> bool:
-    """Return whether every slot (group of keys) would keep a copy if these members left at once."""
+    """Return whether every slot would keep a copy if these members left at once."""
     leaving_ids = {member.id for member in leaving}
     members_after = tuple(
         replace(member, handed_over=True) if member.id in leaving_ids else member

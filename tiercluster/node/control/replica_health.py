@@ -1,8 +1,5 @@
 """Tells the cluster when this node has copied its entries, or when a replica fails or recovers.
 
-A backfill is the copying that a node does before it serves. A replica that stops answering is
-marked as out of sync, so that writes no longer wait for it.
-
 A backfilling node proposes `NodeBackfilled`, and so begins to serve, once it has copies of all keys
 that it will own. An owner proposes `ReplicaOutOfSync` for a replica that does not confirm its
 writes, which would otherwise keep waiting. It proposes `ReplicaInSync` once the replica has been
@@ -55,7 +52,7 @@ class ReplicaHealth:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._damper = ReplicaDamper()
+        self._throttle = ReplicaDamper()
         self._without_quorum_at = -inf
 
         # From the shard's last report.
@@ -79,21 +76,21 @@ class ReplicaHealth:
         # When the backfill last made progress, or else when the phase began.
         self._progress_at = 0.0
 
-    def record_shard_report(self, turn: ShardTurn) -> None:
+    def record_shard_report(self, report: ShardTurn) -> None:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
-        self._shard_version = turn.version
-        self._guest_slots = turn.guest_slots
-        self._is_fully_synced = turn.fully_synced
-        self._is_full = turn.is_full
-        self._timeout_multiplier = turn.timeout_multiplier
+        self._shard_version = report.version
+        self._guest_slots = report.guest_slots
+        self._is_fully_synced = report.fully_synced
+        self._is_full = report.is_full
+        self._timeout_multiplier = report.timeout_multiplier
 
         # A peer that was already silent keeps the time at which its silence began.
-        self._unreachable = turn.unreachable
+        self._unreachable = report.unreachable
         self._silent_since = {
-            node: self._silent_since.get(node, turn.at) for node in turn.unreachable
+            node: self._silent_since.get(node, report.at) for node in report.unreachable
         }
-        for node in turn.unreachable:
-            self._unreachable_at[node] = turn.at
+        for node in report.unreachable:
+            self._unreachable_at[node] = report.at
 
     def note_progress(self, now: float) -> None:
         """Restart the backfill's timeout. A large disk under load takes hours to fill."""
@@ -106,7 +103,7 @@ class ReplicaHealth:
         """
         self._silent_since = dict.fromkeys(self._silent_since, now)
         self._without_quorum_at = now
-        self._damper.record_missing_quorum()
+        self._throttle.record_missing_quorum()
 
     def proposals(
         self,
@@ -134,9 +131,10 @@ class ReplicaHealth:
         if me is None or me.incarnation != incarnation:
             return []
 
-        # Ignore reports that the shard made before this node joined, or began or ended its
-        # backfill. Under an older map the shard may be missing nothing, and so call itself fully
-        # synced. This node would then begin to serve keys of which it has no copy.
+        # Ignore reports from before this node joined, or began or ended its backfill. Otherwise:
+        # 1. The shard has no slots under an old map, and so reports that it is fully synced.
+        # 2. This node joins, and gets slots to backfill.
+        # 3. The old report ends the backfill, and this node serves keys of which it has no copy.
         self._track_phase(_Phase(incarnation, me.backfilling), tier_map.version, now)
         if self._shard_version < self._phase_version:
             return []
@@ -153,7 +151,7 @@ class ReplicaHealth:
             delayable.append(self._backfilled_proposal(tier_map, me))
 
         multiplier = max(timeout_multiplier, self._timeout_multiplier)
-        return urgent + self._damper.select_due(delayable, tier_map, multiplier, now)
+        return urgent + self._throttle.select_due(delayable, tier_map, multiplier, now)
 
     def _may_end_backfill(
         self, tier_map: TierMap, me: Member, others_are_synced: bool, now: float
@@ -176,16 +174,14 @@ class ReplicaHealth:
 
     def _has_caught_up(self, tier_map: TierMap, me: Member) -> bool:
         """Return whether this node has fetched the writes that it missed while out of sync."""
-        # Require that this node serves. A drained node holds no keys, and so is always fully
-        # synced. If its proposal were committed late, after a restore, it would end the new
-        # backfill before the entries were copied.
+        # This node must be serving. Otherwise:
+        # 1. It is drained and holds no keys, so it is fully synced, and proposes NodeBackfilled.
+        # 2. It is restored, and begins a new backfill.
+        # 3. The proposal is committed late, and ends that backfill before anything was copied.
         return bool(me.catching_up) and me.serves and self.has_all_copies(me, tier_map)
 
     def _guest_replica_proposals(self, tier_map: TierMap, me: Member) -> list[Proposal]:
-        """Propose the slots in which this node is a guest replica, if the map lists other slots.
-
-        A returning member is an extra (guest) replica until its values have been fetched.
-        """
+        """Propose the slots in which this node is a guest replica, if the map lists other slots."""
         is_report_current = self._shard_version >= tier_map.version
         if not me.may_be_guest or not is_report_current or me.guest_slots == self._guest_slots:
             return []
@@ -197,9 +193,7 @@ class ReplicaHealth:
 
     def _backfilled_proposal(self, tier_map: TierMap, me: Member) -> Proposal:
         """Build the proposal that says that this node has finished copying its entries."""
-        # `known_version` is the map version for which that is true. Without it, a delayed command
-        # could be committed after this node was marked out of sync, and hide the writes that it
-        # missed.
+        # The map ignores the command if this node has missed writes since `known_version`.
         command = NodeBackfilled(
             id="",
             by=self._node,
@@ -267,7 +261,7 @@ class ReplicaHealth:
         if not may_be_reported:
             return False
 
-        # Count only the nodes that grant leases: members on this node's host would answer anyway.
+        # Count only the grantors: other members may be on this node's host, and answer anyway.
         grantor_ids = set(tier_map.grantors) - {self._node}
         grantors = [
             member

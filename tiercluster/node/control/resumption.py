@@ -1,7 +1,7 @@
 """Decides when a stopped cluster serves again, and detects stops that the tier map did not record.
 
-After a crash, the map (the cluster's shared state) still shows members as running. Declaring them
-dead would discard their disks, so a starting node first listens for their pings.
+After a crash, the map still shows members as running. Declaring them dead would discard their
+disks, so a starting node first listens for their pings.
 
     stopped --all awaited members are back, or `start_wait_s` is over--> ResumeCluster
 
@@ -150,8 +150,8 @@ class Resumption:
 
         Args:
             tier_map: The map, which must be current.
-            incarnation: The id of this process's membership.
-            saved_incarnation: The id of the membership that closed this node's disk. It is empty if
+            incarnation: This process's incarnation.
+            saved_incarnation: The incarnation that closed this node's disk. It is empty if
                 there is none, and None until the disk is open.
             timeout_multiplier: The factor by which waits are lengthened on a busy host.
             now: Monotonic seconds.
@@ -186,8 +186,8 @@ class Resumption:
 
         Args:
             tier_map: The current map.
-            incarnation: The id of this process's membership.
-            saved_incarnation: The id of the membership that closed this node's disk, if known.
+            incarnation: This process's incarnation.
+            saved_incarnation: The incarnation that closed this node's disk, if known.
         """
         verdict = StopVerdict.CLEARED
         if not self._is_suspicion_cleared:
@@ -210,35 +210,32 @@ class Resumption:
     def _assess_from_map(
         self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
     ) -> StopVerdict:
-        """Judge from the map and this node's disk alone whether the cluster may have stopped.
-
-        ``incarnation`` identifies this process's membership, and ``saved_incarnation`` the one that
-        closed this node's disk.
-        """
+        """Judge from the map and this node's disk alone whether the cluster may have stopped."""
         self._look_for_signs_of_stop(tier_map, saved_incarnation)
         if self._suspects_stop:
             return StopVerdict.SUSPECTED
 
-        # A crash of the cluster matters only if the members keep persistent values (ledgers).
+        # A crash of the cluster matters only if there are persistent values to lose.
         if not tier_map.has_ledgers:
             return StopVerdict.NO_SUSPICION
 
-        # Only grantors, the nodes that grant leases, get enough pings to decide.
+        # Only the lease grantors get enough pings to decide.
         me = tier_map.member(self._settings.id)
         is_grantor = self._settings.id in tier_map.grantors
         if _lists_earlier_process(me, incarnation):
             return StopVerdict.SUSPECTED if is_grantor else StopVerdict.CANNOT_TELL
 
-        # A grantor that had no keys has joined at once, but must still listen for pings before
-        # it reports anybody. Otherwise, after a power failure, it would vote out a member that
-        # has restarted and is waiting to rejoin, and that member's disk would become invalid.
+        # A grantor that had no keys has joined at once, but must still listen for pings. Otherwise:
+        # 1. The power fails. All nodes restart, and A waits for its disk before it rejoins.
+        # 2. This grantor hears no pings from A's old incarnation, and votes it out.
+        # 3. A's disk is invalid now.
         is_up = _has_joined(me, incarnation) and me in tier_map.up
         return StopVerdict.SUSPECTED if is_grantor and is_up else StopVerdict.NO_SUSPICION
 
     def _look_for_signs_of_stop(self, tier_map: TierMap, saved_incarnation: str | None) -> None:
         """Remember any sign that the last members stopped cleanly, but could not commit that.
 
-        ``saved_incarnation`` is the id of the membership that closed this node's disk, if known.
+        ``saved_incarnation`` is the incarnation that closed this node's disk, if known.
         """
         node = self._settings.id
 
@@ -252,7 +249,7 @@ class Resumption:
         if node in tier_map.grantors and has_any_voter_stopped:
             self._has_seen_stopped_voter = True
         others = _others_serving(tier_map, node)
-        if self._has_seen_stopped_voter and others and not _include_quorum(others, tier_map):
+        if self._has_seen_stopped_voter and others and not _form_quorum(others, tier_map):
             self._suspects_stop = True
 
     def _is_stop_irrelevant(
@@ -269,8 +266,8 @@ class Resumption:
         Args:
             verdict: Whether the map and this node's disk suggest such a stop.
             tier_map: The current map.
-            incarnation: The id of this process's membership.
-            saved_incarnation: The id of the membership that closed this node's disk. It is empty if
+            incarnation: This process's incarnation.
+            saved_incarnation: The incarnation that closed this node's disk. It is empty if
                 there is none, and None until the disk is open.
         """
         me = tier_map.member(self._settings.id)
@@ -280,7 +277,7 @@ class Resumption:
         if verdict is not StopVerdict.SUSPECTED and not self._has_seen_stopped_voter:
             return _has_joined(me, incarnation)
 
-        # The disks of other serving members are still at stake.
+        # The disks of other serving members could still be lost.
         if _others_serving(tier_map, self._settings.id):
             return False
         if me is None or not _lists_earlier_process(me, incarnation):
@@ -306,9 +303,8 @@ class Resumption:
         if not pings:
             return False
 
-        # One ping is enough if the cluster keeps no persistent values (ledgers). It is also
-        # enough if this node suspects a stop but is not a grantor: only grantors, the nodes that
-        # grant leases, hear all members, so getting few pings is normal for the others.
+        # One ping is enough if there are no persistent values to lose. It is also enough for a node
+        # that suspects a stop but is not a grantor, because few members ping such a node.
         grantors = tier_map.grantors
         needs_several_pings = tier_map.has_ledgers and (node in grantors or not self._suspects_stop)
         if not needs_several_pings:
@@ -369,8 +365,7 @@ class Resumption:
         2. The last awaited members come back, and we resume just before A's next process joins.
         3. That process joins a running cluster, and so has to discard its disk.
 
-        Only the nodes that grant leases are sure to hear all members this often. Other nodes may
-        have to leave resuming the cluster to them.
+        Only the grantors are sure to hear all members this often, so it is usually they who resume.
         """
         oldest_ping_at = now - self._settings.detector.down_after_s * timeout_multiplier
         return all(
@@ -444,7 +439,7 @@ def _is_only_minority_running(tier_map: TierMap, closed_incarnations: dict[str, 
 
     Args:
         tier_map: The map, which may still show members as serving that have shut down.
-        closed_incarnations: By node id, the id of a membership that is known to have shut down.
+        closed_incarnations: By node id, the incarnation that is known to have shut down.
     """
     if tier_map.is_stopped:
         return False
@@ -476,7 +471,7 @@ def _do_others_have_copies(node: str, pings: Mapping[str, PingReceived], tier_ma
     return True
 
 
-def _include_quorum(members: list[Member], tier_map: TierMap) -> bool:
+def _form_quorum(members: list[Member], tier_map: TierMap) -> bool:
     """Return whether these members include a majority of the voters, and so can commit."""
     included_voters = [member for member in members if member.votes]
     all_voters = tier_map.raft_voters or tier_map.voters

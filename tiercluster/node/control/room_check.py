@@ -130,8 +130,8 @@ class RoomCheck:
     def _is_weight_changed(self, tier_map: TierMap) -> bool:
         """Return whether this node asks for a different total weight for its machine.
 
-        A machine may run several nodes, called shards. Adding or retiring a shard does not count:
-        its supervisor fits its weight to those of the other shards.
+        Adding or retiring one of the machine's shards does not count, because the supervisor fits
+        that shard's weight to those of the others.
         """
         me = tier_map.member(self._settings.id)
         if me is None or not me.incarnation:
@@ -190,7 +190,7 @@ class RoomCheck:
     ) -> _DiskLoad:
         """Estimate which disk would be the fullest if this machine had the given weight.
 
-        Only costly or frequently read values count. ``sample`` has the statuses of some members.
+        Only valuable entries count. ``sample`` has the statuses of some members.
         """
         # A new machine only relieves the others, so their disks need no check.
         disks = {self._settings.key_name: _Disk(weight, self._size_bytes)}
@@ -265,11 +265,11 @@ def _weight_per_byte(sample: Mapping[Member, NodeStatus]) -> float:
 
 
 def _valuable_bytes(sample: Mapping[Member, NodeStatus], tier_map: TierMap) -> float:
-    """Estimate the size of one copy of all costly or frequently read values in the cluster.
+    """Estimate the size of one copy of all valuable entries in the cluster.
 
-    The estimate extrapolates from the slots (groups of keys) that the sampled members usually hold.
-    Slots that they hold for an absent member may be empty, so these are not counted. As a result
-    the estimate is too high after a handover.
+    The estimate extrapolates from the slots that the sampled members usually hold. Slots that they
+    hold for an absent member may be empty, so these are not counted. As a result the estimate is
+    too high after a handover.
     """
     ring_nodes = (node for node, *_ in tier_map.ring)
     holders_by_slot = ring_of(tier_map).best(ring_nodes, tier_map.copies)

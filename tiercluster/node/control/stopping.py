@@ -325,11 +325,10 @@ class Stopping:
             return 0
 
         if self._map.is_stopped:
-            # A stopped cluster waits only for the disks that the map records in
-            # `saved_incarnation`.
+            # A stopped cluster keeps only the disks that it waits for.
             is_disk_discarded = not me.saved_incarnation
         else:
-            # The cluster goes on, and other nodes take over this node's keys.
+            # With a quorum, the cluster goes on, and other nodes take over this node's keys.
             is_disk_discarded = has_quorum or not me.serves
 
         if is_disk_discarded:
