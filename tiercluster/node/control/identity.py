@@ -432,7 +432,7 @@ class Identity:
         return [line]
 
     def on_barrier_done(self, result: BarrierDone, tier_map: TierMap) -> list[Action]:
-        """Finish the pending test of whether our Raft log has lost versions, if this is its barrier.
+        """Use the result of a barrier to finish the test of whether our Raft log has lost versions.
 
         A barrier sees every map version that was committed before it was requested.
         """

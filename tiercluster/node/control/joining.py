@@ -368,7 +368,7 @@ class Joining:
 
     @property
     def saved_incarnation(self) -> str:
-        """The earlier incarnation whose data this node still has in full; empty if there is none."""
+        """The earlier incarnation whose data this node still has in full; empty if none."""
         me = self.map.member(self._settings.id)
         if me is None:
             return ""

@@ -461,7 +461,10 @@ class QuorumStatus:
         return ok
 
     def next_barrier_id(self, now: float) -> str | None:
-        """Return the id of a barrier to send now, if one is due. They are repeated until one succeeds."""
+        """Return the id of a barrier to send now, or None if none is due.
+
+        A starting node repeats barriers until one succeeds.
+        """
         if self.is_caught_up or now < self._next_barrier_at:
             return None
 

@@ -1,5 +1,13 @@
 """The tier failover: taking a failed tier out of service, and bringing it back. Pure.
 
+- Each tier has a circuit *breaker*. It opens, or *trips*, after too many failures, and the node
+  then avoids the tier until the map shows its recovery.
+- A *probe* is a test of a tier through its real I/O path.
+- The *hold-down* is the wait between a failure and the first probe. It doubles with each *relapse*,
+  a new failure of a tier that had seemed to recover.
+- A tier that relapses too often is *latched*: it stays out until an operator restores it.
+- A failed tier is *suspect* if the map keeps it UP, because too many other tiers are out.
+
 In the shard, which uses the tiers:
 
 - `recovery_table` and `recovery` choose a remedy for each failure, and apply it.

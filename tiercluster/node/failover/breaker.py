@@ -1,6 +1,6 @@
 """The circuit breaker that stops the use of one storage tier after too many failures.
 
-It counts calls and failures in a sliding window of time slices (buckets). The tier is in use while
+It counts calls and failures in a sliding window of time buckets. The tier is in use while
 the breaker is closed.
 
     CLOSED --k failures at the failure rate, within the window: of its reads, writes or both--> OPEN
@@ -87,7 +87,7 @@ class Breaker:
     It also opens if they come in a row, however far apart, because earlier successes say nothing
     about a tier that has just died.
 
-    Reads and writes are also judged separately: successful writes say nothing about a disk that
+    Reads and writes are also counted separately: successful writes say nothing about a disk that
     corrupts what is read from it, and successful reads say nothing about a full one.
 
     The window is counted in BUCKETS steps and may be up to one step shorter, never longer.
@@ -171,7 +171,7 @@ class Breaker:
         if sum(self._consecutive_failures) >= min_failures:
             return True
 
-        # Reads and writes are judged separately as well as together, so that successes of one kind
+        # Reads and writes are checked separately as well as together, so that successes of one kind
         # cannot hide failures of the other.
         reads = self._count_in_window(is_write=False)
         writes = self._count_in_window(is_write=True)
@@ -204,7 +204,7 @@ class Breaker:
         self._begin_epoch()
 
     def is_probing(self, now: float) -> bool:
-        """Return whether a test operation on the failed tier is running, and has not timed out."""
+        """Return whether a probe is running, and has not timed out."""
         return self._running_probe_id is not None and now < self._probe_expires_at
 
     def try_probe(self, now: float) -> int | None:
@@ -259,20 +259,20 @@ class Breaker:
         self._bucket_ends_at = -inf
 
     def _begin_bucket(self, now: float) -> None:
-        """Advance the sliding window by starting a new time slice."""
+        """Advance the sliding window by starting a new bucket."""
         self._past_buckets.append(self._bucket)
         self._bucket = _Bucket(start=now)
         self._bucket_ends_at = now + self._bucket_length_s
         self._drop_old_buckets(now)
 
     def _drop_old_buckets(self, now: float) -> None:
-        """Drop each time slice as soon as its beginning is outside the sliding window."""
+        """Drop each bucket as soon as its beginning is outside the sliding window."""
         window_start = now - self._settings.window_s
         while self._past_buckets and self._past_buckets[0].start <= window_start:
             self._past_buckets.popleft()
 
     def _count_failure(self, now: float, is_write: bool) -> None:
-        """Add a failed read or write to the current time slice of the sliding window."""
+        """Add a failed read or write to the current bucket of the sliding window."""
         if now >= self._bucket_ends_at:
             self._begin_bucket(now)
 

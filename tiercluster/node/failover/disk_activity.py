@@ -6,7 +6,7 @@
 
 Callers wait for a WORKING disk, however late it is, and go around a SILENT one. They also go around
 an idle disk on which an operation is stuck. Only a HUNG disk is taken out of service. Going around
-a disk early and judging it late follows CockroachDB's failover of its write-ahead log.
+a disk early and failing it late follows CockroachDB's failover of its write-ahead log.
 
 The answer to a command is not a sign of life, since it may come from the page cache.
 """

@@ -1,7 +1,4 @@
-"""Decides when to test (probe) a storage tier that has failed, and when it may return to service.
-
-After a failure the prober waits for a hold-down period, which grows if the tier keeps failing. A
-tier that fails too often is latched: it stays out until an operator restores it.
+"""Decides when to probe a failed storage tier, after a hold-down, and when it may return.
 
     IN_USE --out, by the map or by the breaker--> HOLDING --hold-down over--> PROBING
     PROBING --probe failed--> HOLDING (a relapse if one had succeeded before)
@@ -12,11 +9,8 @@ tier that fails too often is latched: it stays out until an operator restores it
     any --too many relapses in the window--> LATCHED --an operator's restore--> PROBING at once
 
 An operator's restore shows in the map as RECOVERING without evidence; this node's own proposals
-always carry evidence. A *suspect* tier, whose DOWN the guard refused, does not stay LATCHED,
-because an operator cannot restore a tier that is UP.
-
-The *hold-down* is the wait before a failed tier is probed. A *relapse* is a new failure of a tier
-that had seemed to recover.
+always carry evidence. A suspect tier does not stay LATCHED, because an operator cannot restore a
+tier that is UP.
 
 The hold-down shrinks only while reads succeed in the tier, never by time alone. A drained tier is
 not probed. A tier that is still draining is probed, as it may have the only copies.
@@ -83,8 +77,7 @@ class _TierState:
     """How far one tier is on its way back into service.
 
     Attributes:
-        backoff_level: How often the hold-down, the wait between a failure and the first probe, has
-            been doubled.
+        backoff_level: How often the hold-down has been doubled.
         has_recovered: Whether the tier has returned recently, so that a failure is a relapse.
         next_probe_at: The earliest time for the next probe.
         probe_sent_at: When the unanswered probe was ordered; None if there is none.
@@ -169,10 +162,10 @@ class Prober:
         elif state.phase is Phase.IN_USE:
             self._begin_recovery(state, now, jitter)
         elif has_failed_again and state.success_streak > 0:
-            self._record_setback(state, error=None, now=now, jitter=jitter)
+            self._record_failed_probe(state, error=None, now=now, jitter=jitter)
         elif state.phase is Phase.LATCHED and record.suspect:
-            # The probes were stopped until an operator restores the tier. But a suspect tier is
-            # still UP in the map, and so cannot be restored. Resume the probes instead.
+            # Only an operator's restore ends LATCHED, but a suspect tier is still UP in the map,
+            # and so cannot be restored. Resume the probes instead.
             self._start_hold_down(state, now, jitter)
 
     def on_breaker_opened(self, tier: Tier, now: float) -> None:
@@ -199,7 +192,7 @@ class Prober:
         state.probe_sent_at = None
 
         if error is not None:
-            self._record_setback(state, error, now, jitter)
+            self._record_failed_probe(state, error, now, jitter)
             return
 
         if state.success_streak == 0:
@@ -225,8 +218,7 @@ class Prober:
     def record_hits(self, tier: Tier, hits: int, now: float) -> None:
         """Halve the hold-down of a recovered tier that has been answering reads for a while.
 
-        The hold-down is the wait between a failure and the first probe. It has doubled with each
-        `backoff_level`. ``hits`` counts all reads that the tier has answered since the start.
+        ``hits`` counts all reads that the tier has answered since the start.
         """
         state = self._states[tier]
         has_new_hits = hits > state.hits
@@ -302,11 +294,8 @@ class Prober:
         for other in self._states.values():
             was_restored_together = other.since_version == state.since_version
             is_being_tested = other.success_streak > 0 or other.probe_sent_at is not None
-            if (
-                was_restored_together
-                and is_being_tested
-                and not self._has_passed_probes(other, now)
-            ):
+            is_pending = is_being_tested and not self._has_passed_probes(other, now)
+            if was_restored_together and is_pending:
                 return True
         return False
 
@@ -336,7 +325,7 @@ class Prober:
         if state.phase is not Phase.LATCHED:
             self._start_hold_down(state, now, jitter)
 
-    def _record_setback(
+    def _record_failed_probe(
         self, state: _TierState, error: str | None, now: float, jitter: float
     ) -> None:
         """Handle a failed probe: discard earlier successes, and wait before probing again.

@@ -1,7 +1,5 @@
 """Responds to a failing storage tier by shrinking it, making it read-only, or taking it out of use.
 
-Each tier has a circuit breaker, which opens (trips) after too many failures.
-
     an operation failed --it began in another breaker epoch, or its tier is already out--> nothing
                         --a recovery since it began covers it--> nothing more
                         --decide--> REALLOCATE     the limit drops, the excess is evicted
@@ -170,13 +168,13 @@ class Recovery(Job):
         Returns:
             The chosen strategy. After REALLOCATE there may be room to retry a write.
         """
-        local = self._tier_health.tiers[tier_index]
+        tier = self._tier_health.tiers[tier_index]
 
         # Ignore the failure if the breaker has opened or closed since the operation began, or if
         # the tier is out of service anyway.
         began_in_epoch = operation.breaker_epoch
-        is_outdated = began_in_epoch is not None and began_in_epoch != local.breaker.epoch
-        if is_outdated or not local.is_readable:
+        is_outdated = began_in_epoch is not None and began_in_epoch != tier.breaker.epoch
+        if is_outdated or not tier.is_readable:
             return Strategy.TIER_FAILOVER
 
         if failure.counts:
@@ -212,7 +210,7 @@ class Recovery(Job):
         self, tier_index: TierIndex, operation: FailedOperation, now: float
     ) -> RecoveryContext:
         """Collect the facts about a tier that decide how to respond to a failed operation."""
-        local = self._tier_health.tiers[tier_index]
+        tier = self._tier_health.tiers[tier_index]
         remedies = self._remedies[tier_index]
 
         window_start = now - self._windows_s[tier_index]
@@ -226,10 +224,10 @@ class Recovery(Job):
 
         has_entries_to_evict = self._stores[tier_index].size_bytes > 0
         return RecoveryContext(
-            is_tripped=not local.breaker.allows(now),
+            is_tripped=not tier.breaker.allows(now),
             shrinks=shrink_count,
             can_shrink=has_entries_to_evict and operation.is_write,
-            is_read_only=local.is_read_only,
+            is_read_only=tier.is_read_only,
             reads_work=remedies.reads_work,
             has_other_tier=self._tier_health.has_other(tier_index),
         )
@@ -286,9 +284,8 @@ class Recovery(Job):
     def _remember_record_version(self, tier_index: TierIndex) -> None:
         """Note the version of the tier's record in the map, to recognize a later recovery."""
         record = self._tier_health.tiers[tier_index].record
-        self._remedies[tier_index].record_version = (
-            record.since_version if record is not None else 0
-        )
+        version = record.since_version if record is not None else 0
+        self._remedies[tier_index].record_version = version
 
     # --- DEGRADE --------------------------------------------------------------------------------
 
@@ -318,10 +315,10 @@ class Recovery(Job):
 
     def restore_recovered(self) -> None:
         """Undo the shrinking and read-only mode of tiers that the map has put back in service."""
-        for tier_index, local in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
-            if _has_recovered_since(local.record, self._remedies[tier_index].record_version):
+        for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
+            if _has_recovered_since(tier.record, self._remedies[tier_index].record_version):
                 self._undo_shrinking(tier_index)
-                if local.is_read_only:
+                if tier.is_read_only:
                     self._tier_health.make_read_only(tier_index, is_read_only=False)
 
     def tick(self, now: float) -> None:

@@ -1,20 +1,18 @@
 """Chooses the strategy for each kind of tier failure, and judges whether a failover has worked.
 
-A failover takes a storage tier out of service, by marking it as DOWN in the tier map (the cluster's
-shared state).
-
-An attempt succeeds only when its effect is seen.
+A failover marks a tier as DOWN in the tier map. An attempt succeeds only when its effect is seen.
 
     PENDING --done, and seen to be done--> DONE (True)
     PENDING --refused, out of time, nowhere to go--> GIVEN_UP (False)
 
 | strategy | what it does | done when |
 | --- | --- | --- |
-| REALLOCATE | the tier's capacity shrinks below what it holds, it evicts, the operation is tried again | the operation succeeded |
-| DEGRADE | the tier serves what it holds and takes nothing new | a read succeeded after it |
-| TIER_FAILOVER | the tier is not used any more, its work goes to the next one | DOWN is committed and applied |
-| EMERGENCY | no tier is left: reads miss at once, writes are shed | at once |
-"""  # noqa: E501 (a table)
+| REALLOCATE | the tier's capacity shrinks below what it holds, it evicts, the operation is tried
+again | the operation succeeded | | DEGRADE | the tier serves what it holds and takes nothing new |
+a read succeeded after it | | TIER_FAILOVER | the tier is not used any more, its work goes to the
+next one | DOWN is committed and applied | | EMERGENCY | no tier is left: reads miss at once, writes
+are shed | at once |
+"""
 
 from __future__ import annotations
 
@@ -173,7 +171,7 @@ def judge_failover(
         reason = f"superseded by a newer change: the tier is at generation {record.generation}"
         return AttemptResult(ok=False, reason=reason)
 
-    # The map's guard refuses to take out too many tiers, and marks such a tier as suspect.
+    # The map refuses to take out too many tiers, and marks such a tier as suspect instead.
     is_suspect = record is not None and record.suspect
     if outcome is OutcomeCode.REFUSED or is_suspect:
         reason = (

@@ -1,9 +1,7 @@
 """Tells the cluster, through the tier map, when this node's storage tiers fail and recover.
 
-The map is the cluster's shared state. A trip is the opening of a tier's circuit breaker, after
-which the prober tests the tier until it works again.
-
-Level-triggered: every tick returns each difference again until the map shows it.
+Every tick compares the tiers with the map, and proposes each difference again until the map shows
+it.
 """
 
 from __future__ import annotations
@@ -382,15 +380,15 @@ class TierFailover:
 
         Such a disk may have failed before this node joined.
         """
-        return (
-            tier is Tier.COLD and self._member is not None and bool(self._member.saved_incarnation)
-        )
+        if tier is not Tier.COLD or self._member is None:
+            return False
+        return bool(self._member.saved_incarnation)
 
     def ledger_proposals(self, shard_report: ShardTurn, tier_map: TierMap) -> list[Proposal]:
-        """Return the command, if any, that this node's ledger (store of persistent values) needs.
+        """Return the command, if any, that the map needs about this node's persistent entries.
 
-        `InvalidateLedger` declares the ledger invalid, so that it is not trusted after a crash.
-        `UseLedgers` records that the cluster has begun to keep persistent values.
+        `InvalidateLedger` says that the ledger must not be trusted after a crash. `UseLedgers` says
+        that the cluster has stored its first persistent entry.
         """
         node = self._node
 
@@ -480,7 +478,7 @@ def _merge_recoveries(proposals: list[Proposal]) -> list[Proposal]:
     if len(recoveries) < 2:
         return proposals
 
-    # A command's `about` lists the tiers that it recovers, and `along` adds more tiers to it.
+    # The first command takes the tiers of the others along.
     first, *rest = recoveries
     further_tiers = tuple(tier for recovery in rest for tier in recovery.about)
     merged = replace(first, along=further_tiers)

@@ -1,8 +1,5 @@
 """Tracks which storage tiers are usable, from the cluster's tier map and local circuit breakers.
 
-The map is the cluster's shared state, and gives each tier a generation number. A tier trips when
-its circuit breaker opens, and is then avoided until the map shows it as recovered.
-
 Only the map puts a tier into service; a breaker, an ended drain or a missing store takes it out.
 """
 
@@ -173,32 +170,34 @@ class TierHealth:
     def update(self, now: float) -> None:
         """Take each tier's record from the newest map."""
         member = self._view.me
-        for local in self.tiers:
-            record = member.tier(local.tier) if member is not None else None
-            local.apply_record(record, now)
+        for tier_state in self.tiers:
+            record = member.tier(tier_state.tier) if member is not None else None
+            tier_state.apply_record(record, now)
         self._refresh()
 
     def _refresh(self) -> None:
         """Recompute `live`, `writable` and `is_emergency` after the state of a tier has changed."""
-        for tier_index, local in zip(TIER_INDEXES, self.tiers, strict=True):
-            self.live[tier_index] = self.generation(tier_index) if local.is_readable else NOT_LIVE
+        for tier_index, tier_state in zip(TIER_INDEXES, self.tiers, strict=True):
+            self.live[tier_index] = (
+                self.generation(tier_index) if tier_state.is_readable else NOT_LIVE
+            )
 
         self.writable = self._find_writable_tiers()
 
-        is_any_readable = any(local.is_readable for local in self.tiers)
+        is_any_readable = any(tier_state.is_readable for tier_state in self.tiers)
         self.is_emergency = self._view.me is not None and not is_any_readable
 
     def _find_writable_tiers(self) -> tuple[TierIndex, ...]:
         """Return the indexes of the tiers that accept new entries, best first."""
-        is_any_usable = any(local.is_usable for local in self.tiers)
+        is_any_usable = any(tier_state.is_usable for tier_state in self.tiers)
 
         writable = []
-        for tier_index, local in zip(TIER_INDEXES, self.tiers, strict=True):
+        for tier_index, tier_state in zip(TIER_INDEXES, self.tiers, strict=True):
             # A draining tier still accepts entries if no other tier does. A draining disk always
             # accepts them, because its drain may take long and there is no tier below it.
-            is_open = local.is_readable and not local.is_read_only
-            is_needed_while_draining = not is_any_usable or local.tier is Tier.COLD
-            if local.is_usable or (is_open and is_needed_while_draining):
+            is_open = tier_state.is_readable and not tier_state.is_read_only
+            is_needed_while_draining = not is_any_usable or tier_state.tier is Tier.COLD
+            if tier_state.is_usable or (is_open and is_needed_while_draining):
                 writable.append(tier_index)
         return tuple(writable)
 
@@ -210,13 +209,17 @@ class TierHealth:
 
     def has_other(self, tier_index: TierIndex) -> bool:
         """Return whether another tier, on any node, can take over from the tier at this index."""
-        if any(local.is_usable for index, local in enumerate(self.tiers) if index != tier_index):
+        if any(
+            tier_state.is_usable
+            for index, tier_state in enumerate(self.tiers)
+            if index != tier_index
+        ):
             return True
         return has_cold_elsewhere(self._view.map, self._node)
 
     @property
     def is_unplaced(self) -> bool:
-        """Whether other members store this node's copies, as its disk is drained or long failed."""
+        """Whether this node's disk is excluded, so that other members store its copies."""
         return self._node in self._view.map.excluded_disks
 
     @property
@@ -247,30 +250,30 @@ class TierHealth:
 
         If the breaker opens, stop using the tier and tell the control worker.
         """
-        local = self.tiers[tier_index]
+        tier_state = self.tiers[tier_index]
         if failure.counts:
-            local.needs_probe = True
-        local.count_error(failure, now)
+            tier_state.needs_probe = True
+        tier_state.count_error(failure, now)
 
-        has_breaker_opened = local.breaker.record_failure(now, failure.kind, is_write=is_write)
+        has_breaker_opened = tier_state.breaker.record_failure(now, failure.kind, is_write=is_write)
         if has_breaker_opened:
-            self._take_out(local, failure)
+            self._take_out(tier_state, failure)
 
     def trip(self, tier_index: TierIndex, failure: Failure, now: float) -> None:
         """Take a tier that cannot work any more out of use at once, whatever its failure count."""
-        local = self.tiers[tier_index]
-        if local.breaker.trip(now, failure.kind):
-            self._take_out(local, failure)
+        tier_state = self.tiers[tier_index]
+        if tier_state.breaker.trip(now, failure.kind):
+            self._take_out(tier_state, failure)
 
-    def _take_out(self, local: LocalTier, failure: Failure) -> None:
+    def _take_out(self, tier_state: LocalTier, failure: Failure) -> None:
         """Stop using a tier whose breaker has just opened, and tell the control worker."""
-        record = local.record or TierRecord(local.tier)
-        local.record_at_trip = record
-        local.was_seen_down = record.health is not Health.UP
+        record = tier_state.record or TierRecord(tier_state.tier)
+        tier_state.record_at_trip = record
+        tier_state.was_seen_down = record.health is not Health.UP
         self._refresh()
         self._on_trip()
 
-        trip = local.breaker.last_trip
+        trip = tier_state.breaker.last_trip
         assert trip is not None
         evidence = (
             ("failures", trip.failures),
@@ -279,7 +282,7 @@ class TierHealth:
         )
         self._outbox.control(
             TierTripped(
-                tier=local.tier,
+                tier=tier_state.tier,
                 generation=record.generation,
                 kind=failure.kind,
                 evidence=evidence,
@@ -298,12 +301,12 @@ class TierHealth:
 
     def is_called_off(self, tier_index: TierIndex) -> bool:
         """Return whether the tier's drain was cancelled after this node had closed the tier."""
-        local = self.tiers[tier_index]
-        if local.record is None or local.drained_generation is None:
+        tier_state = self.tiers[tier_index]
+        if tier_state.record is None or tier_state.drained_generation is None:
             return False
 
-        is_same_generation = local.record.generation == local.drained_generation
-        return is_same_generation and local.record.admin is AdminState.IN
+        is_same_generation = tier_state.record.generation == tier_state.drained_generation
+        return is_same_generation and tier_state.record.admin is AdminState.IN
 
     def reopen(self, tier_index: TierIndex) -> None:
         """Allow reads and writes again in a tier that was closed at the end of a drain."""

@@ -4,7 +4,7 @@
 
 Entries that are not moved, which includes all of cold, survive only as copies on other members. So
 a drain waits until all other serving members are fully synced, or until the map says that a forced
-one has given up (`control/handovers.py`). A draining disk has left the placement, so by then the
+one has given up (`control/handovers.py`). A draining disk is excluded, so by then the
 next members have taken its copies. Two members must not rely on each other's copies, so drains take
 turns: each waits for earlier drains and for leaving members. During its turn, this node no longer
 reports itself as fully synced.
@@ -108,10 +108,7 @@ class Drains(Job):
         return self._is_moving and self._throttle.allows(now)
 
     def update(self, now: float) -> None:
-        """Begin the drains that the tier map asks for, and drop those that it has ended.
-
-        To drain a tier is to move its entries elsewhere, so that it can be taken out of service.
-        """
+        """Begin the drains that the tier map asks for, and drop those that it has ended."""
         me = self.view.me
         has_draining_tier = me is not None and any(
             record.admin is AdminState.DRAINING for record in me.tiers
@@ -245,7 +242,7 @@ class Drains(Job):
             self.background.progress.advance(("tier", drain.tier_index), remaining_count)
 
         if drain.tier_index == WARM:
-            # Blocks leave warm only once the disk has answered, so charge for the full step now.
+            # Blocks leave the warm tier only when the disk answers, so charge for them now.
             step_bytes = self._throttle.step(now).size_bytes
             evacuation.step(step_bytes, now)
             self._throttle.spend(work_of(step_bytes), now)
@@ -307,8 +304,10 @@ class Drains(Job):
 
     def _is_next_in_line(self, drain: _Drain) -> bool:
         """Return whether it is this drain's turn: no other member is leaving or draining first."""
-        # Drains must finish one at a time. If two nodes had the only copies of a value, each would
-        # otherwise close its disk in reliance on the other, and the value would be lost.
+        # Drains must finish one at a time. Otherwise:
+        # 1. A and B have the only copies of a value, and both disks are drained.
+        # 2. Each sees that the other has all its entries, and closes its disk.
+        # 3. The value is lost.
         me = self.view.me
         assert me is not None
         # Drains are ordered by the map version in which they began, and then by the member's id.
@@ -336,9 +335,9 @@ class Drains(Job):
         others = [member for member in view.map.serving if member is not view.me]
         are_in_sync_with_us = all(view.node not in member.out_of_sync for member in others)
 
-        fully_synced_version = self.sender.contact.fully_synced_version
+        synced_version_by_member = self.sender.contact.fully_synced_version
         synced_versions = {
-            fully_synced_version.get(member.id) for member in members_that_must_sync(others)
+            synced_version_by_member.get(member.id) for member in members_that_must_sync(others)
         }
         are_fully_synced = synced_versions == {view.version}
 

@@ -1,4 +1,4 @@
-"""Builds the header of each commit of the ledger, from which a node recovers after a crash.
+"""Builds the header that each commit of the ledger saves, for recovery after a crash.
 
 `restart.py` says how the next process uses it.
 """

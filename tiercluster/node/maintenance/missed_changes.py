@@ -1,4 +1,4 @@
-"""Saves, at a clean stop, the changes that the ledger (the database on disk) has not received.
+"""Saves, at a clean stop, the changes that have not reached the ledger of persistent entries.
 
 The changes are saved beside Raft's log, with a new header and the ledger's index. A ledger and its
 missed changes together are up to date, and are trusted by the same rules as a ledger after a crash.
@@ -27,7 +27,7 @@ from tiercluster.values.keys import is_internal
 
 # Follows the id under which a process with missed changes opens the ledger. Until its first commit,
 # the ledger then counts only together with the file. Otherwise:
-# 1. A delete of x fails on a failing disk, and the node stops before the ledger is void.
+# 1. A delete of x fails on a failing disk, and the node stops before the ledger is invalid.
 # 2. The next process acknowledges the retry at once, because the missed changes have it, and
 #    crashes.
 # 3. The file is lost. The ledger seems valid, and has x.

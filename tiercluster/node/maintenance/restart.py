@@ -5,16 +5,14 @@
 
 `FATES` says what then becomes of the disk: by what it has, and by its `Standing` in that map.
 
-`shutdown.py` closes the cold store with a *marker*: an incarnation and a generation, which vouch
-for the *index* saved with them. The index locates the entries on disk. It covers the slots that the
-node held when its store was *sealed*: just before a map took the slots away, or when the node
-stopped serving. After the seal no entry changes, and none is given up.
+The index of a clean stop (`shutdown.py`) covers the slots that the node held when its store was
+sealed: just before a map took the slots away, or when the node stopped serving.
 
 The map says whether a disk is still valid (`Member.saved_incarnation`). If no map between the seal
 and the cluster stop took slots from the node, the disk is valid for all its slots, and replication
 continues where it ended. Otherwise the disk is valid only for the slots that the node owned.
 
-After a crash there is no marker, but there may be a ledger. Its *header* is an index without any
+After a crash there is no marker, but there may be a ledger. Its header is an index without any
 blocks, and is adopted in the same way. It is valid only for the slots that the node owned. The last
 writes may have reached only that ledger, or only a replica, so one of them must give way: the
 ledger if a replica has kept all its entries (`Member.intact_version`), and otherwise the replicas.
@@ -23,7 +21,7 @@ Where a disk is not valid, the rows of its ledger are *suspended*. Those whose k
 are restored later, if the slot's owner is missing entries (`replication/peering.py`). That is how
 the ledgers of replicas make up for an owner's disk that has not survived the crash.
 
-A stop also saves the ledger's *missed changes* elsewhere (`missed_changes.py`). If the next process
+A stop also saves the ledger's missed changes elsewhere (`missed_changes.py`). If the next process
 finds no marker of that stop, it starts from them as after a crash, with or without the disk.
 
 A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
@@ -202,7 +200,7 @@ class Startup(Job):
         self.state = DiskState.DECIDED  # until `begin`
         self._attempts_left = OPEN_ATTEMPTS
         # Until when the cold process may take to load its code, or to read the saved index.
-        self._reads_until = 0.0
+        self._opening_deadline = 0.0
         self._reopen_at = inf
 
         # Why the last attempt to open the store failed; cleared when the tier is marked as failed.
@@ -213,7 +211,7 @@ class Startup(Job):
         self.missed_changes: MissedChanges | None = None
         self._ledger_process_id = self.view.process_id
         # Whether the node has resumed from its missed changes alone, before the disk opened.
-        self._is_resumed_unopened = False
+        self._has_resumed_without_disk = False
         self.saved_entry_count = 0
         # The saved index, if it was decoded ahead of the join.
         self._decoded_index: DecodedIndex | None = None
@@ -290,13 +288,13 @@ class Startup(Job):
 
         On a busy host that takes many seconds, which say nothing about the disk.
         """
-        self._reads_until = now + PROCESS_START_S
-        self.outbox.control(ColdAwaited(self._reads_until))
+        self._opening_deadline = now + PROCESS_START_S
+        self.outbox.control(ColdAwaited(self._opening_deadline))
 
     def process_started(self, timeout_s: float, now: float) -> None:
         """Give the disk ``timeout_s`` to respond, now that the cold process is running."""
         if self.is_opening:
-            self._reads_until = 0.0
+            self._opening_deadline = 0.0
             self.outbox.control(ColdAwaited(now + timeout_s))
 
     def marker_found(self, size_bytes: int, now: float) -> None:
@@ -307,12 +305,12 @@ class Startup(Job):
         if self.is_reading(now):
             return  # An earlier attempt to open the store has already set the deadline.
 
-        self._reads_until = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
-        self.outbox.control(ColdAwaited(self._reads_until))
+        self._opening_deadline = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
+        self.outbox.control(ColdAwaited(self._opening_deadline))
 
     def held_up(self, seconds: float) -> None:
         """Extend the timeout for reading the saved index by the length of a process pause."""
-        self._reads_until += seconds
+        self._opening_deadline += seconds
 
     def is_reading(self, now: float) -> bool:
         """Return whether the cold process is loading its code or the index, and is not overdue.
@@ -320,7 +318,7 @@ class Startup(Job):
         A shutdown waits meanwhile, because closing the store without that index would lose the
         entries.
         """
-        return self.is_opening and now < self._reads_until
+        return self.is_opening and now < self._opening_deadline
 
     def process_died(self, died: ColdDied, now: float) -> None:
         """Handle the death of the cold process while it was opening the store.
@@ -364,7 +362,7 @@ class Startup(Job):
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
         """Process the result of opening the disk store, and tell the control worker what it has."""
-        if self._is_resumed_unopened:
+        if self._has_resumed_without_disk:
             # The cold tier is already marked as failed, so another failure changes nothing.
             if isinstance(answer, ColdOpened):
                 self._use_late_disk(answer, now)
@@ -389,8 +387,7 @@ class Startup(Job):
     def _use_opened_disk(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
         """Combine the opened disk with the changes that the last stop could not write to it.
 
-        Such missed changes were saved in a separate file. They are discarded unless they belong to
-        ``ledger``, the database of persistent values that was found on the disk.
+        Those missed changes are discarded unless they belong to the ``ledger`` that was found.
         """
         missed_changes = self.missed_changes
         if ledger is None or missed_changes is None:
@@ -411,7 +408,6 @@ class Startup(Job):
         """Remember what the previous process has left on the disk, and tell the control worker.
 
         Whether to reuse it is decided later, once this node has joined (`adopt_or_wipe`).
-        ``ledger`` describes the disk's database of persistent values, if it has one.
         """
         self._reopen_at = inf
         self._found_ledger = ledger
@@ -476,8 +472,7 @@ class Startup(Job):
         """Discard the saved index, because a health probe has found the disk to be empty.
 
         Args:
-            has_ledger: Whether the database of persistent values (the ledger) is still there. If
-                so, only the other entries are discarded.
+            has_ledger: Whether the ledger is still there. If so, its entries are kept.
 
         Returns:
             Whether saved entries, or a ledger, were discarded together with the index.
@@ -494,9 +489,8 @@ class Startup(Job):
         if self.saved_entry_count == 0 and self._found_ledger is None:
             return False
 
-        # Forget the index, so that it is neither loaded nor saved again. Otherwise this node would
-        # claim to have the entries that it lists, and a backfill would skip them although their
-        # values are gone.
+        # Forget the index, so that it is neither loaded nor saved again. A backfill would otherwise
+        # skip the entries that it lists, although their values are gone.
         self.found_on_disk = _EMPTY_DISK
         self.state = DiskState.BARE
         self.saved_entry_count = 0
@@ -513,8 +507,7 @@ class Startup(Job):
         """
         self._resume_from_memory()
 
-        # A process gets its incarnation (membership id) when it joins. Old maps may list this node
-        # without one, which must not count as a match.
+        # This process must have joined. Until then, its incarnation is empty.
         me = self.view.me
         if me is None or not me.incarnation or me.incarnation != ownership.incarnation:
             return
@@ -524,7 +517,7 @@ class Startup(Job):
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
         is_expected_to_recover = bool(me.saved_incarnation) and me.has_crashed
         if is_disk_closed and is_expected_to_recover:
-            self._resume_unopened(now)
+            self._resume_without_disk(now)
 
         if self.found_on_disk is not None:
             self._decide_on_disk(me, _OpenedDisk(self.found_on_disk), now)
@@ -540,8 +533,6 @@ class Startup(Job):
         if sealed is None or me is None or not me.saved_incarnation:
             return
 
-        # `saved_incarnation` names the earlier run of this node whose data the cluster still
-        # trusts.
         is_trusted = me.saved_incarnation == sealed.snapshot.incarnation
         if is_trusted and self._is_snapshot_valid(sealed.snapshot):
             self._resume_replication(sealed.snapshot, sealed.unreplicated, self.store.min_epochs)
@@ -549,15 +540,14 @@ class Startup(Job):
     def _decide_on_disk(self, me: Member, disk: _OpenedDisk, now: float) -> None:
         """Reuse or discard what the previous process has left on the disk.
 
-        The table `FATES` decides, by how that process ended (``state``) and by how far the tier map
-        still trusts its entries (their standing).
+        That depends on how the process ended, and on how far the tier map still trusts its entries.
         """
-        standing = self._judge_standing(me, disk)
+        validity = self._judge_standing(me, disk)
         has_only_copies = self.saved_entry_count > 0 and self.view.map.copies == 1
         if has_only_copies and not me.disk_counts_as_copy:
-            self._count_uncopied_slots(disk.snapshot, standing)
+            self._count_uncopied_slots(disk.snapshot, validity)
 
-        match FATES[self.state, standing]:
+        match FATES[self.state, validity]:
             case Fate.ADOPT:
                 self._resume(disk, now)
             case Fate.CHECK:
@@ -576,19 +566,19 @@ class Startup(Job):
         self.missed_changes = None
         self.saved_entry_count = 0
 
-    def _count_uncopied_slots(self, snapshot: SlotSnapshot, standing: Standing) -> None:
+    def _count_uncopied_slots(self, snapshot: SlotSnapshot, validity: Standing) -> None:
         """Report a loss for each slot that moved away before this failed disk could be copied."""
-        if standing in (Standing.UNWANTED, Standing.FOREIGN):
+        if validity in (Standing.UNWANTED, Standing.FOREIGN):
             return
 
         uncopied_slots = snapshot.owned
-        if standing is Standing.CURRENT:
+        if validity is Standing.CURRENT:
             uncopied_slots -= self._valid_slots(snapshot)
 
         if uncopied_slots:
             self.store.missing.lost[Loss.UNACCOUNTED] += len(uncopied_slots)
 
-    def _resume_unopened(self, now: float) -> None:
+    def _resume_without_disk(self, now: float) -> None:
         """Resume without the disk, from the ledger's index that the last stop has saved elsewhere.
 
         The node continues as if the disk had opened and then failed. A later probe checks that the
@@ -597,16 +587,12 @@ class Startup(Job):
         if self.missed_changes is None:
             return
 
-        self._is_resumed_unopened = True
+        self._has_resumed_without_disk = True
         self.store.tier_health.trip(COLD, self._open_failure or _NOT_OPEN, now)
         self._use_opened_disk(_EMPTY_DISK, self.missed_changes.ledger)
 
     def _judge_standing(self, me: Member, disk: _OpenedDisk) -> Standing:
-        """Work out how far the entries on the disk can still be trusted.
-
-        ``me`` is this node's record in the tier map, which says whether the cluster has accepted
-        writes without this disk.
-        """
+        """Work out from the tier map how far the entries on the disk can still be trusted."""
         if self._is_disk_current(me, disk):
             return Standing.CURRENT
 
@@ -662,9 +648,8 @@ class Startup(Job):
     def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
         """Hide the saved entries of these slots until other nodes confirm that they are current.
 
-        Persistent values are also suspended: kept on disk, so that they can be restored if another
-        node's log shows that their keys have not changed. That is skipped if the cluster has
-        declared the disk's database (the ledger) invalid.
+        Unless the ledger is invalid, its rows are also suspended, so that those whose keys have not
+        changed can be restored later.
         """
         store = self.store
         header = disk.header
@@ -674,7 +659,7 @@ class Startup(Job):
         )
 
         if not is_ledger_invalid:
-            # Values that the previous process had already set aside stay so.
+            # Rows that the previous process had already suspended stay so.
             for slot, (baseline, changed_keys) in header.suspended.items():
                 store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed_keys)})
             store.suspend(self._find_baselines(disk.snapshot, slots), header.changes_in_flight)
@@ -734,8 +719,8 @@ class Startup(Job):
         """Load the entries of a disk that is still up to date, and resume replicating them.
 
         Slots whose entries could differ from another node's stay hidden until they are validated.
-        If any entries are missing, or the ledger (which keeps the persistent values) is, all slots
-        are marked as incomplete, so that they are refilled from other nodes.
+        If any entries are missing, or the ledger is, all slots are marked as incomplete, so that
+        they are backfilled.
         """
         store = self.store
         header = disk.header
@@ -755,9 +740,10 @@ class Startup(Job):
         owned_slots = self._still_owned_slots(snapshot)
         self._inherit_change_logs(disk, owned_slots)
 
-        # In these slots a replica may have newer values than our disk. Hold back all answers until
-        # a commit has recorded that our values are hidden. Otherwise a client could read the newer
-        # value, and after another crash get the older one from our disk.
+        # Hold back all answers until a commit has recorded which values are hidden. Otherwise:
+        # 1. A replica has a newer value than our disk, and a client reads it.
+        # 2. All nodes crash again, and our disk still shows its older value as valid.
+        # 3. The client now reads the older value.
         slots_taken_from_replicas = owned_slots - valid_slots
         if slots_taken_from_replicas:
             store.ledger_index.delay_all_answers()
@@ -826,8 +812,7 @@ class Startup(Job):
         """Return the owned slots whose values on disk may be served after this node has crashed.
 
         The last writes may have reached only this disk, or only a replica. If that replica is
-        intact (it has kept all its entries), its values take precedence, unless the two are known
-        to agree.
+        intact, its values take precedence, unless the two are known to agree.
         """
         saved_holders = holders_and_guests(snapshot.map)
         current_holders = holders_and_guests(self.view.map)
@@ -848,7 +833,7 @@ class Startup(Job):
         """Return the slots whose saved entries may be served after a clean stop.
 
         These are the slots that this node still owns, and those replicated slots in which its copy
-        cannot contradict another node's. A member is intact if it has kept all its entries.
+        cannot contradict another node's.
         """
         saved_holders = holders_and_guests(snapshot.map)
         intact_members = self._intact_members()
@@ -921,7 +906,7 @@ class Startup(Job):
         Args:
             snapshot: The slots that this node stored when it stopped.
             unreplicated: The changes that other nodes may be missing, and that must be resent.
-            min_epochs: By slot, the epoch (a local counter) below which entries stay hidden.
+            min_epochs: By slot, the epoch below which entries stay hidden.
         """
         store = self.store
         replica_state = self.replica_state
@@ -930,7 +915,7 @@ class Startup(Job):
         min_epoch_by_slot = {slot: min_epochs[slot] for slot in self._valid_slots(snapshot)}
         valid_slots = min_epoch_by_slot.keys()
 
-        # Take the slots over, and set aside the persistent values of those that are not valid.
+        # Take the slots over, and suspend the rows of those that are not valid.
         incomplete_replica_slots = snapshot.incomplete - snapshot.owned
         store.completeness.mark_rows_known(valid_slots - incomplete_replica_slots)
         replica_state.resume(resumed_map, min_epoch_by_slot, snapshot.incomplete)
@@ -964,8 +949,7 @@ class Startup(Job):
     ) -> TierMap:
         """Return the saved tier map, changed so that it shows no restart of the returning members.
 
-        Each restart gives a member a new incarnation (membership id). Replication would take that
-        as a sign of missed writes, and hide the saved entries.
+        Replication would take a new incarnation as a sign of missed writes, and hide the entries.
         """
         members = []
         for member in snapshot.map.members:
@@ -1000,8 +984,8 @@ class Startup(Job):
     def _restore_index(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
         """Load the saved index of the entries on disk, for these slots only.
 
-        Return False if there was nothing to restore. The database of persistent values (the ledger)
-        is used too, provided that it matches the index.
+        The ledger is used too, if it matches the index. Return False if there was nothing to
+        restore.
         """
         index = self._decoded_index
         self._decoded_index = None
@@ -1042,7 +1026,7 @@ class Startup(Job):
         return self.has_crashed or self._found_ledger.commit in header.ledger_commits
 
     def _adopt_ledger(self, row_count: int, shift_s: float) -> None:
-        """Start to use the database of persistent values (the ledger) that was found on disk.
+        """Start to use the ledger that was found on disk.
 
         Changes that the last process could not write to it, and saved elsewhere, are applied too.
 
@@ -1068,15 +1052,14 @@ class Startup(Job):
     def _reject_ledger(self) -> None:
         """Discard the ledger that was found on disk, unless it has been taken into use.
 
-        The tier map must declare that store invalid before any key changes, in case deleting it
-        fails.
+        The tier map must declare it invalid before any key changes, in case deleting it fails.
         """
         if self._found_ledger is not None:
             self._adopt_ledger(row_count=0, shift_s=0.0)
             self.store.abandon_ledger()
 
     def _keep_only_parts(self, now: float) -> None:
-        """Discard the entries on disk, but keep the files that make up large values (parts).
+        """Discard the entries on disk, but keep the parts of large values.
 
         Parts never change, so they cannot be stale. If the disk has none, it is wiped.
         """
@@ -1093,7 +1076,7 @@ class Startup(Job):
         self._empty_log(now)
 
     def _empty_log(self, now: float) -> None:
-        """Discard the cached blocks on disk, but keep the ledger and the files of large values."""
+        """Discard the block log, but keep the ledger and the parts of large values."""
         # The clean-stop marker is gone by now, so reopening the store empties the log. The ledger
         # protects the files, even through another crash, until a new ledger replaces it.
         reopen = partial(ColdOpen, wipe=False, process=self._ledger_process_id)

@@ -112,8 +112,7 @@ def _from_mask(mask: bytes) -> frozenset[int]:
 class Header(NamedTuple):
     """The metadata at the start of a saved index, which the next process needs to reuse the disk.
 
-    The ledger (which keeps the persistent entries on disk) also saves a header with each commit,
-    for recovery after a crash.
+    The ledger also saves a header with each commit, for recovery after a crash.
 
     Attributes:
         snapshot: An encoded `SlotSnapshot`. It is slow to encode, and most commits repeat the last.
@@ -180,13 +179,13 @@ class Header(NamedTuple):
     def histories(self) -> list[SlotHistory]:
         """The decoded form of ``logs``: the log of changed keys of each owned slot."""
         histories = []
-        for slot, since, intervals, departures, lacks, is_partial in self.logs:
+        for slot, since, intervals, departures, was_owner_incomplete, is_partial in self.logs:
             history = SlotHistory(
                 slot=slot,
                 since=since,
                 intervals=intervals,
                 departures=tuple(Departure(*fields) for fields in departures),
-                was_owner_incomplete=lacks,
+                was_owner_incomplete=was_owner_incomplete,
                 is_partial=is_partial,
             )
             histories.append(history)
@@ -254,8 +253,7 @@ def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) 
     for tombstone in store.clears:
         dead_leaves.extend(tombstone.cut)
 
-    # A leaf is one section of the key index. The table describes the leaves and the other
-    # arrays, which follow it as raw bytes.
+    # The table gives the sizes of the arrays, which follow it as raw bytes.
     arrays = [getattr(store.log, name) for name in _COLUMNS]
     table = _LogTable(
         parts=store.parts.saved(),
@@ -326,7 +324,7 @@ class _Reader:
         return _SavedLog(table, columns, live_leaves, dead_leaves)
 
     def _read_leaves(self, shapes: Sequence[_LeafShape]) -> list[Leaf]:
-        """Read the arrays of the leaves (sections of the key index) that ``shapes`` describes."""
+        """Read the arrays of the leaves that ``shapes`` describes."""
         leaves = []
         for first, earliest, entry_count in shapes:
             leaf = Leaf(first, earliest)
@@ -409,8 +407,7 @@ def restore(
     """Load a decoded index into the store, so that the entries on disk can be read again.
 
     Only the entries of ``slots`` are kept. ``shift_s`` translates the saved expiry times to this
-    process's clock. ``has_ledger`` says whether the disk also has a usable database of persistent
-    values.
+    process's clock. ``has_ledger`` says whether the disk also has a usable ledger.
 
     Returns:
         False if there is nothing to restore, or the store has already made blocks of its own.

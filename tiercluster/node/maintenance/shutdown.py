@@ -293,9 +293,9 @@ class Shutdown(Job):
     def _trim_or_close(self, now: float) -> None:
         """Close the store, unless the disk is over its size limit and must be trimmed first.
 
-        The log of cached blocks shares the disk with the persistent values, whose last commits may
-        have exceeded the limit. The log must shrink before its index is saved, or the disk would
-        stay too full until the next start.
+        The block log shares the disk with the ledger, whose last commits may have exceeded the
+        limit. The log must shrink before its index is saved, or the disk would stay too full until
+        the next start.
         """
         budget = self.store.budget
         is_disk_over_limit = budget.is_shared and budget.used_bytes > budget.capacity
@@ -399,9 +399,7 @@ class Shutdown(Job):
         self.outbox.control(self.closed)
 
     def _collect_missed_changes(self, now: float) -> MissedChanges | None:
-        """Collect the changes that the database on disk (the ledger) has not received.
-
-        They are saved separately, so that the next process can resume even if the disk is missing.
+        """Collect the changes that have not reached the ledger, to be saved outside its disk.
 
         Returns:
             None if this process has no ledger, or the cluster does not keep missed changes.
@@ -440,9 +438,8 @@ class Shutdown(Job):
     def _build_marker_and_index(self, now: float) -> _CleanStop:
         """Return what to write when closing the disk: a marker of a clean stop, and the index.
 
-        The index locates the entries on the disk. Neither is written if the disk is unreadable, or
-        its database of persistent values (the ledger) is out of date. The next process then starts
-        as after a crash.
+        Neither is written if the disk is unreadable, or its ledger is out of date. The next process
+        then starts as after a crash.
         """
         # A store that is still opening would get an empty index, which would invalidate its data.
         is_unopened = self.startup.is_opening or self.startup.has_crashed
