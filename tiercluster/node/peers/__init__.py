@@ -1,1 +1,1 @@
-"""What a node agrees on with other members: leases and replicas. Pure."""
+"""What a node agrees on with its peers: leases and replicas. Pure."""

@@ -1,16 +1,7 @@
-"""Tracks the leases to serve that this node has granted, to tell when old owners have stopped.
-
-A member may answer requests only while it holds a *lease*, which a few members (the *grantors*)
-keep renewing. A slot's new owner must wait until the old owner has applied the new map, or has lost
-its lease.
+"""Tracks the leases that this node grants, to confirm to new owners that old ones have stopped.
 
     confirms --a new ring, other grantors, or a new incarnation of this node--> awaits
        ^--each member has applied that map, or is out and has no lease from us----'
-
-To *confirm* a map is to promise that no node serves under an earlier ring on this grantor's lease.
-A lease needs a majority of the grantors, and a lease handoff needs the confirmation of half of them
-(`slots`). So at least one grantor is in both groups, and the previous owner has stopped before the
-new one begins.
 
 Times are monotonic seconds.
 """
@@ -61,10 +52,6 @@ class _LeaseRecord:
 class Grants:
     """Tracks the leases that this node has granted, to tell when previous owners have stopped.
 
-    A *grantor* is a node that grants the leases which members need in order to serve. It *confirms*
-    a tier map once no member can still use its lease to serve under an older assignment of slots.
-    New owners wait for these confirmations.
-
     - ``is_grantor``: this process is UP, and one of the map's grantors.
     - ``confirms``: no node that needs our grant serves under an earlier ring than that of our map.
     """
@@ -91,9 +78,8 @@ class Grants:
     def use_map(self, now: float) -> None:
         """Update the records of the leases that this node has granted, for a new tier map.
 
-        A node that grants leases (a grantor) also *confirms* each map: it tells the new slot owners
-        that they may start serving. If slots may have moved, it first waits until every process
-        that may hold a lease has applied the map, or has lost its lease.
+        If slots may have moved, the map is confirmed only after every process that may hold a lease
+        has applied it, or has lost its lease.
         """
         view = self._view
         if view.has_new_grantors:
@@ -141,8 +127,8 @@ class Grants:
     def _note_removed_members(self, now: float) -> None:
         """Remember the members that the new tier map has removed or replaced while they were UP.
 
-        Such a member may still be serving, on leases from other lease-granting nodes (grantors). If
-        the set of grantors changes, `_begin_granting` uses this list to wait for those leases.
+        Such a member may still be serving, on leases from other grantors. If the set of grantors
+        changes, `_begin_granting` uses this list to wait for those leases.
         """
         self._removed_while_up = [
             (member, lease_end) for member, lease_end in self._removed_while_up if now < lease_end
@@ -214,7 +200,7 @@ class Grants:
         """Return whether a member may be serving on a lease that this process has not granted.
 
         ``member`` comes from the current tier map or from an earlier one, so it may describe this
-        node's own previous process (its predecessor).
+        node's previous process.
         """
         view = self._view
         if member.id == view.node:
@@ -263,7 +249,7 @@ class Grants:
         """Return whether a process may still be serving slots that the new map has taken from it.
 
         The slots' new owners must wait until the process has applied that map, or until it is out
-        of the cluster and its lease to serve has ended.
+        of the cluster and its lease has ended.
         """
         record = self._records.get(process)
         if record is None:
@@ -304,7 +290,7 @@ class Grants:
     def record_grant(self, member: Member, until: float) -> None:
         """Record that this node has granted the member a lease that ends at ``until``.
 
-        If the member is removed, this node does not approve the takeover of its slots before then.
+        If the member is removed, this node does not confirm the new map before then.
         """
         record = self._record_for(member)
         record.granted_until = max(record.granted_until, until + DRIFT_S)
@@ -317,7 +303,7 @@ class Grants:
         self._update_awaited(now)
 
     def confirm_if_safe(self) -> bool:
-        """Approve the tier map's new owners, if no process can still be serving its old slots.
+        """Confirm the tier map, if no process can still be serving under an earlier one.
 
         Returns:
             True only from the call that makes this change, so that the members are told once.

@@ -161,18 +161,17 @@ class Heartbeats:
         """Say in each ping that this node has stopped serving, if others are to take over."""
         self.is_leaving = not self._view.map.is_stopped
 
-    def report(self, turn: ShardTurn, *, has_suspended: bool) -> None:
+    def report(self, report: ShardTurn, *, has_suspended: bool) -> None:
         """Say in each ping how far this node's copying is, and what only its disk may have."""
-        self._sole_parts = turn.sole_parts
-        self._progress = turn.progress
-        self._keeps_last_copies = turn.keeps_last_copies
+        self._sole_parts = report.sole_parts
+        self._progress = report.progress
+        self._keeps_last_copies = report.keeps_last_copies
         self._has_suspended = has_suspended
 
     def update_members(self, now: float) -> None:
-        """Update, for a new tier map, whom to ping and who must renew this node's lease to serve.
+        """Update, for a new tier map, whom to ping and who must renew this node's lease.
 
-        The members that renew leases are the grantors. See `MapSteps.in_order` for the order of the
-        calls.
+        See `MapSteps.in_order` for the order of the calls.
         """
         view = self._view
         rejoined = self._members_with_new_incarnation()
@@ -266,8 +265,8 @@ class Heartbeats:
     def set_timeout_multiplier(self, factor: float) -> None:
         """Set the factor by which timeouts and granted leases are lengthened on a busy host.
 
-        Only the nodes that grant leases receive enough pings to measure the delays. Any other node
-        therefore uses the largest of its own factor and theirs for its lease.
+        Only the grantors receive enough pings to measure the delays. Any other node therefore uses
+        the largest of its own factor and theirs for its lease.
         """
         self._timeout_multiplier = factor
 
@@ -289,7 +288,7 @@ class Heartbeats:
         )
 
     def _confirm_map_if_safe(self, now: float) -> None:
-        """As a lease grantor, approve the new slot owners once no previous owner can still serve.
+        """As a grantor, confirm the tier map once no previous owner can still be serving.
 
         This node's `SlotOwnership` is told at once, and the other members with the next pings.
         """
@@ -310,8 +309,8 @@ class Heartbeats:
     def send_news(self, now: float, is_fully_synced: bool) -> None:
         """Send extra pings between heartbeats, so that new slot owners can start serving sooner.
 
-        The pings tell the lease-granting nodes that this node has applied the new tier map. If this
-        node grants leases itself, they may tell all members that the previous owners have stopped.
+        The pings tell the grantors that this node has applied the new tier map. If this node is a
+        grantor and has just confirmed that map, they tell all members so.
         """
         recipients = self._view.others_up if self._must_ping_all else self._grantors
         self._ping(recipients, now, is_fully_synced)
@@ -347,11 +346,7 @@ class Heartbeats:
         self._contact_missing_members(now)
 
     def _members_to_watch(self, now: float) -> list[str]:
-        """Return the members that this node must ping regularly.
-
-        They are those that renew its lease (the grantors), and those that it is waiting to hear
-        from.
-        """
+        """Return the members to ping regularly: the grantors, and those that we wait for."""
         heartbeat_s = self._settings.detector.heartbeat_s * self._lease.timeout_multiplier
         late_replicas = self._sender.late_replicas(now - heartbeat_s)
         members = [
@@ -387,9 +382,9 @@ class Heartbeats:
     def _choose_rotation(self, now: float) -> _Rotation:
         """Choose the extra members to ping at this heartbeat, so that all are pinged in turn.
 
-        Regular pings go mainly to the members that grant leases (the grantors). The extra pings
-        keep the estimates of the other members' clocks fresh. If this node needs to know whether
-        the members have all their entries, it asks them to ping back.
+        Regular pings go mainly to the grantors. The extra pings keep the estimates of the other
+        members' clocks fresh. If this node needs to know whether the members are fully synced, it
+        asks them to ping back.
         """
         # Ask members to ping back, since a ping says whether its sender has all its entries. A
         # grantor need not ask, because all members ping it anyway.
@@ -580,8 +575,8 @@ class Heartbeats:
 
     def _record_ping(self, ping: Ping, now: float, *, leased_until: float) -> None:
         """Pass what a member's ping reports to the failure detector and to replication."""
-        # Ignore the sender's claim to have all its entries, unless it pings us regularly. The claim
-        # could otherwise be long out of date by the time that we rely on it to hand over our slots.
+        # Believe that the sender is fully synced only if it pings us regularly. That report could
+        # otherwise be long out of date by the time that we rely on it to hand over our slots.
         hears_regularly = self._grants.is_grantor or self._needs_sync_reports
         is_fully_synced = ping.fully_synced and hears_regularly
 
@@ -603,9 +598,7 @@ class Heartbeats:
 
         contact = self._sender.contact
         can_be_relied_on = is_fully_synced and not ping.leaving
-        fully_synced_version = (
-            ping.map_version if can_be_relied_on else 0
-        )  # a map version; 0 for none
+        fully_synced_version = ping.map_version if can_be_relied_on else 0
         contact.ping_received(ping.node, fully_synced_version, ping.hands_over)
         contact.note_commit(ping.node, ping.commit)
         contact.has_suspended[ping.node] = ping.has_suspended
@@ -637,13 +630,11 @@ class Heartbeats:
         if is_known and self._replica_state.has_same_holders_as(message.map_version):
             self._replica_state.dedup_window.note_message_from(message.node, now)
 
-        # A node that grants leases lets new owners serve only once the previous owners have applied
-        # the map. The sender may be the last of those.
+        # If we are a grantor, the sender may be the last node for which our confirmation waits.
         self._grants.note_applied_map(message.node, message.incarnation, message.map_version, now)
         self._confirm_map_if_safe(now)
 
-        # Likewise, a sender that grants leases clears `awaits` once the previous owners of our
-        # slots have stopped serving.
+        # If the sender is a grantor, it may be confirming the map to us.
         confirms_map = not message.awaits
         if confirms_map and message.node in self._view.members:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
@@ -683,10 +674,10 @@ class Heartbeats:
         contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def _use_grant(self, node: str, pong: Pong, sent_at: float, now: float) -> None:
-        """Extend this node's lease to serve by the time that a pong grants, and pace the pings.
+        """Extend this node's lease by the time that a pong grants, and pace the next pings.
 
-        Only some members (the grantors) grant leases. The longer a grant is, the less often its
-        sender needs to be pinged. ``sent_at`` is when the ping was sent.
+        The longer a grant is, the less often its grantor needs to be pinged. ``sent_at`` is when
+        the ping was sent.
         """
         usual_lease_s = self._settings.detector.lease_s
         longest_lease_s = MAX_MULTIPLIER * usual_lease_s

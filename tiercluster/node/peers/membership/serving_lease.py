@@ -1,4 +1,4 @@
-"""Tracks this node's lease to answer requests, which a few members (grantors) keep renewing.
+"""Tracks this node's lease to answer requests, which a majority of the grantors keeps renewing.
 
     HELD --no grants for lease_s--> WAITING --silence for quorum_grace_s--> MINORITY
       ^-------------grants--------------+  ^-------------an answer-------------+
@@ -90,14 +90,13 @@ class ServingLease:
     def use_map(
         self, version: int, others: Iterable[str], needed: int, now: float, is_on_etcd: bool = False
     ) -> None:
-        """Update from a new tier map which nodes must renew this node's lease to serve requests.
+        """Update from a new tier map which grantors must renew this node's lease.
 
-        A renewal from a node with a newer map is set aside when it arrives. It takes effect here,
-        once this node has that map too.
+        Grants that were made under this map, and arrived before it, take effect now.
 
         Args:
             version: The map's version.
-            others: The other lease-granting nodes that are UP.
+            others: The other grantors that are UP.
             needed: How many of them must grant the lease (`grants_needed`).
             now: Monotonic seconds.
             is_on_etcd: Whether etcd keeps the map, instead of Raft.
@@ -184,9 +183,10 @@ class ServingLease:
             return
         self._renewing_until[node] = now + lease_s
 
-        # A grant from a node with a newer map is set aside until we have that map too, because the
-        # new map may require more grants. Under our old map the grant might seem enough, and we
-        # would keep serving after the other nodes had voted us out.
+        # A grant that was made under a newer map is set aside until we have that map. Otherwise:
+        # 1. The new map has more grantors, and so requires more grants.
+        # 2. Under our old map, this grant seems to be enough.
+        # 3. We keep serving after the other grantors have voted us out.
         if version > self._version:
             self._early_grants[node] = _EarlyGrant(version, ends_at)
         else:

@@ -1,14 +1,12 @@
-"""Tracks which slots (partitions of the keys) this node owns, and whether it may serve them yet.
+"""Tracks which slots this node owns, and serves a gained one once the grantors confirm the map.
 
     NOT_MINE --ASSIGNED--> HANDOFF --CONFIRMED--> SERVED
        ^                    |                      |
        '-----UNASSIGNED-----'----------------------'
 
-A node stops serving a slot as soon as it applies a map that names another owner. But nodes apply a
-map at different times, so the new owner first waits for the *lease handoff*: half of the grantors
-must confirm that no previous owner still serves on a lease from them (`grants`). This is the second
-rule in docs/internals/protocol.md, and keeps invariant I1: at most one node answers for a slot
-at any instant.
+A node stops serving a slot as soon as it applies a map that names another owner. A new owner first
+waits for the lease handoff (`grants`). This is the second rule in docs/internals/protocol.md, and
+keeps invariant I1: at most one node answers for a slot at any instant.
 
 `TRANSITIONS` has every change of state. Which of a slot's entries the owner may serve is decided by
 `replication.replica_state`. A pure core.
@@ -141,8 +139,7 @@ class SlotOwnership:
 
         me = new.member(self._node)
         has_new_ring = new.ring_version != old.ring_version
-        # `agreed_at` is the time since which no previous owner can be serving. It is unknown
-        # (infinite) until the lease-granting nodes have confirmed this map.
+        # Until the grantors have confirmed this map, a previous owner may still be serving.
         if has_new_ring or _begins_to_backfill(old.member(self._node), me):
             self._agreement_version = new.version
             self.agreed_at = math.inf
@@ -158,8 +155,7 @@ class SlotOwnership:
     def _use_new_ring(self, me: Member | None, now: float) -> None:
         """Recompute which slots this node owns, because the hash ring has changed.
 
-        ``me`` is this node's entry in the new tier map, if any. Newly gained slots are not served
-        until their previous owners have stopped, which is called the handoff.
+        Newly gained slots are not served until their previous owners have stopped.
         """
         if me is None or not self._is_this_process(me):
             self._drop_all()
@@ -200,7 +196,7 @@ class SlotOwnership:
         return me.process == self._process_id
 
     def _use_grantors(self, new: TierMap) -> None:
-        """Take the set of lease-granting nodes from a new tier map.
+        """Take the set of grantors from a new tier map.
 
         If the set has changed, slots that this node is still taking over need the new set to
         confirm this map.
@@ -220,7 +216,7 @@ class SlotOwnership:
         """Work out from a new hash ring which slots this node owns.
 
         Gained slots, including those still waiting from earlier maps, are served only after the
-        lease-granting nodes have confirmed this ring.
+        grantors have confirmed this ring.
         """
         state_if_assigned = _TRANSLATION_TABLES[SlotEvent.ASSIGNED]
         state_if_unassigned = _TRANSLATION_TABLES[SlotEvent.UNASSIGNED]
@@ -250,7 +246,7 @@ class SlotOwnership:
             self._handoff_version = new.ring_version
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
-        """Record a lease grantor's promise that no owner from before map ``version`` still serves.
+        """Record a grantor's promise that no owner from before map ``version`` still serves.
 
         With enough such promises, this node starts serving the slots that it has gained.
         """
@@ -281,7 +277,7 @@ class SlotOwnership:
     def _complete_handoff_if_confirmed(self, now: float) -> None:
         """Start serving the gained slots, if their previous owners have certainly stopped.
 
-        That is certain once half of the lease-granting nodes have confirmed the tier map.
+        That is certain once half of the grantors have confirmed the tier map.
         """
         if self._handoff_version is None and self._agreement_version is None:
             return
@@ -299,7 +295,7 @@ class SlotOwnership:
         self._apply_to_all_slots(SlotEvent.CONFIRMED)
 
     def _has_confirmed(self, member: Member) -> bool:
-        """Return whether a lease-granting member has confirmed that previous slot owners stopped.
+        """Return whether a grantor has confirmed that the previous slot owners have stopped.
 
         The confirmation must date from after the member last joined. It must be for the tier map
         that this node's takeover waits for, or a later one.

@@ -1,4 +1,4 @@
-"""Copies a slot's existing entries to a node that is missing them, which is called a backfill.
+"""Runs backfills, which copy a slot's existing entries to a node that is missing them.
 
 The slot's owner does the work: it sends entries to a replica, or fetches its own from the replicas.
 It lists the keys a page at a time, and then reads and copies their values.
@@ -62,7 +62,7 @@ PAGE_OVERHEAD_S = 0.0005  # the work of listing a page, beside that for each key
 PAUSE_S = 0.05  # after a page that could not be read
 PAUSE_AFTER_REPAIR_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
 
-_SELF = ""  # the node of the job in which the owner backfills itself
+_THIS_NODE = ""  # the node of the job in which the owner backfills itself
 _READ_TIMEOUT_S = 2 * TIMEOUT_S  # for the lookup of one step's values
 
 
@@ -71,9 +71,9 @@ class _BackfillJob:
     """The progress of copying missing entries to one node, a page of keys at a time.
 
     Attributes:
-        node: The replica that receives the copies, or _SELF.
+        node: The replica that receives the copies, or _THIS_NODE.
         epoch: The number of the replication stream in which the copies are sent.
-        loss_numbers: The slots still to copy. Each has the receiver's loss counter at the time of
+        loss_numbers: The slots still to copy. Each has the receiver's loss number at the time of
             the request, because the copying repairs only earlier losses.
         page_slots: The slots of the current page.
         position: Where the current page ends, and the next one begins.
@@ -136,7 +136,7 @@ class Backfill(Job):
         # The last time at which all tiers that contain entries were in service.
         self._no_outage_at = 0.0
         self._next_own_scan_at = 0.0
-        # The loss counter at the last scan of this node's own incomplete slots.
+        # The loss number at the last scan of this node's own incomplete slots.
         self._loss_number_at_own_scan = 0
         self.entries = 0
         self.bytes = 0
@@ -153,9 +153,10 @@ class Backfill(Job):
             job = _BackfillJob(node, stream_epoch)
             self._jobs[node] = job
 
-        # A slot whose copying has already started keeps the loss number of the earlier request. The
-        # receiver may have lost entries that were already sent. With the newer number, it would
-        # take the slot for complete although those entries are still missing.
+        # A slot whose copying has already started keeps its earlier loss number. Otherwise:
+        # 1. We send half of the slot. The receiver loses those entries, and asks again.
+        # 2. We send the other half, and report the slot as copied under the new loss number.
+        # 3. The receiver takes the slot for complete, although the first half is missing.
         slots_being_compared = job.check.replica_versions if job.check else ()
         unstarted_slots = set(slots).difference(job.page_slots, slots_being_compared)
         for slot in unstarted_slots:
@@ -168,7 +169,7 @@ class Backfill(Job):
 
         Keys beyond the limit MAX_WANTED are dropped, and the receiver will ask for them again.
         """
-        if node != _SELF and not self.sender.epoch(node):
+        if node != _THIS_NODE and not self.sender.epoch(node):
             return  # There is no stream to that replica.
 
         job = self._repairs.setdefault(node, _BackfillJob(node, epoch=0))
@@ -240,7 +241,7 @@ class Backfill(Job):
         if not self.store.has_entries_out:
             self._no_outage_at = now
 
-        if self._completeness.incomplete and _SELF not in self._jobs:
+        if self._completeness.incomplete and _THIS_NODE not in self._jobs:
             self._begin_own_backfill(now)
 
         for job in list(self._repairs.values()):
@@ -253,7 +254,8 @@ class Backfill(Job):
 
         A step either lists the next page of keys, or reads the values of the current page.
         """
-        is_finished = not job.loss_numbers  # This has an item for each slot still to copy.
+        remaining_slots = job.loss_numbers.keys()
+        is_finished = not remaining_slots
         is_receiver_full = self._receiver_pressure(job) & Pressure.NO_ROOM
         if is_finished or is_receiver_full or self._has_lost_its_stream(job):
             del self._jobs[job.node]
@@ -270,7 +272,7 @@ class Backfill(Job):
 
     def _has_lost_its_stream(self, job: _BackfillJob) -> bool:
         """Return whether the stream in which a backfill sends its copies no longer exists."""
-        if job.node == _SELF:
+        if job.node == _THIS_NODE:
             return False
         return job.epoch <= 0 or job.epoch != self.sender.epoch(job.node)
 
@@ -285,7 +287,7 @@ class Backfill(Job):
             backfill.next_step_at = now + PAUSE_AFTER_REPAIR_S
             backfill.check = None
 
-        has_no_stream = job.node != _SELF and not self.sender.epoch(job.node)
+        has_no_stream = job.node != _THIS_NODE and not self.sender.epoch(job.node)
         is_finished = not job.requested_keys and not job.is_busy and now >= job.next_step_at
         if has_no_stream or is_finished:
             del self._repairs[job.node]
@@ -330,7 +332,7 @@ class Backfill(Job):
             if not self.store.owned[slot] or not isinstance(outcome, Found):
                 continue
             # When this node repairs itself, only the values that came from a replica are new to it.
-            if job.node != _SELF or outcome.tier_index == REMOTE:
+            if job.node != _THIS_NODE or outcome.tier_index == REMOTE:
                 self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
         self._charge_for_step(job, now)
@@ -345,7 +347,7 @@ class Backfill(Job):
         """Start to fetch from the replicas what is missing in the slots that this node owns.
 
         The search for such slots is slow. While there are clients, it therefore runs only every
-        OWN_SCAN_INTERVAL_S, or when the counter of lost entries (the loss number) has changed.
+        OWN_SCAN_INTERVAL_S, or after a new loss.
         """
         loss_number = self._completeness.loss_number
         has_new_loss = loss_number != self._loss_number_at_own_scan
@@ -371,7 +373,7 @@ class Backfill(Job):
             self._completeness.slots_to_backfill(now)
         )
         if slots_to_fetch:
-            self.begin(_SELF, tuple(slots_to_fetch), self._completeness.loss_number)
+            self.begin(_THIS_NODE, tuple(slots_to_fetch), self._completeness.loss_number)
 
     def _list_next_keys(self, job: _BackfillJob, now: float) -> None:
         """Take the next step in finding out which keys to copy.
@@ -383,7 +385,7 @@ class Backfill(Job):
         check = job.check
         limits = self._step_limits(job, now)
 
-        if job.node == _SELF:
+        if job.node == _THIS_NODE:
             self.replica_reads.keys(
                 prefix=b"",
                 slots=job.page_slots,
@@ -483,7 +485,7 @@ class Backfill(Job):
 
     def _read_values(self, job: _BackfillJob, now: float) -> None:
         """Start to read the values of the page's remaining keys, locally or from the replicas."""
-        if job.node == _SELF:
+        if job.node == _THIS_NODE:
             job.keys = [(key, slot) for key, slot in job.keys if self._is_missing(key, slot, now)]
 
         prefetched = job.prefetched
@@ -512,9 +514,9 @@ class Backfill(Job):
         if self._jobs.get(job.node) is not job:
             return  # The backfill has been cancelled.
 
-        # If a tier has failed since the keys were listed, abandon the backfill, so that it starts
-        # over. Treating that tier's entries as absent would mark the slot as complete without them.
-        # The next listing either waits for the tier, or records that it was skipped.
+        # If a tier has failed since the keys were listed, its entries must not count as absent, or
+        # the slot would be completed without them. So abandon the backfill. The next one either
+        # waits for the tier, or records that it was skipped.
         is_tier_out_of_service = OUT in outcomes
         if is_tier_out_of_service:
             del self._jobs[job.node]
@@ -555,7 +557,7 @@ class Backfill(Job):
             elif check and check.replica_has(slot, outcome.version):
                 shared_entries.append((slot, outcome.version, outcome.expires))
                 job.unpaid_s += work_of(len(outcome.value))
-            elif job.node != _SELF or outcome.tier_index == REMOTE:
+            elif job.node != _THIS_NODE or outcome.tier_index == REMOTE:
                 # When this node backfills itself, only values from a replica are new to it.
                 self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
@@ -588,13 +590,13 @@ class Backfill(Job):
         self.background.copied.add(len(key) + len(entry.value), now)
         job.unpaid_s += work_of(len(entry.value), entries=1)
 
-        if job.node == _SELF:
+        if job.node == _THIS_NODE:
             self.intake.store_or_decline(entry.record(key), slot, entry.expires, now)
             return
 
-        # A replica with a full disk may decline a copy that is marked as optional. Persistent
-        # entries are marked, because the replica can judge their worth itself. For other entries
-        # only this node knows about the reads, so it marks those that are not popular.
+        # A replica with a full disk may decline an optional copy. It can rank persistent entries
+        # itself, so those are always optional. Other entries are optional unless they are popular,
+        # which only the owner knows.
         is_popular = entry.tier_index == HOT and self.store.directory.was_read(key, slot)
         is_optional = bool(entry.flags & PERSISTENT) or not is_popular
 
@@ -622,11 +624,10 @@ class Backfill(Job):
             job.check = None
         job.position %= END  # After the last slot, wrap around to the first.
 
-        # A loss number counts the receiver's losses at the time of its request. Report the oldest,
-        # because entries that the receiver has lost since then may still be missing.
+        # Report the oldest loss number: whatever the receiver has lost since may still be missing.
         loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]
         oldest_loss_number = min(loss_numbers, default=0)
-        if job.node == _SELF:
+        if job.node == _THIS_NODE:
             self._completeness.complete(finished_slots, oldest_loss_number)
         else:
             self.sender.send_backfill_done(job.node, finished_slots, oldest_loss_number)

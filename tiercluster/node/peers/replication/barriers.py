@@ -1,4 +1,4 @@
-"""Barriers: conditions that delay an owner's answers to clients until a replica has caught up.
+"""Delays an owner's answers to clients, with barriers, until a replica has caught up.
 
 A response about a key waits in two cases. A replica may not have received the log of changed keys
 that lists this key (`peering`). Or a replica's ledger may still have the key's value from before a
@@ -61,17 +61,16 @@ class Barriers:
     def await_logs(self, stream: Stream, slots: frozenset[int], position: int) -> None:
         """Delay responses about logged keys until the replica has confirmed receiving the logs.
 
-        A slot's change log lists the keys that changed while one of its nodes was away. The logs of
-        ``slots`` must have just been queued in the stream.
+        The change logs of ``slots`` must have just been queued in the stream.
         """
         self._add_barrier(ReplicaBarrier(stream, stream.seq, position, slots=slots))
 
     def await_commit(self, stream: Stream, message: Message, lag: LedgerLag) -> None:
         """Delay answers about a message's keys until the replica has committed them to its disk.
 
-        Only keys that have an older value on that disk (a row in its ledger) need to wait. The
-        replica says which keys those are when it confirms the message. If that confirmation was
-        lost, all the keys wait.
+        Only keys that have an older value in the replica's ledger need to wait. The replica says
+        which keys those are when it confirms the message. If that confirmation was lost, all the
+        keys wait.
         """
         are_rows_known = message.seq == lag.seq and len(message.ops) == len(lag.has_row)
         if are_rows_known:

@@ -1,7 +1,6 @@
-"""Finds the entries that a replica already has on disk, so that they are not copied again.
+"""Compares a replica's disk with its owner's, so that a backfill skips the entries that match.
 
-Before an owner copies a slot to a replica (a *backfill*), the two compare their entries' versions,
-one page at a time. A *position* is a point in the order in which all nodes list their keys.
+The two compare their entries' versions, one page at a time (`positions`).
 
     owner                                         replica
       |--which versions are on your disk, here?----->|   a page, unchecked entries included
@@ -48,7 +47,7 @@ class Check:
 
     - ``first``, ``end``: the positions in ``slots`` between which the page lies.
     - ``replica_versions``: by slot, the versions that the replica ``node`` has.
-    - ``position``: how far the owner's disk has been compared with the offer.
+    - ``position``: how far the owner's disk has been compared with those versions.
     - ``shared``: the entries that need not be sent: their addresses on the owner's disk, and the
       keys of those that also have a copy in its hot tier.
     """
@@ -102,7 +101,7 @@ class Checks:
         Args:
             node: The replica.
             slots: The slots to ask about. The answer lists only one page of their entries.
-            start: Where that page begins, as a slot and a key hash packed into one integer.
+            start: The position at which that page begins.
             on_done: Called with the prepared comparison (None without a valid answer) and the time.
             now: Monotonic seconds.
         """
@@ -193,7 +192,8 @@ class Checks:
             if is_live and check.replica_has(slot, version):
                 shared_entries.append((slot, version, expires))
                 check.shared.add(address)
-                key_in_hot = ledger.key_of_copy(id_at(address)) if address < 0 else None
+                is_in_ledger = address < 0
+                key_in_hot = ledger.key_of_copy(id_at(address)) if is_in_ledger else None
                 if key_in_hot is not None:
                     check.shared.add(key_in_hot)
 
@@ -237,9 +237,8 @@ class Checks:
         if not may_answer(sorted(requested_slots), version) or self.store.is_loading:
             return NOT_NOW
 
-        # Leave out the slots in which this node has writes from a previous owner that the current
-        # owner may never have seen (divergent writes). At the end of the backfill such keys are
-        # deleted here, unless the owner has sent their values, so the owner must not skip them.
+        # Leave out the slots with divergent writes. The end of the backfill deletes such keys here
+        # unless the owner has sent their values, so the owner must not skip them.
         divergent_slots = self.sender.uncommitted.slots_of_divergent_writes()
         slots = sorted(requested_slots - divergent_slots)
         start = join_position(request.slot, request.key_hash)

@@ -10,9 +10,8 @@ import math
 from collections.abc import Collection, Container, Iterable
 from typing import NamedTuple, TypeVar
 
-CATCH_UP_TIMEOUT_FACTOR = (
-    8.0  # times the usual timeout, for a replica with another map or a busy link
-)
+# Times the usual timeout, for a replica with another map or a busy link.
+CATCH_UP_TIMEOUT_FACTOR = 8.0
 
 _T = TypeVar("_T")
 
@@ -53,7 +52,7 @@ class Contact:
         self.fully_synced_version: dict[str, int] = {}
         # By member, the last commit number that it has reported for its ledger.
         self.commits: dict[str, int] = {}
-        # By member, whether its last ping said that it has hidden persistent values to restore.
+        # By member, whether its last ping said that it has suspended rows.
         self.has_suspended: dict[str, bool] = {}
         self.handing_over: set[str] = set()  # members that stop once all are fully synced
 

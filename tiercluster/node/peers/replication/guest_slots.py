@@ -1,15 +1,14 @@
-"""Lets a returning node share its values by joining slots as a temporary replica (a guest).
+"""Lets a returning node pass on its values, by joining slots that have moved as a guest replica.
 
 While a node is away, its slots move to other nodes, which may not get all its persistent values.
-When it returns, it *visits* those slots until the other nodes have fetched the values.
 
     suspended while the member is away --it serves, but does not hold the slot--> a guest
     a guest --the holders have fetched what it has restored--> SetGuestSlots without that slot
 
-A *guest* is one more replica, so `peering` restores its rows and `returns` tells the holders. It
-needs no backfill and counts as no copy: if nothing was lost, a visit costs two maps. It is not
-fully synced, so planned work waits for it. But the guest waits only for members that such work
-needs anyway. While its own disk is out it visits nothing, and its rows stay suspended.
+A guest is one more replica, so `peering` restores its rows and `returns` tells the holders. It
+needs no backfill and counts as no copy: if nothing was lost, being a guest costs two maps. It is
+not fully synced, so planned work waits for it. But the guest waits only for members that such work
+needs anyway. While its own disk is out, a node is no guest, and its rows stay suspended.
 
 See docs/design/persistence.md#the-change-log. A pure core.
 """
@@ -41,10 +40,7 @@ _Questions = deque[tuple[str, HasFetched]]  # with the holder to ask
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class GuestSlots(Job):
-    """Lets a returning member bring its persistent entries to slots that have moved meanwhile.
-
-    The member *visits* such a slot as a *guest*: a temporary, additional replica. This class
-    chooses the slots to visit, and answers the guests of this node's own slots.
+    """Chooses the slots that this node joins as a guest, and answers the guests of its own slots.
 
     Attributes:
         slots_to_share: The slots whose persistent values this node has kept through an absence, and
@@ -60,7 +56,7 @@ class GuestSlots(Job):
 
     def __post_init__(self) -> None:
         self.slots_to_share: set[int] = set()
-        # The owner of each slot of which this node is a temporary replica.
+        # The owner of each slot of which this node is a guest.
         self._owner_by_guest_slot: dict[int, str] = {}
         # The questions still to ask; None until the other nodes have been told of the restored
         # values.
@@ -70,7 +66,7 @@ class GuestSlots(Job):
 
     @property
     def wanted_guest_slots(self) -> tuple[int, ...]:
-        """The slots that this node wants to join as a temporary extra replica.
+        """The slots that this node wants to join as a guest.
 
         They moved away while this node or its disk was absent, so their new nodes may lack values.
         """
@@ -91,8 +87,7 @@ class GuestSlots(Job):
     def use_holders(self) -> None:
         """Restart the sharing of this node's values, because slots have new owners or replicas.
 
-        This concerns the slots in which this node is a guest (a temporary replica). A new owner of
-        such a slot does not know yet that this node has values for it to fetch.
+        The new owner of a guest slot does not know yet that this node has values for it to fetch.
         """
         completeness = self.store.completeness
         previous_owners = self._owner_by_guest_slot
@@ -105,24 +100,24 @@ class GuestSlots(Job):
         for slot, _owner in slots_with_new_owner:
             self.slots_to_share.add(slot)
 
-            are_values_hidden = slot in self.store.ledger_index.suspended
-            if not are_values_hidden:
+            is_suspended = slot in self.store.ledger_index.suspended
+            if not is_suspended:
                 # Marking the values as never sent makes `Returns` notify the new owner.
                 completeness.note_unshared_entries((slot,))
 
     def tick(self, now: float) -> None:
         """Ask the next holder whether it has fetched the values that this node returned with.
 
-        Once all holders have, this node stops being a guest (a temporary replica) of those slots.
+        Once all holders have, this node stops being a guest of those slots.
         """
         if not self.slots_to_share:
             return
 
         store = self.store
         # Forget the slots in which there is nothing left to share.
-        slots_with_hidden_values = store.ledger_index.suspended.keys()
+        suspended_slots = store.ledger_index.suspended.keys()
         guest_slots = self._owner_by_guest_slot.keys()
-        self.slots_to_share &= slots_with_hidden_values | guest_slots
+        self.slots_to_share &= suspended_slots | guest_slots
 
         active_slots = self.slots_to_share.intersection(self._owner_by_guest_slot)
         if not active_slots:
@@ -146,11 +141,10 @@ class GuestSlots(Job):
             self._ask_next_question(self._questions, now)
 
     def _leave(self, slots: set[int]) -> None:
-        """Finish sharing this node's values in these slots, now that the others have fetched them.
+        """Stop being a guest of these slots, now that the holders have fetched our values.
 
-        This node is a temporary replica (a guest) of the slots. It stays in those whose values it
-        could not restore, because only a backfill from the owner shows which values are lost. It
-        also stays in a slot until those losses have been counted.
+        This node stays in a slot whose rows it could not restore, because only a backfill from the
+        owner shows which values are lost. It also stays until those losses have been counted.
         """
         store = self.store
         unrestorable_slots = {
@@ -208,7 +202,7 @@ class GuestSlots(Job):
             self._ask_next_question(questions, now)
 
     def answer(self, question: HasFetched, version: int) -> Answer:
-        """Tell a guest (a temporary replica) whether this node has fetched all its entries.
+        """Tell a guest whether this node has fetched all its entries.
 
         Args:
             question: The slots that the guest wants to leave.

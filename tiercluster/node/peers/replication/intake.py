@@ -1,7 +1,6 @@
 """Decides which copies of other nodes' entries this node stores when its disk is nearly full.
 
-A *row* is a persistent entry in the ledger. Its *worth* is one number that packs its size, its cost
-and its hit count, and its *band* is that worth on a logarithmic scale. See also `second_copies`.
+`store/second_copies.py` says what may be evicted for a copy.
 
 a backfill brings an entry --the disk admits it--> stored
                            '--it does not--> declined; the other holders still have it
@@ -85,7 +84,7 @@ class Intake:
     def store_or_decline(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy of another node's entry, unless the disk has no room for it.
 
-        A full disk may evict other entries for the copy. The level ``evicts`` says how valuable
+        A full disk may evict other entries for the copy. The level ``may_evict`` says how valuable
         those may be.
         """
         store = self._store
@@ -93,42 +92,42 @@ class Intake:
         is_persistent = record.flags & PERSISTENT
 
         # Decide what may be evicted to make room. A copy that this node asked for may evict more.
-        evicts = self._second_copies.evicts(
+        may_evict = self._second_copies.evicts(
             self._view.node, slot, now, is_volatile=not is_persistent
         )
         hits = 0
         expected = self._expected_copies.get(key)
         if expected is not None:
-            evicts = max(expected.evicts, evicts)
+            may_evict = max(expected.evicts, may_evict)
             hits = expected.hits
 
         # A copy that replaces an entry which is already here is always accepted.
         is_on_disk = bool(store.ledger_index.worth(key, slot))
         is_accepted = (
             is_on_disk
-            or self._has_room_for(record, slot, hits, evicts)
+            or self._has_room_for(record, slot, hits, may_evict)
             or store.tier_of(key, slot, now) != GONE
         )
         if not is_accepted:
-            self._decline(record, slot, evicts, now)
+            self._decline(record, slot, may_evict, now)
             return
 
-        if is_persistent and not is_on_disk and self._second_copies.is_repair(evicts):
+        if is_persistent and not is_on_disk and self._second_copies.is_repair(may_evict):
             store.missing.note_copy(bytes_in(worth_of(record)), now)
         self.place(record, slot, expires, now)
 
-    def _decline(self, record: Record, slot: int, evicts: Evicts, now: float) -> None:
+    def _decline(self, record: Record, slot: int, may_evict: Evicts, now: float) -> None:
         """Discard a copy for which there is no room, and record what that means for its slot.
 
         The slot is either copied again later, or marked as partly stored, so that a miss here asks
-        the other nodes. ``evicts`` says what this node was allowed to evict for the copy.
+        the other nodes. ``may_evict`` says what this node was allowed to evict for the copy.
         """
         store = self._store
         self._expected_copies.pop(record.key, None)
         self.declined += 1
         store.forget(record.key, slot)
 
-        if evicts == Evicts.NEVER:
+        if may_evict == Evicts.NEVER:
             # Nothing is evicted while another member is only briefly down. Try again afterwards.
             self._postponed_slots.add(slot)
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
@@ -180,17 +179,17 @@ class Intake:
         self._postponed_slots -= resumable_slots
         self._store.completeness.resume(resumable_slots)
 
-    def _has_room_for(self, record: Record, slot: int, hits: int, evicts: Evicts) -> bool:
+    def _has_room_for(self, record: Record, slot: int, hits: int, may_evict: Evicts) -> bool:
         """Return whether there is room for a copy of an entry that has been read ``hits`` times.
 
-        ``evicts`` says what may be evicted for it. LESSER allows only entries that are worth much
-        less. At any higher level, the copy is always accepted.
+        ``may_evict`` says what may be evicted for it. LESSER allows only entries that are worth
+        much less. At any higher level, the copy is always accepted.
         """
-        if evicts > Evicts.LESSER or not self._store.is_disk_writable:
+        if may_evict > Evicts.LESSER or not self._store.is_disk_writable:
             return True
 
         if record.flags & PERSISTENT:
-            return self._has_room_for_row(slot, worth_of(record, hits), evicts)
+            return self._has_room_for_row(slot, worth_of(record, hits), may_evict)
 
         if not self._log.is_crowded:
             return True
@@ -198,17 +197,17 @@ class Intake:
         # Other entries go to the log, which evicts its oldest entries. Those count as worth much
         # less than the copy only if the copy was costly to compute.
         is_costly = bool(record.flags & COST)
-        return evicts == Evicts.LESSER and is_costly
+        return may_evict == Evicts.LESSER and is_costly
 
-    def _has_room_for_row(self, slot: int, worth: int, evicts: Evicts) -> bool:
+    def _has_room_for_row(self, slot: int, worth: int, may_evict: Evicts) -> bool:
         """Return whether the disk has room for a persistent entry, given what may be evicted."""
         size_bytes = bytes_in(worth)
         band = band_in(worth)
 
-        is_extra_copy = slot in self._second_copies.extra_slots and evicts <= Evicts.LESSER
+        is_extra_copy = slot in self._second_copies.extra_slots and may_evict <= Evicts.LESSER
         if is_extra_copy and not self._budget.admits_extra(size_bytes, band):
             return False
-        return self._budget.admits(size_bytes, band, evicts)
+        return self._budget.admits(size_bytes, band, may_evict)
 
     # --- offers -----------------------------------------------------------------------------------
 
@@ -216,8 +215,7 @@ class Intake:
         """Return the reason why an offered entry need not be fetched, or None if it should be.
 
         The reason is TOO_LARGE if the disk accepts no entry of that size. It is HELD if the entry
-        is here already, or its namespace's quota has no room. ``worth`` packs the entry's size,
-        cost and hit count.
+        is here already, or its namespace's quota has no room.
         """
         store = self._store
         if bytes_in(worth) > self._budget.largest:
@@ -263,7 +261,7 @@ class Intake:
         Args:
             key: The entry's key.
             slot: The key's slot.
-            worth: The entry's size, cost and hits, packed into one number.
+            worth: The entry's worth, which also gives its size and hit count.
             offer: The message that contains the entry.
             postponed_slots: The slots that this node holds only while another member restarts.
             now: Monotonic seconds.
@@ -271,12 +269,12 @@ class Intake:
         Returns:
             The answer for the offering node.
         """
-        evicts = self._second_copies.evicts(self._view.node, slot, now)
+        may_evict = self._second_copies.evicts(self._view.node, slot, now)
         if offer.is_last:
             # The sender is leaving with the only copy. If it will return, the entry is not lost.
-            evicts = Evicts.CHEAP if offer.returns else Evicts.ALWAYS
+            may_evict = Evicts.CHEAP if offer.returns else Evicts.ALWAYS
 
-        state = self._answer_offer(key, slot, worth, evicts, postponed_slots, now)
+        state = self._answer_offer(key, slot, worth, may_evict, postponed_slots, now)
 
         # A returning member restores its entries only in slots that are known to be missing some.
         stays_with_sender = offer.returns and state in NO_ROOM
@@ -291,7 +289,7 @@ class Intake:
         key: bytes,
         slot: int,
         worth: int,
-        evicts: Evicts,
+        may_evict: Evicts,
         postponed_slots: Container[int],
         now: float,
     ) -> RowState:
@@ -300,8 +298,8 @@ class Intake:
         Args:
             key: The entry's key.
             slot: The key's slot.
-            worth: The entry's size, cost and hits, packed into one number.
-            evicts: What may be evicted to make room for the entry.
+            worth: The entry's worth, which also gives its size and hit count.
+            may_evict: What may be evicted to make room for the entry.
             postponed_slots: The slots that this node holds only while another member restarts.
             now: Monotonic seconds.
 
@@ -319,9 +317,8 @@ class Intake:
         has_hidden_row = store.ledger_index.worth(key, slot)  # on disk, but possibly stale
         is_left_to_backfill = has_hidden_row or is_backfilling or slot in postponed_slots
         if slot in store.completeness.incomplete and is_left_to_backfill:
-            # The backfill will bring the entry, but without its hit count, so remember the count
-            # now. Otherwise the entry would seem unread, and could be evicted before the next
-            # offer.
+            # The backfill will bring the entry without its hit count, so remember the count now.
+            # Otherwise the entry would seem unread, and could be evicted before the next offer.
             expected = self._expected_copies.get(key)
             if expected is None:
                 expected = _ExpectedCopy(hits_in(worth), Evicts.NEVER, asked_at=-inf)
@@ -331,10 +328,10 @@ class Intake:
         is_disk_ready = store.ledger_index.is_open and not store.is_loading
         if not is_disk_ready or not is_valuable(band_in(worth)):
             return RowState.LACKING
-        if not self._has_room_for_row(slot, worth, evicts):
+        if not self._has_room_for_row(slot, worth, may_evict):
             return RowState.FULL
 
-        self._request_copy(key, _ExpectedCopy(hits_in(worth), evicts, asked_at=now))
+        self._request_copy(key, _ExpectedCopy(hits_in(worth), may_evict, asked_at=now))
         return RowState.WANTED
 
     def _request_copy(self, key: bytes, expected: _ExpectedCopy) -> None:

@@ -34,7 +34,8 @@ class OwnLag:
     def report(self, ledger: LedgerTable) -> LedgerLag | None:
         """Describe for the peer which applied messages are not on this disk yet; None if all are.
 
-        The result is also None if this node's ledger is void, because nobody will trust its rows.
+        The result is also None if this node's ledger is invalid, because nobody will trust its
+        rows.
         """
         is_committed = self.due <= ledger.durable_commit
         if is_committed or not (ledger.dirty or ledger.cleared):

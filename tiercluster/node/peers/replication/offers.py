@@ -1,4 +1,4 @@
-"""Offers valuable rows to the holders that may lack them, the best rows first.
+"""Offers this node's valuable ledger rows to the peers that may lack a copy, the best first.
 
 This is the sending side of the copies that `reconciler.py` describes. A pure core.
 """
@@ -71,7 +71,7 @@ def _slot_of_row(row_id: int) -> int:
 
 
 class Copies(Enum):
-    """Whether this node's costly or often-read persistent values are fully replicated.
+    """Whether this node's valuable rows are fully replicated.
 
     The state becomes CHECKING when owners or replicas change, and LACKING when a peer has not
     stored a value that it was offered. It returns to COMPLETE when a repair pass ends with no value
@@ -91,7 +91,7 @@ class Copies(Enum):
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class Offers:
-    """Repeatedly offers other nodes the persistent entries (rows) of which they may lack a copy.
+    """Repeatedly offers other nodes the rows of which they may lack a copy.
 
     The ``evict`` callback takes a key and its slot. It removes the local copy of an entry that
     another node has evicted.
@@ -101,8 +101,8 @@ class Offers:
             copies.
         slots_without_other_disk: The slots whose rows no other member can have.
         too_large: How many rows were too large for another holder in the last pass.
-        keeps_last_copies: Whether this node is stopping with a costly or often-read value for which
-            no other node had room.
+        keeps_last_copies: Whether this node is stopping with a valuable row for which no other
+            node had room.
     """
 
     view: MapView
@@ -150,7 +150,7 @@ class Offers:
 
     @property
     def rows_to_copy(self) -> int:
-        """The number of persistent values that may lack a copy, plus one per unexamined slot."""
+        """The number of rows that may lack a copy, plus one per unexamined slot."""
         if not self._can_offer:
             return 0
         return self._ledger_index.worths.lacking.count + len(self._slots_to_recheck)
@@ -255,7 +255,7 @@ class Offers:
         }
 
     def tick(self, now: float) -> None:
-        """Keep offering the persistent values (rows) that may be missing a copy on another node.
+        """Keep offering the rows that may be missing a copy on another node.
 
         This continues the current pass through those rows, or starts a new pass when one is due.
         """
@@ -282,7 +282,7 @@ class Offers:
                 self._pass.start(self._offer_all(), now)
 
     def _offer_all(self) -> Steps[None]:
-        """Offer the other nodes each persistent value (row) of which they may be missing a copy.
+        """Offer the other nodes each row of which they may be missing a copy.
 
         The most valuable rows go first. This generator is one pass, and is spread over many ticks.
         """
@@ -316,12 +316,12 @@ class Offers:
         )
 
     def _find_rows_to_offer(self) -> Steps[Iterator[int]]:
-        """Return the ids of the persistent values (rows) that may be missing a copy, best first.
+        """Return the ids of the rows that may be missing a copy, best first.
 
         The scan pauses until the next tick after about ROWS_PER_TICK rows, to let requests through.
         """
         worths = self._ledger_index.worths
-        # A row's band ranks how much it is worth keeping. Arrays keep the many ids compact.
+        # Group the rows by worth. Arrays keep the many ids compact.
         ids_by_band = defaultdict[int, "array[int]"](lambda: array("Q"))
         rows_since_pause = 0
 
@@ -346,9 +346,9 @@ class Offers:
     def _schedule_next_pass(
         self, *, duration_s: float, resolved_count: int, failures: Counter[int]
     ) -> None:
-        """Schedule the next round of offering values to peers: the more were refused, the later.
+        """Schedule the next pass of offers: the more rows were refused, the later.
 
-        Otherwise a peer with a full disk would be offered the same values (rows) over and over.
+        Otherwise a peer with a full disk would be offered the same rows over and over.
 
         Args:
             duration_s: How long this pass took.
@@ -367,15 +367,12 @@ class Offers:
         self._next_pass_at = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
     def _stop_offering(self, row_id: int) -> None:
-        """Stop offering a persistent value to peers.
-
-        The value has all its copies, needs none, or cannot get any.
-        """
+        """Stop offering a row, because it has all its copies, needs none, or cannot get any."""
         self._ledger_index.worths.note_copies(row_id, is_lacking=False)
         self.background.progress.advance("rows", self.rows_to_copy)
 
     def _split_into_batches(self, row_ids: Iterable[int]) -> Iterator[list[int]]:
-        """Group persistent values (rows) into batches that are small enough for one offer."""
+        """Group rows into batches that are small enough for one offer."""
         batch: list[int] = []
         size_bytes = 0
         for row_id in row_ids:
@@ -394,9 +391,9 @@ class Offers:
             yield batch
 
     def _read_keys(self, row_ids: list[int]) -> Steps[dict[bytes, int]]:
-        """Read the keys of these persistent entries from disk, and return the entries' ids by key.
+        """Read the keys of these rows from disk, and return the rows' ids by key.
 
-        Entries that are unreadable, or need not be offered to other nodes now, are left out.
+        Rows that are unreadable, or need not be offered now, are left out.
         """
         locations = self._locate_rows(row_ids)
         fetched = yield from self._read_records(list(locations.values()))
@@ -415,7 +412,7 @@ class Offers:
         return ids_by_key
 
     def _locate_rows(self, row_ids: list[int]) -> dict[int, NeedsFetch]:
-        """Return, by id, where on disk each of these persistent values (rows) is.
+        """Return, by id, where on disk each of these rows is.
 
         Rows are left out if they no longer exist, or if their offer is scheduled for later. A row
         that no other disk could take is not offered again.
@@ -458,16 +455,16 @@ class Offers:
         return current_id == row_id and expires > self._now
 
     def _offer_batch(self, rows: dict[bytes, int]) -> Steps[list[int]]:
-        """Offer a batch of persistent values to the other nodes that should have copies.
+        """Offer a batch of rows to the other nodes that should have copies.
 
-        Values that a peer had evicted earlier are evicted here too if it refuses them. A node that
-        is leaving offers refused values a second time, as their last copies.
+        Rows that a peer had evicted earlier are evicted here too if it refuses them. A node that is
+        leaving offers refused rows a second time, as their last copies.
 
         Args:
-            rows: The values' row ids, by key.
+            rows: The rows' ids, by key.
 
         Returns:
-            The peers' reply (a `RowState`) for each value that is still missing a copy.
+            The peers' reply (a `RowState`) for each row that is still missing a copy.
         """
         eviction_candidates = {
             key: row_id
@@ -542,7 +539,7 @@ class Offers:
         """Offer values repeatedly, until the peers have fetched those they want, or stall.
 
         Args:
-            rows: The values' row ids, by key.
+            rows: The rows' ids, by key.
             is_last: Whether these are the last copies of a node that is leaving.
 
         Returns:
@@ -605,11 +602,10 @@ class Offers:
         return max(min(transfer_s, OFFER_TIMEOUT_S) / 2, POLL_S)
 
     def _offer_once(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
-        """Offer persistent values to the peers once, and return their replies (`RowState`) by key.
+        """Offer rows to the peers once, and return their replies (`RowState`) by key.
 
-        ``rows`` has the values' ids by key. ``is_last`` says that this node is leaving and may have
-        the only copies. An offer names each key and its worth (size, cost and hits), but not its
-        value.
+        An offer names each key and its worth, but not its value. ``rows`` has the rows' ids by key.
+        ``is_last`` says that this node is leaving and may have the only copies.
         """
         worths = self._ledger_index.worths
         keys_by_node = self._group_by_recipient(rows, is_last)

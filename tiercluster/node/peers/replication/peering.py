@@ -1,6 +1,7 @@
-"""Logs the keys that change while a member is away, so that it can restore its other values.
+"""Logs the keys that change while a node is away, so that it can restore its other ledger rows.
 
-This exchange is called *peering*. It concerns *rows*: the persistent values in a node's ledger.
+This exchange is called *peering*. There is one log for each slot. It is divided into *intervals*: a
+new one begins whenever the slot changes its owner or loses a replica.
 
     a holder leaves a slot     it suspends its rows; the others begin to log the keys that change
     the holders change again   the owner sends its log to the replicas, ahead of any later change
@@ -8,10 +9,10 @@ This exchange is called *peering*. It concerns *rows*: the persistent values in 
 
 Rows are restored only if an owner has lacked entries. Otherwise the backfill keeps or brings all.
 
-A change is *in flight* while some holder, or its ledger, may lack it. Nobody knows on
-which side of a departure such a change lies. So those that stay add it to the log, and the member
-that leaves does not restore its key. No answer shows a key in the log before all replicas have that
-log (`barriers`). So a new holder can rely on its own log, even if its owner never sends one.
+Nobody knows on which side of a departure a change in flight lies. So the holders that stay add it
+to the log, and the one that leaves does not restore its key. No answer shows a key in the log
+before all replicas have that log (`barriers`). So a new holder can rely on its own log, even if its
+owner never sends one.
 
 The name and the idea are Ceph's. See docs/design/persistence.md#the-change-log. A pure core.
 """
@@ -60,12 +61,7 @@ class _HolderChange:
 
 
 class Peering(Job):
-    """Logs which keys change while a node is away, so that it can reuse the rest of its disk.
-
-    There is one log for each slot. When the node returns, it restores the persistent values whose
-    keys are not in the log. A log is divided into *intervals*: a new one begins whenever the slot
-    changes its owner or loses a replica.
-    """
+    """Logs which keys change while a node is away, so that it can reuse the rest of its disk."""
 
     def __init__(
         self, view: MapView, store: EntryStore, state: ReplicaState, sender: ReplicationSender
@@ -87,7 +83,7 @@ class Peering(Job):
         # By slot, the changes that other nodes may not know of until they have received the slot's
         # log.
         self._changes_in_unconfirmed_logs: Mapping[int, ChangedKeys] = {}
-        # The store's loss counter when the logs were last updated with its losses.
+        # The store's loss number when the logs were last updated with its losses.
         self._loss_number = 0
         # When the logs may be discarded; infinite while a member is away.
         self._discard_logs_at = inf
@@ -153,9 +149,9 @@ class Peering(Job):
     # --- the map ----------------------------------------------------------------------------------
 
     def suspend(self) -> None:
-        """Set aside the persistent values of slots in which this node may miss writes.
+        """Suspend the rows of the slots in which this node may miss writes.
 
-        The values are about to be hidden as possibly stale. They stay on disk, so that those whose
+        The rows are about to be hidden as possibly stale. They stay on disk, so that those whose
         keys do not change can be restored later.
         """
         store = self._store
@@ -165,10 +161,9 @@ class Peering(Job):
         if not hidden_slots:
             return
 
-        # A baseline is the map version since which other nodes log a slot's changed keys. Record
-        # one only for slots that have such a log. If a slot is hidden merely because we skipped a
-        # map, nobody has started a log, and a key that is deleted meanwhile could later be restored
-        # as unchanged.
+        # Record since which map the rows are outdated, but only in slots that others keep a log of.
+        # If a slot is hidden merely because we skipped a map, nobody has started a log. A key that
+        # is deleted meanwhile would then be restored as unchanged.
         logged_slots = self._slots_logged_by_others() | store.ledger_index.suspended.keys()
         restorable_slots = logged_slots & set(hidden_slots)
         baselines = dict.fromkeys(restorable_slots, Baseline(self._last_held_version))
@@ -195,10 +190,9 @@ class Peering(Job):
         }
 
     def use_map(self, now: float) -> list[SlotHistory]:
-        """Update the logs of changed keys for a new map, and return those to send to the replicas.
+        """Update the change logs for a new map, and return those to send to the replicas.
 
-        Each slot has a log while one of its nodes is away. Call this after the store has the new
-        slots, and before the sender does.
+        Call this after the store has the new slots, and before the sender does.
         """
         old = self._map
         new = self._view.map
@@ -230,7 +224,7 @@ class Peering(Job):
         return self._restore_and_export({*owned_slots, *slots_with_losses})
 
     def _update_logs(self, old: TierMap, new: TierMap) -> list[int]:
-        """Start, extend or drop each slot's log of changed keys, after nodes have come or gone.
+        """Start, extend or drop each slot's change log, after nodes have come or gone.
 
         Return the slots that have a log and whose owner or replicas may have changed.
         """
@@ -281,9 +275,8 @@ class Peering(Job):
     ) -> None:
         """Update the change log of one slot whose owner or replicas may have changed.
 
-        The log lists the keys that change while a node is away. It is divided into intervals: a new
-        one begins when the slot changes its owner or loses a replica, or when this node has skipped
-        maps and cannot rule that out.
+        The log begins a new interval if the slot changes its owner or loses a replica, or if this
+        node has skipped maps and cannot rule that out.
 
         Args:
             slot: The slot.
@@ -292,7 +285,8 @@ class Peering(Job):
             change: What the change of map means for all slots.
         """
         previous_start = self._interval_began[slot]
-        begins_interval = not change.is_direct or _begins_interval(
+        may_have_skipped_change = not change.is_direct
+        begins_interval = may_have_skipped_change or _begins_interval(
             old_holders, new_holders, change.continuing
         )
         if begins_interval:
@@ -346,9 +340,8 @@ class Peering(Job):
 
     def _is_incomplete_owner(self, slot: int) -> bool:
         """Return whether this node owns the slot, and may lack some of its entries."""
-        return bool(self._store.owned[slot]) and self._store.completeness.may_be_missing_entries(
-            slot
-        )
+        store = self._store
+        return bool(store.owned[slot]) and store.completeness.may_be_missing_entries(slot)
 
     def _recovers_from_replica(self, slot: int, old: TierMap) -> bool:
         """Return whether the slot is to be recovered from a replica that survived a crash intact.
@@ -368,7 +361,7 @@ class Peering(Job):
         """Discard the change logs once no absent member needs them, and announce new losses.
 
         If a slot that this node owns has just lost entries, its log is sent to the replicas, which
-        then restore any unchanged values that they have set aside.
+        then restore their suspended rows whose keys have not changed.
         """
         if self._changes_in_unconfirmed_logs and not self._sender.slots_awaiting_logs():
             self._changes_in_unconfirmed_logs = {}  # All replicas have confirmed the logs.
@@ -411,9 +404,9 @@ class Peering(Job):
     # --- restoring --------------------------------------------------------------------------------
 
     def _restore_and_export(self, slots: Iterable[int]) -> list[SlotHistory]:
-        """Restore the unchanged persistent values that this node had set aside in its own slots.
+        """Restore the unchanged rows that this node had suspended in its own slots.
 
-        Return the slots' logs of changed keys, with which the replicas can do the same.
+        Return the slots' change logs, with which the replicas can do the same.
         """
         slots = sorted(slots)
         self._restore(slots)
@@ -421,11 +414,10 @@ class Peering(Job):
         return [self._logs[slot].history(slot) for slot in slots if len(table[slot]) > 1]
 
     def adopt_owner_logs(self, owner: str, histories: Sequence[SlotHistory]) -> None:
-        """As a replica, adopt an owner's logs of changed keys, and restore unchanged values.
+        """As a replica, adopt an owner's change logs, and restore the rows that have not changed.
 
-        These are persistent values that this node hid as possibly stale, because it was away. They
-        become readable again only if the log says that an owner of their slot has been missing
-        entries, and so may be unable to resend them.
+        Suspended rows are restored only if the log says that an owner of their slot has been
+        missing entries, and so may be unable to resend them.
         """
         updated_slots = []
         for history in histories:
@@ -442,10 +434,10 @@ class Peering(Job):
         self._restore(updated_slots)
 
     def _restore(self, slots: Iterable[int]) -> None:
-        """Make the values that were hidden in these slots readable again, if they are needed.
+        """Make the suspended rows of these slots readable again, if they are needed.
 
-        A value is restored only if the slot's log shows that its key has not changed. The values
-        are needed if an owner has been missing entries, or if this node may have their only copies.
+        A row is restored only if the slot's log shows that its key has not changed. The rows are
+        needed if an owner has been missing entries, or if this node may have their only copies.
         """
         ledger = self._store.ledger_index
         # Ask the tier map too, because a log that was restarted has forgotten any missing entries.
@@ -482,7 +474,7 @@ def _begins_interval(
 ) -> bool:
     """Return whether a slot has a new owner, or one of its holders has left or restarted.
 
-    Either starts a new section in the slot's log of changed keys.
+    Either starts a new interval in the slot's change log.
     """
     has_new_owner = old_holders[:1] != new_holders[:1]
     return has_new_owner or bool(_departed_holders(old_holders, new_holders, continuing))

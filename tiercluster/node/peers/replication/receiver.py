@@ -1,4 +1,4 @@
-"""The replica's side of replication: applies owners' changes, and requests any missing entries.
+"""Keeps this node's replicas equal to their owners, by applying each owner's stream of changes.
 
 An owner's messages are applied in order, each once (`sender`), and only if both nodes' maps agree
 on the holders. The changes are stored like this node's own entries, but clients cannot read them
@@ -179,19 +179,18 @@ class ReplicationReceiver(Job):
             self.uncommitted.pop(invalidated_slots)
 
     def _owner_incarnation_lookup(self) -> Callable[[int], str]:
-        """Return a function from a slot to its owner's membership id, or "" for no owner.
+        """Return a function from a slot to its owner's incarnation, or "" for no owner.
 
-        `UncommittedSuffix`, which keeps recent changes for resending after a failover, uses it to
-        recognize the changes of previous owners.
+        `UncommittedSuffix` uses it to recognize the changes of previous owners.
         """
-        sources = {member.id: member.incarnation for member in self.view.map.members}
-        return lambda slot: sources.get(self.replica_state.owner_of(slot), "")
+        incarnations = {member.id: member.incarnation for member in self.view.map.members}
+        return lambda slot: incarnations.get(self.replica_state.owner_of(slot), "")
 
     def use_owners(self, now: float) -> None:
         """Have slots copied again if this replica may differ from their new owner.
 
         The previous owner's last changes may have reached this node, but not the new owner. They
-        are marked as divergent, so that the copying (a backfill) overwrites or removes them.
+        are marked as divergent, so that a backfill overwrites or removes them.
         """
         state = self.replica_state
         have_holders_changed = state.holders_changed_version == self.view.version
@@ -204,11 +203,9 @@ class ReplicationReceiver(Job):
             self.store.set_min_epochs(state.min_epochs, state.epoch)
 
     def release_unchecked(self, now: float) -> None:
-        """Free the space of hidden entries that no owner is going to validate.
+        """Free the space of unchecked (possibly stale) entries that no owner is going to validate.
 
-        Entries from before an absence may be stale. They are *unchecked*, and hidden until their
-        owner says that they are current. They are dropped if their slot has moved away or has been
-        copied here in full, or if the wait times out.
+        They are dropped if their slot has moved away or is complete, or if the wait times out.
         """
         store = self.store
         if not store.unchecked or store.is_sealed:
@@ -235,14 +232,14 @@ class ReplicationReceiver(Job):
             self._unchecked_deadline = math.inf
 
     def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
-        """Choose which of these slots keep their hidden (possibly stale) entries, and return them.
+        """Choose which of these slots keep their unchecked entries, and return them.
 
         All are kept while this node expects to get its slots back, until the wait is overdue.
         Otherwise only the slots with persistent values to share with other nodes are kept. This
         method also registers those slots with `guest_slots`, which does the sharing.
 
         Args:
-            slots: The slots that have hidden entries here, but that this node does not hold.
+            slots: The slots that have unchecked entries here, but that this node does not hold.
             is_overdue: Whether the time to wait for a backfill has run out.
         """
         me = self.view.me
@@ -338,8 +335,7 @@ class ReplicationReceiver(Job):
     def report_commit(self) -> None:
         """Send another confirmation to the owners that are waiting for this node's disk.
 
-        Call this when the ledger (the on-disk store of persistent values) has completed a commit,
-        or has become void (no longer trusted).
+        Call this when the ledger has completed a commit, or has become invalid.
         """
         ledger = self.store.ledger_index
         for source in self._sources.values():
@@ -407,10 +403,11 @@ class ReplicationReceiver(Job):
         if current_stream is not None and message.epoch < current_stream.epoch:
             return _OTHER_INCARNATION
 
-        # Refuse a message that was sent before the owners or replicas last changed. Its keys may
-        # have moved to another owner and back since, and it would overwrite that owner's newer
-        # writes. For any later message the sender has the same holders as we do, so its slots need
-        # no check.
+        # Refuse a message that was sent before the holders last changed. Otherwise:
+        # 1. A sends x = 1, and the message is delayed.
+        # 2. The slot moves to B, which writes x = 2, and then back to A.
+        # 3. The message arrives, and overwrites x = 2.
+        # The sender of any later message has the same holders as we do, so its slots need no check.
         if map_version < self.replica_state.holders_changed_version:
             return _OLD_MAP
 
@@ -509,7 +506,7 @@ class ReplicationReceiver(Job):
         """Record which disk commit will make a message's changes durable on this replica.
 
         Until that commit, a crash could bring older values back. So the owner delays its answers
-        about the keys that have an older value in this node's database (the ledger).
+        about the keys that have an older value in this node's ledger.
         """
         ledger = self.store.ledger_index
 
@@ -601,7 +598,7 @@ class ReplicationReceiver(Job):
         return batch
 
     def _log_changed_keys(self, kinds: bytes, batch: Batch) -> None:
-        """Add the keys that a message changes to the log that is kept for absent members."""
+        """Add the keys that a message changes to the change log, for absent members."""
         is_changing = [kind in _CHANGING_KINDS for kind in kinds]
         changed_keys = list(compress(batch.keys, is_changing))
         changed_slots = list(compress(batch.slots, is_changing))
@@ -698,7 +695,7 @@ class ReplicationReceiver(Job):
             self._request_backfills(me, now)
 
     def _request_backfills(self, me: Member, now: float) -> None:
-        """Ask each owner to copy the slots in which this node is missing entries (a backfill).
+        """Ask each owner to backfill the slots in which this node is missing entries.
 
         Slots are postponed if this node stores them only while another member restarts.
         """
@@ -736,7 +733,7 @@ class ReplicationReceiver(Job):
         return bool(state.incomplete) and (is_full or not state.backfillable)
 
     def start_backfill(self, message: StartBackfill) -> Answer:
-        """As the owner, start to copy slots to a replica that has asked for them (a backfill).
+        """As the owner, start the backfill that a replica has asked for.
 
         The request is refused if either node has restarted since it was sent. Slots that this node
         does not own, or that the sender does not store, are ignored.

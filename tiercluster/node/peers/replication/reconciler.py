@@ -1,10 +1,4 @@
-"""Keeps a slot's nodes in step on reads and evictions, and replaces lost copies of costly values.
-
-A persistent value is *valuable* if it was costly to compute or is often read. Nodes regularly
-*offer* such values to the other nodes that should have a copy, which fetch the ones they are
-missing.
-
-A *row* is a small persistent value, and a *holder* is the owner or a replica of its slot.
+"""Keeps a slot's holders in step on which valuable ledger rows they keep, and which they evict.
 
 - **Reads.** Only the owner sees them, so it tells the replicas.
 - **Evictions.** The replicas follow those of the owner, through the stream. A replica, or an owner
@@ -77,9 +71,8 @@ def _in_batches(keys: list[bytes]) -> Iterator[tuple[bytes, ...]]:
 class Reconciler(Job):
     """Shares read counts and evictions with a slot's other holders, and restores lost copies.
 
-    A *row* is a persistent entry in the ledger. It is *valuable* if it was costly to compute or is
-    often read. The argument ``postponed_slots`` takes the time, and returns the slots that this
-    node holds only while another member restarts.
+    The argument ``postponed_slots`` takes the time, and returns the slots that this node holds only
+    while another member restarts.
     """
 
     view: MapView
@@ -108,16 +101,15 @@ class Reconciler(Job):
             background=self.background,
         )
 
-        # These tell which persistent values (rows) were written recently: those with a number above
-        # `_newest_old_row`. Every RECENT_WRITE_S, `tick` sets it to `_last_row`, and sets
-        # `_last_row` to the number of the newest row.
+        # Rows with a number above `_newest_old_row` were written recently. Every RECENT_WRITE_S,
+        # `tick` sets that to `_last_row`, and sets `_last_row` to the number of the newest row.
         self._newest_old_row = 0
         self._last_row = 0
         self._rows_aged_at = -inf
 
     @property
     def rows_to_copy(self) -> int:
-        """The number of costly or often-read persistent values that may be missing a copy.
+        """The number of valuable rows that may be missing a copy.
 
         If this node or its disk is leaving, only values that may be on no remaining member count.
         """
@@ -137,7 +129,7 @@ class Reconciler(Job):
 
     @property
     def at_risk(self) -> int:
-        """The number of costly or often-read persistent values known to have too few copies."""
+        """The number of valuable rows known to have too few copies."""
         offers = self._offers
         return self._amount_in(
             offers.under_replicated_slots, with_lacking=offers.copies is Copies.LACKING
@@ -145,7 +137,7 @@ class Reconciler(Job):
 
     @property
     def last_copies(self) -> Amount:
-        """The count and size of costly or often-read persistent values that may be only here."""
+        """The count and size of valuable rows that may be only here."""
         offers = self._offers
         rows = self._amount_in(
             offers.slots_without_other_disk, with_lacking=offers.copies is not Copies.COMPLETE
@@ -157,7 +149,7 @@ class Reconciler(Job):
         return self._offers.keeps_last_copies
 
     def _amount_in(self, slots: set[int], with_lacking: bool) -> Amount:
-        """Return the count and size of the costly or often-read persistent values in these slots.
+        """Return the count and size of the valuable rows in these slots.
 
         If ``with_lacking`` is true, add such values of other slots that may lack a copy.
         """
@@ -249,7 +241,7 @@ class Reconciler(Job):
         )
         keys_and_slots = list(zip(read_counts, slots_of(list(read_counts)), strict=True))
 
-        # A value's "worth" packs its size, cost and hits into one number; 0 if it is not on disk.
+        # A worth includes the hit count. It is 0 for a key that is not in the ledger.
         worths: dict[bytes, int] = {}
         for key, slot in keys_and_slots:
             old_worth = ledger.worth(key, slot) if ledger.is_used else 0
@@ -265,9 +257,8 @@ class Reconciler(Job):
     def _note_reads(self, note: NoteReads, now: float) -> None:
         """As a replica, record the client reads that an owner reports.
 
-        Each key comes with its *worth*: its size, cost and hit count, packed into one number. If a
-        value is worth keeping but is missing here, tell the owner. It may have become popular only
-        after this node had evicted or declined it.
+        If a valuable row is missing here, tell the owner. It may have become popular only after
+        this node had evicted or declined it.
         """
         store = self.store
         missing_keys: list[bytes] = []
@@ -366,24 +357,25 @@ class Reconciler(Job):
         for node, node_keys in self._group_by_other_holder(keys).items():
             self._report_evicted(node, node_keys, NOT_TO_FOLLOW)
 
-    def _report_evicted(self, node: str, keys: list[bytes], standing: tuple[int, bool]) -> None:
+    def _report_evicted(self, node: str, keys: list[bytes], disk_state: tuple[int, bool]) -> None:
         """Tell a node that these keys are not on this disk.
 
-        ``standing`` describes this disk, so that the node can decide whether to evict the keys too.
+        ``disk_state`` describes this disk, so that the node can decide whether to evict the keys
+        too.
         """
-        limit_bytes, is_short = standing
+        limit_bytes, is_short = disk_state
         for batch in _in_batches(keys):
             self._notify(node, Kind.ROWS_EVICTED, RowsEvicted(batch, limit_bytes, is_short))
 
-    def _handle_evictions(self, evicted: RowsEvicted, now: float) -> None:
+    def _handle_evictions(self, report: RowsEvicted, now: float) -> None:
         """Handle values that a peer has evicted: evict each one here too, or offer it again later.
 
         Disks of similar size evict together, so that a value has all its copies or none. A value
         that stays here is marked as missing a copy, and so is offered to the peer again.
-        ``evicted`` has the keys, and the size of the peer's disk.
+        ``report`` has the keys, and the size of the peer's disk.
         """
         ledger = self._ledger_index
-        for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
+        for key, slot in zip(report.keys, slots_of(report.keys), strict=True):
             row = ledger.find(key, slot)
             if row is None:
                 continue
@@ -391,12 +383,11 @@ class Reconciler(Job):
             if expires <= now:
                 continue
 
-            # The band ranks how much a value is worth keeping. A token is evicted only when it is
-            # unused, so an evicted token gets the lowest band.
+            # A tag token is evicted only when it is unused, so it then has the lowest worth.
             band = band_in(ledger.worths.get(row_id))
             evicted_band = 0 if is_token(key) else band
             should_evict = self.store.budget.should_also_evict(
-                evicted_band, evicted.limit_bytes, evicted.is_short
+                evicted_band, report.limit_bytes, report.is_short
             )
 
             # A recently written value may be newer than the one that the peer has evicted.

@@ -219,8 +219,7 @@ class ReplicaReads:
     ) -> None:
         """Merge one replica's outcomes into ``results``, where the first value found wins.
 
-        A value marked DIVERGENT is a previous owner's write that this node never received. It is
-        stored here instead, and its key is looked up again.
+        A divergent write is stored here instead, and its key is looked up again.
         """
         for key, outcome in zip(keys, outcomes, strict=True):
             # A key that has changed since the request is no longer in `results`.
@@ -312,9 +311,8 @@ class ReplicaReads:
         now: float,
     ) -> _KeyListing:
         """Prepare to collect pages of keys from the replicas in ``slots_by_node``."""
-        # The replicas' pages may omit keys whose writes are still on their way there, so note those
-        # keys now, to merge them in later. Otherwise a slot could count as complete without a key
-        # whose write is then acknowledged.
+        # The replicas' pages may omit keys whose writes are still on their way there. Note those
+        # keys now, to merge them in later, or the slot could be completed without them.
         changed_keys = self.sender.unconfirmed_keys(set(slots), now)
         unconfirmed_keys = {
             key: exists for key, exists in changed_keys.items() if key.startswith(prefix)
@@ -464,8 +462,7 @@ class ReplicaAnswers:
         if not self.may_answer(slots, version):
             return _NO_REPLICA
 
-        # A divergent write comes from a previous owner, and the current owner may never have seen
-        # it. The owner will store such a value, so it is always sent in full.
+        # The owner may never have seen a divergent write, and will store it. So send it in full.
         is_divergent = [self.uncommitted.is_divergent(key) for key in request.keys]
 
         def on_lookup_done(outcomes: list[Outcome], now: float) -> Answer:
@@ -498,8 +495,7 @@ class ReplicaAnswers:
     ) -> Answer:
         """Encode the outcomes of a lookup as the answer to an owner's request for entries.
 
-        ``is_divergent`` says for each key whether its value is a previous owner's write, which the
-        current owner may never have received. Such values are flagged in the answer.
+        ``is_divergent`` says for each key whether to flag its value as a divergent write.
         """
         count = len(request.keys)
         sizes = [MISS if outcome is None else LEFT_OUT for outcome in outcomes]

@@ -1,7 +1,4 @@
-"""Tracks which slots this node stores, as owner or replica, and which entries may be stale.
-
-A *slot* is a partition of the keys, and its *holders* are its owner and its replicas. The tier map
-assigns them. A node that misses writes of a slot hides its old entries, and copies the slot again.
+"""Tracks which slots this node holds, and hides a slot's entries by epoch once they may be stale.
 
 An owner answers a write only when all replicas have it. So a node that has kept a slot without a
 gap has no entry older than the newest acknowledged write, and may serve its entries as soon as it
@@ -123,21 +120,17 @@ def next_state(state: CopyState, event: CopyEvent) -> CopyState:
 class ReplicaState:
     """Tracks which slots this node owns or replicates, and which entries may be stale.
 
-    Each entry is stamped with the *epoch*, a local counter, in which it was stored. Raising a
-    slot's minimum epoch therefore hides all its older entries at once.
-
-    - ``table``: by slot, its holders: the owner, and then the replicas.
-    - ``regular_holders``: like ``table``, but without the returning members that are temporary
-      extra replicas (see `guest_slots`).
-    - ``states``: by slot, its `CopyState`.
-    - ``epoch``: the current epoch, which only rises.
-    - ``min_epochs``: by slot, the epoch below which entries are invisible; EPOCH_NOT_KEPT if it is
-    not
-      kept.
-    - ``since``: by slot, the epoch of its last event other than RELEASED. A write that was seen in
-      an earlier epoch may no longer be in the copy.
-    - ``reset_slots``: the slots whose copies have started from scratch with the last map.
-    - ``slots_lost``: how often the last node that may have had all entries of a slot has gone.
+    Attributes:
+        table: By slot, its holders: the owner, and then the replicas.
+        regular_holders: Like ``table``, but without the guest replicas.
+        states: By slot, its `CopyState`.
+        epoch: The current epoch, which only rises.
+        min_epochs: By slot, the epoch below which entries are hidden; EPOCH_NOT_KEPT if this node
+            does not hold the slot.
+        since: By slot, the epoch of its last event other than RELEASED. A write that was seen in an
+            earlier epoch may no longer be in the copy.
+        reset_slots: The slots whose copies have started from scratch with the last map.
+        slots_lost: How often the last node that may have had all entries of a slot has gone.
     """
 
     def __init__(
@@ -149,7 +142,7 @@ class ReplicaState:
         # This process's incarnation while it stores any slot; otherwise empty.
         self.incarnation = ""
         self._holders_signature: object = None
-        # By slot, the nodes that store it, with and without the temporary replicas.
+        # By slot, the nodes that store it, with and without the guest replicas.
         self.table: Choices = ((),) * SLOTS
         self.regular_holders: Choices = self.table
         self.holders_changed_version = 0  # the version of the map that last changed the table
@@ -297,8 +290,7 @@ class ReplicaState:
     ) -> None:
         """Take over the slots that this node stored before a restart, and keep their entries.
 
-        Each entry is stamped with a counter (its epoch), and is hidden if that is below its slot's
-        minimum epoch. Call `use_map` next.
+        Call `use_map` next.
 
         Args:
             saved_map: The last map before the restart, changed to name this process.
@@ -341,7 +333,7 @@ class ReplicaState:
         # 3. B's backfill completes the slot with what the two have, and the loss goes unreported.
         if self._map.copies == 1:
             # Without replicas, losses are expected and not counted. So skip the slots whose extra
-            # holder is only a guest: a returning member that is handing its values over.
+            # holder is only a guest.
             slots = [slot for slot in slots if self.table[slot] == self.regular_holders[slot]]
 
         self.count_lost(slot for slot in slots if self._completeness.has_permanent_loss(slot))
@@ -378,7 +370,7 @@ class ReplicaState:
         )
 
         # Members that were being filled at the same time as this node may miss the same entries.
-        # An incarnation identifies one run of a member, so restarted members drop out as well.
+        # Members that have restarted drop out as well, because they have new incarnations.
         incarnations = {
             member.incarnation
             for member in old.members
@@ -552,10 +544,9 @@ class ReplicaState:
             self._completeness.release((slot,))
 
     def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
-        """Apply an event to the state of a slot's local copy, and record when it happened.
+        """Apply an event to the state of a slot's local copy, and record the epoch in which it did.
 
-        The moment is saved in ``since`` as the current epoch, the local counter with which stored
-        entries are stamped. The caller must have raised that counter first.
+        The caller must have raised the epoch first.
         """
         # In an epoch that the slot has been in before, old entries would pass for new ones.
         require(self.since[slot] < self.epoch, "each event of a slot has a higher epoch")
@@ -566,8 +557,8 @@ class ReplicaState:
         """Apply an event to a slot, and stop using its past writes to deduplicate retries.
 
         The stored entries are not affected. But after the event, the copy may gain writes that this
-        node never saw, or lose writes that it saw. A retry that was judged by the earlier writes
-        could be applied twice, or be acknowledged although its write is gone.
+        node never saw, or lose writes that it saw. A retry that was checked against the earlier
+        writes could be applied twice, or be acknowledged although its write is gone.
         """
         self._enter_epoch(slot, event)
         self.dedup_window.begin(slot)
@@ -575,9 +566,8 @@ class ReplicaState:
     def _reset_copy(self, slot: int, event: CopyEvent) -> None:
         """Start this node's copy of a slot from scratch, as it is new here or has missed writes.
 
-        Old entries may be stale, so they are hidden by raising the slot's minimum epoch: entries
-        that were stored in an earlier epoch are invisible. If other nodes may have entries, the
-        slot is marked as incomplete, so that they are copied here.
+        Old entries may be stale, so they are hidden. If other nodes may have entries, the slot is
+        marked as incomplete, so that it is backfilled.
         """
         if self.states[slot] is CopyState.NEVER_KEPT:
             self.min_epochs[slot] = 0  # This process has stored nothing that needs to be hidden.
@@ -599,11 +589,10 @@ class ReplicaState:
     # --- what the node knows of earlier writes --------------------------------------------------
 
     def note_time(self, now: float) -> None:
-        """Record when this node's slots last changed, to judge retried writes later.
+        """Record when this node's slots last changed, to check retried writes later.
 
-        Call this whenever the owners or replicas change, or the epoch rises (the counter that dates
-        stored entries). A write that was first sent before then may have been applied without this
-        node seeing it.
+        Call this whenever the holders change, or the epoch rises. A write that was first sent
+        before then may have been applied without this node seeing it.
         """
         self.dedup_window.use_table(self.table, now)
         if self.epoch <= self._last_timed_epoch:
@@ -684,9 +673,9 @@ def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: 
     The replicas may differ in the last writes of ``old_owner``, so all the others start from
     scratch. The choice is the replica that is most likely to be alive and complete.
     """
-    temporary_replicas: set[str] = set()
-    if old.guests:  # Guests are returning members that store a slot only to share their values.
-        temporary_replicas = set(replicas) - set(holders(old)[slot])
+    guest_replicas: set[str] = set()
+    if old.guests:
+        guest_replicas = set(replicas) - set(holders(old)[slot])
     lagging_members = _find_lagging_members(slot, old_owner, old)
 
     # Members that may have failed together with the old owner.
@@ -702,9 +691,9 @@ def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: 
     def drawbacks(node: str) -> tuple[bool, ...]:
         """Return the reasons not to choose a node, the most serious one first."""
         return (
-            node in temporary_replicas,
+            node in guest_replicas,
             node in lagging_members,
-            node in old.excluded_disks,  # Its disk does not count as a copy.
+            node in old.excluded_disks,
             node in same_domain,
             node in same_machine,
         )

@@ -39,7 +39,7 @@ def _count_entries(index: PackedIndex, slots: set[int]) -> int:
 class Returns(Job):
     """Tells other nodes when entries that could not be copied to them are readable again.
 
-    The copying (backfill) skips entries in a failed tier, and notes their slots in
+    A backfill skips entries in a failed tier, and notes their slots in
     `Completeness.with_unshared_entries`. The notices go out once all tiers with entries are back in
     service.
     """

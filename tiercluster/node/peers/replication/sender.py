@@ -12,7 +12,7 @@ A pure core. Times are monotonic seconds.
 
 The sender's *position* counts the bytes queued in slots that have several replicas. Each message
 says up to which position all replicas have confirmed, so that they can trim their uncommitted
-suffixes. A *clear* is a prefix delete.
+suffixes.
 """
 
 from __future__ import annotations
@@ -69,7 +69,8 @@ POLL_S = 0.005  # between two empty messages to a peer under pressure
 STATUS_UPDATE_DELAY_S = 0.1
 # How much one replica may have and another lack. Above it, writes are shed.
 MAX_UNREPLICATED_BYTES = 64 * 2**20
-# The same for the messages that await one replica's ledger. Without a quorum, nobody can void it.
+# The same for the messages that await one replica's ledger. Without a quorum, that ledger stays
+# valid.
 MAX_BARRIERS = 4096
 
 _ALL_KEYS = b""  # the selector that matches every key
@@ -156,15 +157,14 @@ class ReplicationSender(Job):
     ) -> None:
         """Apply a new tier map: open and close replication streams to match the replicas.
 
-        A stream is the queue of changes for one replica. An incarnation identifies one run of a
-        member, so a replica that restarts gets a new stream.
+        A replica that has restarted gets a new stream.
 
         Args:
             tier_map: The new map.
             incarnation: This node's incarnation, or "" if it has none.
             table: The holders of each slot, the owner first.
             now: Monotonic seconds.
-            logs: The logs of changed keys to send to the replicas ahead of any later change.
+            logs: The change logs to send to the replicas ahead of any later change.
         """
         self.now = now
         if incarnation != self._incarnation:
@@ -176,9 +176,10 @@ class ReplicationSender(Job):
 
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
-        # This must come before `_update_streams`, because ending a stream releases the answers that
-        # waited for it. If the replica has become the owner and has refused our write, its client
-        # would otherwise be told of a write that the new owner does not have.
+        # This must come before `_update_streams`. Otherwise:
+        # 1. Our replica B becomes the owner, and refuses our last write.
+        # 2. We end B's stream, which releases the answers that waited for it.
+        # 3. The client is told of a write that the new owner does not have.
         self._fail_answers_for_moved_keys(is_same_ring)
 
         peer_incarnations = {
@@ -218,7 +219,7 @@ class ReplicationSender(Job):
 
         Args:
             peer_incarnations: The incarnation of each other member that is UP.
-            logs: The logs of changed keys to send to the replicas ahead of any later change.
+            logs: The change logs to send to the replicas ahead of any later change.
             now: Monotonic seconds.
         """
         obsolete_streams: list[Stream] = []
@@ -230,9 +231,10 @@ class ReplicationSender(Job):
             if node not in self._streams:
                 self._begin_stream(node, peer_incarnations[node], now)
 
-        # Queue the change logs before ending any stream, which acknowledges the writes that waited
-        # for it. The former replica may have missed those writes. If this node then died, only the
-        # log would keep that replica from restoring its outdated values on its return.
+        # Queue the change logs before ending any stream. Otherwise:
+        # 1. We end B's stream, which acknowledges a write of x that B has missed.
+        # 2. We die before the other replicas have a log that lists x.
+        # 3. B returns, and restores its old value of x.
         self.send_logs(logs)
         for stream in obsolete_streams:
             self._end_stream(stream)
@@ -282,8 +284,8 @@ class ReplicationSender(Job):
         """
         self._incarnation = incarnation
         for source, ops, clear in changes:
-            # A position counts the bytes that an owner has queued. The owner resends this change at
-            # position 0, so all replicas have it once position 1 is reported as replicated.
+            # The owner resends this change first, at stream position 0. So all replicas have it
+            # once position 1 is reported as replicated.
             self.uncommitted.add(source, position=1, ops=ops, clear=clear)
 
     def _remember_unconfirmed(self, lost_slots: set[int]) -> None:
@@ -459,7 +461,7 @@ class ReplicationSender(Job):
         return keys, clears
 
     def send_logs(self, logs: Sequence[SlotHistory]) -> None:
-        """Send each replica the logs of the keys that changed while some member was away.
+        """Send each replica the change logs of its slots.
 
         Responses to clients about those keys wait until the replica has confirmed the logs.
         """
@@ -473,9 +475,9 @@ class ReplicationSender(Job):
             self._barriers.await_logs(stream, slots, self._position)
 
     def slots_awaiting_logs(self) -> set[int]:
-        """Return the slots whose log of changed keys some replica has not confirmed yet.
+        """Return the slots whose change log some replica has not confirmed yet.
 
-        With that log the replica may restore values that it has hidden, so until then a miss there
+        With that log the replica may restore suspended rows, so until then a miss there
         does not prove that a key is absent.
         """
         return set[int]().union(*[barrier.slots for barrier in self._barriers.active])
@@ -543,10 +545,9 @@ class ReplicationSender(Job):
         barriers = self._barriers
         for stream in self._streams.values():
             is_disk_behind = barriers.active and barriers.count(stream) >= MAX_BARRIERS
-            is_overloaded = stream.is_full or is_disk_behind
-            if is_overloaded and any(
-                self.owned.is_replicated_by(stream.node, slot) for slot in slots
-            ):
+            if not (stream.is_full or is_disk_behind):
+                continue
+            if any(self.owned.is_replicated_by(stream.node, slot) for slot in slots):
                 return True
 
         # Also limit how far the replicas of one slot can differ from each other.
@@ -576,13 +577,13 @@ class ReplicationSender(Job):
             _make_op((OP_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY))
         )
 
-    def adopt(self, slot: int, key: bytes, found: Found) -> None:
+    def adopt(self, slot: int, key: bytes, entry: Found) -> None:
         """Replicate a previous owner's write, found on a replica, as if this node had made it.
 
-        The key is also added to the log of changes that is kept for absent members.
+        The key is also added to the change log, for absent members.
         """
         self._change_log.note_keys((key,), (slot,))
-        self.put(slot, key, found.version, found.flags, found.expires, found.value)
+        self.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
 
     def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
         """Replicate the new values of a write to one or more keys.
@@ -801,7 +802,7 @@ class ReplicationSender(Job):
         """Send one message or query to a replica.
 
         The message also says what all replicas have confirmed, and what this node has committed to
-        its disk (the ledger). The replica can then forget the changes that it kept for resending
+        its ledger. The replica can then forget the changes that it kept for resending
         after a failover.
         """
         self.sent += 1
@@ -855,7 +856,7 @@ class ReplicationSender(Job):
     def _mark_replicated(self, messages: list[Message]) -> None:
         """Release the answers that waited for messages which a replica has confirmed.
 
-        Also update up to which position (a count of queued bytes) all replicas have everything.
+        Also update up to which position all replicas have everything.
         Messages that a replica no longer needs count as confirmed.
         """
         for message in messages:
@@ -904,7 +905,7 @@ class ReplicationSender(Job):
         if has_commit_to_report:
             return POLL_S
 
-        # Answers may be waiting (at a barrier) for the replica's report of a commit, which can be
+        # Answers may be waiting for the replica's report of a commit, which can be
         # lost. The replica may also be waiting to hear that its changes are safe everywhere.
         if stream.needs_status_update or self._barriers.count(stream):
             return STATUS_UPDATE_DELAY_S

@@ -303,10 +303,10 @@ class Stream:
         self.size += cost
 
     def put_logs(self, logs: Sequence[SlotHistory], now: float) -> None:
-        """Queue these logs of changed keys in messages of their own, because they can be large."""
-        for at in range(0, len(logs), MAX_LOGS_PER_MESSAGE):
+        """Queue these change logs in messages of their own, because they can be large."""
+        for start in range(0, len(logs), MAX_LOGS_PER_MESSAGE):
             self.open = None
-            self.message(now).logs = tuple(logs[at : at + MAX_LOGS_PER_MESSAGE])
+            self.message(now).logs = tuple(logs[start : start + MAX_LOGS_PER_MESSAGE])
         self.open = None
 
     def drop_moved_slots(self, is_replicated: Callable[[int], bool]) -> list[Op]:
@@ -605,11 +605,9 @@ class HeldAnswers:
 
     def is_any_unconfirmed(self, keys: Sequence[bytes]) -> bool:
         """Whether any of these keys has unconfirmed changes."""
-        return (
-            not self._unconfirmed_counts.keys().isdisjoint(keys)
-            if self._unconfirmed_counts
-            else False
-        )
+        if not self._unconfirmed_counts:
+            return False
+        return not self._unconfirmed_counts.keys().isdisjoint(keys)
 
     def queued(self, keys: Iterable[bytes]) -> None:
         """Count one more unconfirmed change for each key, so that answers about the key wait.

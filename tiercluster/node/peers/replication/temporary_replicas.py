@@ -29,8 +29,8 @@ class TemporaryReplicas:
     def use_map(self, tier_map: TierMap, now: float) -> None:
         """Record which members are restarting, and which slots this node has stored all the while.
 
-        A member counts as restarting from its clean stop until it has been refilled with its
-        entries. `slots` uses this to avoid copying entries that the member will take back.
+        A member counts as restarting from its clean stop until its backfill has ended. `slots` uses
+        this to avoid copying entries that the member will take back.
         """
         previous_stops = self._stopped_at
         self._stopped_at = {}
@@ -100,7 +100,7 @@ def _is_expected(member: Member, away_s: float) -> bool:
     """Whether a member that stopped ``away_s`` seconds ago is likely to take its slots back soon.
 
     A member that has rejoined but cannot receive copies is not expected. It may serve only once its
-    temporary replacements have all entries (`control/replica_health`), so if they waited for it,
+    temporary replicas have all entries (`control/replica_health`), so if they waited for it,
     neither side would proceed.
     """
     if not member.is_backfilling:

@@ -95,7 +95,7 @@ class UncommittedSuffix:
         """Remember a replication message's changes until all replicas are known to have them.
 
         Args:
-            source: The incarnation (membership id) of the owner that sent the message.
+            source: The incarnation of the owner that sent the message.
             position: All replicas have the changes once `mark_replicated` gets this position.
             ops: The changes of single keys.
             clear: A prefix delete, if any.
@@ -255,8 +255,10 @@ class UncommittedSuffix:
             if changeset.clear:
                 changes.append(Change(changeset.source, ops=(), clear=changeset.clear))
 
-        for op, origin in self._last_changes.values():
-            source = origin.source if origin else ""  # On disk, "" marks a divergent write.
+        for op, last_changeset in self._last_changes.values():
+            source = (
+                last_changeset.source if last_changeset else ""
+            )  # On disk, "" marks a divergent write.
             changes.append(Change(source, ops=(op,), clear=None))
 
         return changes
