@@ -283,8 +283,10 @@ class ClientPort:
         stays in memory until the client has read it. A ``trailer`` is a small message that follows
         a large answer and is tracked in its place, so that the copy is counted too.
         """
-        # If somebody can connect who may not read everything, never answer a closed connection.
-        # They could have connected with the same routing id since, and would get the value.
+        # If some clients may not read everything, never answer a closed connection. Otherwise:
+        # 1. A client asks for a value, and disconnects.
+        # 2. A client without the right to read it connects with the same routing id.
+        # 3. It gets the value.
         if (self._has_restrictions or self._is_private) and not self._sockets.is_open(identity):
             return True
 

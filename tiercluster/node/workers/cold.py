@@ -1,4 +1,4 @@
-"""Runs the child process that does the node's disk I/O, sends it commands, and detects its exit.
+"""Runs the cold process, which does the node's disk I/O: sends it commands, and detects its exit.
 
 Only the shard's thread uses this module, and is never blocked by it: commands that the process
 cannot accept yet are buffered here, and refused beyond a limit.
@@ -61,7 +61,7 @@ log = structlog.get_logger("tiercluster.cold")
 
 
 class _StoreArguments(NamedTuple):
-    """The command-line arguments that tell the disk process which store to open."""
+    """The command-line arguments that tell the cold process which store to open."""
 
     directory: Path
     data: Path
@@ -189,7 +189,7 @@ class ColdProcess:
     # --- the process ----------------------------------------------------------------------------
 
     def _start(self) -> _Child | None:
-        """Start the disk process, or return None on failure. Blocks for a few milliseconds."""
+        """Start the cold process, or return None on failure. Blocks for a few milliseconds."""
         self._unreaped = [process for process in self._unreaped if process.poll() is None]
         try:
             return _Child(self._store)
@@ -203,7 +203,7 @@ class ColdProcess:
             return None
 
     def _reap(self, child: _Child) -> ColdDied:
-        """Clean up after a disk process that has ended, and return an event that says why."""
+        """Clean up after a cold process that has ended, and return an event that says why."""
         self._child = None
         self._update_poller()  # Unregister the descriptor while it is still open.
         child.close()
@@ -227,7 +227,7 @@ class ColdProcess:
         return ColdDied(reason)
 
     def _update_poller(self) -> None:
-        """Keep the socket of the current disk process registered with the poller.
+        """Keep the socket of the current cold process registered with the poller.
 
         It is watched for reading, and also for writing while a command is only partly sent.
         """
@@ -247,7 +247,7 @@ class ColdProcess:
 
 
 class _Child:
-    """One running disk process, and the sockets that connect this process to it.
+    """One running cold process, and the sockets that connect this process to it.
 
     Raises:
         OSError: The process cannot be started.
@@ -332,7 +332,7 @@ class _Child:
         return True
 
     def _tell_part_command(self, command: ColdPartCommand | ColdLedgerCommand) -> bool:
-        """Send the disk process a command about a part of a large value, or about the ledger.
+        """Send the cold process a command about a part of a large value, or about the ledger.
 
         Return False if it cannot be sent. These commands have their own limit, so that they never
         crowd out the reads and writes of ordinary entries.
@@ -344,7 +344,7 @@ class _Child:
             return False
 
         if isinstance(command, ColdMovePart) and command.descriptor >= 0:
-            # Pass on the connection over which the disk process will transfer the part.
+            # Pass on the connection over which the cold process will transfer the part.
             try:
                 send_fds(self._handoff_socket, [b"."], [command.descriptor])
             except OSError:
@@ -356,9 +356,8 @@ class _Child:
         return True
 
     def _is_full(self) -> bool:
-        return (
-            len(self._pending_sizes) >= WAITING_LIMIT or self._pending_bytes >= WAITING_BYTES_LIMIT
-        )
+        has_too_many_commands = len(self._pending_sizes) >= WAITING_LIMIT
+        return has_too_many_commands or self._pending_bytes >= WAITING_BYTES_LIMIT
 
     def _tell_fault(self, fault: ColdFault) -> bool:
         """Send a fault to inject, bypassing queued commands. Return False if sending fails."""
@@ -375,7 +374,7 @@ class _Child:
                 send(self._socket, self.unsent)
 
     def count_answer(self, answer: ColdAnswer) -> None:
-        """Remove an answered command from the count of commands that the disk process has pending.
+        """Remove an answered command from the count of commands that the cold process has pending.
 
         Commands are answered in the order in which they were sent, except those about parts and
         the ledger, which are matched by their request ids.
@@ -391,7 +390,7 @@ class _Child:
 
 
 def _spawn(store: _StoreArguments, *sockets: socket) -> subprocess.Popen[bytes]:
-    """Start the cold tier's disk process, and pass it the sockets and the store's arguments.
+    """Start the cold process, and pass it the sockets and the store's arguments.
 
     It gets this process's module search path, and skips Python's `site` module (``-S``).
     """

@@ -96,7 +96,7 @@ class ControlWorker:
         self._thread.start()
 
     def report(self, report: ShardReport) -> bool:
-        """Queue a report from the request-serving thread; return False if the queue is full."""
+        """Queue a report from the shard; return False if the queue is full."""
         now = self._shard_reported_at = monotonic()
         is_hung = self._hang_watch.is_hung(self._turned_at, now)
         if is_hung != self._is_hung:
@@ -147,7 +147,7 @@ class ControlWorker:
         return Life.of(self._view, self._turned_at, self._shard_reported_at, self.is_stopping)
 
     def is_alive(self) -> bool:
-        """Return whether both this thread and the request-serving thread have run recently."""
+        """Return whether both this thread and the shard have run recently."""
         return self.life().is_alive(monotonic())
 
     @property

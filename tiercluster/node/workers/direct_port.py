@@ -62,7 +62,7 @@ BACKLOG = 512
 ACCEPTS_PER_TURN = 16
 READS_PER_TURN = 8  # for one client while a large body arrives; otherwise there is one read
 SENDS_PER_TURN = 2  # for one client
-CHORES_INTERVAL_S = 1.0
+HOUSEKEEPING_INTERVAL_S = 1.0
 
 Serve = Callable[[bytes, list[bytes], Credential], None]
 
@@ -105,7 +105,7 @@ class DirectPort:
         self._answers = answers
 
         self._listener: socket.socket | None = None
-        self._is_accept_paused = False  # after an error, until the next call of `_do_chores`
+        self._is_accept_paused = False  # after an error, until the next call of `_do_housekeeping`
         self._limit = limit
         self._clients = ConnectionLimits[TcpClient](self._drop_and_report, answers, memory)
         self._unauthenticated = UnauthenticatedConnections[TcpClient]() if keys else None
@@ -119,7 +119,7 @@ class DirectPort:
         self._unauthenticated_queue: dict[TcpClient | None, None] = {}
         self.time_slice = TimeSlice(monotonic)
         self._now = 0.0
-        self._next_chores_at = 0.0
+        self._next_housekeeping_at = 0.0
         self.due = 0.0
 
         self.tls: ssl.SSLContext | None = None
@@ -249,7 +249,7 @@ class DirectPort:
     # --- turns ----------------------------------------------------------------------------------
 
     def turn(self, ready: Mapping[object, int], now: float) -> None:
-        """Serve the connections that have work to do, accept new ones, and run periodic chores.
+        """Serve the connections that have work to do, accept new ones, and do the housekeeping.
 
         Args:
             ready: The poller's events by source, which include sources other than this port's.
@@ -276,13 +276,13 @@ class DirectPort:
 
         if self in ready:  # The poller reports the listening socket as this port.
             self._on_listener_ready()
-        if now >= self._next_chores_at:
-            self._do_chores(now)
+        if now >= self._next_housekeeping_at:
+            self._do_housekeeping(now)
 
         if self._unauthenticated_queue:
             next_turn_at = self._serve_unauthenticated(now)
         else:
-            next_turn_at = self._next_chores_at
+            next_turn_at = self._next_housekeeping_at
         self.due = 0.0 if queue else next_turn_at
 
     def _on_listener_ready(self) -> None:
@@ -322,8 +322,8 @@ class DirectPort:
             unauthenticated.spend(time.thread_time() - cpu_time_before, now)
 
         if queue:
-            return min(unauthenticated.due, self._next_chores_at)
-        return self._next_chores_at
+            return min(unauthenticated.due, self._next_housekeeping_at)
+        return self._next_housekeeping_at
 
     def _serve(self, client: TcpClient, events: int) -> None:
         """Start a client's delayed requests, read its new ones, and send its answers."""
@@ -364,9 +364,9 @@ class DirectPort:
             self._drop(client)
         return not client.is_closed
 
-    def _do_chores(self, now: float) -> None:
+    def _do_housekeeping(self, now: float) -> None:
         """Disconnect clients that are too slow, and accept connections again after an error."""
-        self._next_chores_at = now + CHORES_INTERVAL_S
+        self._next_housekeeping_at = now + HOUSEKEEPING_INTERVAL_S
         self._clients.drop_slow(now)
         if self._is_accept_paused:
             self._is_accept_paused = False

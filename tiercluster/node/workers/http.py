@@ -429,7 +429,7 @@ class StatusPage:
         self._functions_lock = threading.Lock()
         self._functions: dict[str, Any] = {"functions": [], "time": None}
         self._functions_at = -math.inf
-        self._functions_read_in: tuple[int, bool] | None = None  # see `functions`
+        self._situation_at_last_read: tuple[int, bool] | None = None  # see `functions`
 
     def document(self, since: int) -> bytes:
         """Return the cluster's state as JSON, with the changes after map version ``since``."""
@@ -457,17 +457,19 @@ class StatusPage:
             return b'{"functions": [], "partial": false, "outdated": false, "time": null}'
 
         with self._functions_lock:
-            # The figures do not outlast the loss of a tier, a node or the quorum.
+            # Refresh the figures early after the loss of a tier, a node or the quorum.
             view = self._view()
             situation = view.map.version, view.serving
             has_expired = monotonic() - self._functions_at >= FUNCTIONS_TTL_S
-            has_changed = situation != self._functions_read_in
-            if has_expired or (has_changed and monotonic() - self._functions_at >= SNAPSHOT_TTL_S):
+            has_changed = situation != self._situation_at_last_read
+            may_refresh_early = monotonic() - self._functions_at >= SNAPSHOT_TTL_S
+            if has_expired or (has_changed and may_refresh_early):
                 self._refresh_functions(view.map)
-                self._functions_read_in = situation
+                self._situation_at_last_read = situation
             return json.dumps(self._functions).encode()
 
     def _refresh_functions(self, tier_map: TierMap) -> None:
+        """Fetch the functions' statistics again, or else mark the last ones as outdated."""
         document = self._members.functions(tier_map)
         if document is None:
             self._functions |= {"partial": True, "outdated": True}

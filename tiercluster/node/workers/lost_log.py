@@ -43,15 +43,15 @@ def rebuild_lost_log(settings: NodeSettings) -> str | None:
 
     lock = lock_directory(settings.data)
     try:
-        found = examine(settings.data)
-        saved_map = found.saved.map
-        if not is_only_machine(settings, found) or found.group > saved_map.voters_since:
+        stored = examine(settings.data)
+        saved_map = stored.saved.map
+        if not is_only_machine(settings, stored) or stored.group > saved_map.voters_since:
             return None
 
         directory = groups.directory_of(settings.data, saved_map.voters_since)
         problem = _find_problem(directory, saved_map.version)
         if problem is not None:
-            _replace_log(settings, directory, _newest_saved_state(settings.data, found.saved))
+            _replace_log(settings, directory, _newest_saved_state(settings.data, stored.saved))
         return problem
     finally:
         os.close(lock)
@@ -88,10 +88,10 @@ def _replay(directory: Path) -> MapState:
     return state
 
 
-def _newest_saved_state(data: Path, own: MapState) -> MapState:
+def _newest_saved_state(data: Path, own_state: MapState) -> MapState:
     """Return the newest map that any shard has saved. A shard must not be ahead of the new log."""
-    states = [own, *(examine(path.parent).saved for path in data.glob("shards/*/cluster"))]
-    history = own.map.cluster_id, own.map.voters_since
+    states = [own_state, *(examine(path.parent).saved for path in data.glob("shards/*/cluster"))]
+    history = own_state.map.cluster_id, own_state.map.voters_since
     return max(
         (state for state in states if (state.map.cluster_id, state.map.voters_since) == history),
         key=lambda state: state.map.version,

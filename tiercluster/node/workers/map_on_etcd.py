@@ -124,8 +124,7 @@ class MapOnEtcd:
     def _drain_inbox(self) -> list[bytes]:
         """Take messages from the inbox, and return the tier map commands among them.
 
-        The other messages are barriers, which are passed to the `EtcdDriver`. A barrier is a
-        request to be told once this node has applied everything committed before it.
+        The other messages are barriers, which are passed to the `EtcdDriver`.
         """
         messages = self._inbox.drain(TURN_LIMIT)
         for message in messages:

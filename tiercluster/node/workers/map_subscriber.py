@@ -84,11 +84,7 @@ class MapSubscriberWorker:
         return self._inbox.tell(frame)
 
     def barrier(self, barrier_id: str) -> None:
-        """Request a `BarrierDone` event for when this node's tier map has all earlier commits.
-
-        A no-op command is proposed, and the event follows once the map version at which it was
-        committed has arrived here.
-        """
+        """Request a `BarrierDone` event for when this node's tier map has all earlier commits."""
         if not self._inbox.tell(barrier_frame(self._node, barrier_id)):
             self._deliver(BarrierDone(barrier_id, ok=False))
 

@@ -1,6 +1,6 @@
-"""The file in which a stopping node saves the changes that its ledger (on disk) has missed.
+"""The file in which a stopping node saves the changes that its ledger has missed.
 
-It is named ``arrears``, and is in the data directory. See `node/maintenance/missed_changes.py`.
+The file is in the data directory. See `node/maintenance/missed_changes.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.raft import JournalError
 from tiercluster.tiermap.raft.files import largest_reserve, seal, unseal, with_reserve
 
-NAME = "arrears"
+NAME = "arrears"  # as releases have stored it
 MAGIC = b"tcA1"
 
 log = structlog.get_logger("tiercluster.node")

@@ -110,7 +110,6 @@ class PeerLinks:
         _keep_only(self._links, addresses)
         _keep_only(self._ping_links, ping_addresses)
 
-        # A member gets a new incarnation whenever it joins the cluster.
         old_incarnations = self._incarnations
         new_incarnations = {member.id: member.incarnation for member in tier_map.members}
         self._incarnations = new_incarnations
@@ -131,8 +130,8 @@ class PeerLinks:
     def _choose_ping_addresses(self, addresses: dict[str, str]) -> dict[str, str]:
         """Return the addresses of the members that get a second connection, for pings.
 
-        These are the members that grant leases, and a limited number of others. Members that are
-        already connected come first, so that the choice stays stable.
+        These are the grantors, and a limited number of others. Members that are already connected
+        come first, so that the choice stays stable.
         """
         connected_nodes = [node for node in self._links if node in addresses]
         new_nodes = [node for node in addresses if node not in self._links]

@@ -1,4 +1,4 @@
-"""Waits until any ZeroMQ socket, descriptor or TCP client of the request-serving thread is ready.
+"""Waits until any ZeroMQ socket, descriptor or TCP client of the shard's thread is ready.
 
 ZeroMQ's own poller checks each socket twice per turn, which takes a dozen system calls. A ZeroMQ
 socket's descriptor only signals messages that arrive after the socket was last used. So this poller

@@ -515,9 +515,9 @@ def _read_missed_changes(data: Path) -> bytes:
         raise StartError(text) from error
 
 
-def _plan_start(settings: NodeSettings, found: DataFound) -> Start:
+def _plan_start(settings: NodeSettings, stored: DataFound) -> Start:
     try:
-        return plan_start(settings, found)
+        return plan_start(settings, stored)
     except ValueError as error:
         raise StartError(str(error)) from error
 

@@ -1,7 +1,6 @@
 """Starts and stops this node's Raft threads as it gains or loses a vote, or the voters change.
 
-Each set of voters is a *group*, with a Raft log of its own. A *learner* is a node that is about to
-become a voter, and first tests its disk and network.
+`tiercluster.tiermap.raft` defines the terms, such as group and learner.
 """
 
 from __future__ import annotations

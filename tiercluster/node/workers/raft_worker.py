@@ -94,8 +94,7 @@ class RaftWorker(Generic[S]):
     def barrier(self, barrier_id: str) -> None:
         """Request a `BarrierDone` event for when this node has applied all earlier Raft commits.
 
-        A no-op is committed to find that out. The event reports failure after
-        ``barrier_timeout_s``.
+        The event reports failure after ``barrier_timeout_s``.
         """
         self._barrier_ids.append(barrier_id)
         self._wake()

@@ -1,7 +1,7 @@
-"""The thread that serves requests: it owns the node's sockets and its disk I/O child process.
+"""The shard's thread, which serves requests: it owns the node's sockets and its cold process.
 
 It waits until any of them is ready, and then runs one iteration of `node/shard/loop.py`, which
-decides what is read and for how long. It also performs the I/O that the request logic (the core)
+decides what is read and for how long. It also performs the I/O that the shard's core
 asks for.
 """
 
@@ -97,7 +97,7 @@ class ShardWorker:
         self._ready: dict[Any, int] = {}  # the poller's events in the current turn
 
         self._cold = ColdProcess(settings.cold_directory, poller, settings.data, settings.id)
-        self._cold.launch()  # Joining the cluster waits for the disk process, so start it early.
+        self._cold.launch()  # Joining the cluster waits for the cold process, so start it early.
         self.tell_cold = self._cold.tell
 
         self._core = core = ShardCore(settings, process_id, monotonic())
@@ -267,7 +267,7 @@ class ShardWorker:
         self._core.engine.parts.use_offer(self._direct.channel_offer(self._direct_port_number))
 
     def _close(self) -> None:
-        """Flush the audit log, close all sockets, and stop the disk process."""
+        """Flush the audit log, close all sockets, and stop the cold process."""
         self._audit.tick(math.inf)
         self._direct.close()
         self._peers.close()
@@ -278,7 +278,7 @@ class ShardWorker:
     # --- the loop's `ShardShell` ------------------------------------------------------------------
 
     def worker_messages(self) -> Iterator[ShardOrder | ColdAnswer]:
-        """Yield the waiting messages from the node's other threads and from its disk I/O process.
+        """Yield the waiting messages from the node's other threads and from its cold process.
 
         Messages with reloaded security keys are applied to the ports here, and are not passed on as
         they are.
