@@ -13,29 +13,17 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import structlog
 import zmq
 
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.net.link import Link, wait_for
-from tiercluster.cluster.net.sockets import new_context
-from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (
-    ANY_MEMBER,
-    CLIENT_ID_BYTES,
-    Fields,
-    Hello,
     Kind,
-    Recipient,
-    Request,
-    Result,
     StatusQuery,
-    Welcome,
 )
 from tiercluster.cluster.protocol.node_status import decode_status
-from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.units import short_size
 from tiercluster.errors import TierclusterError
@@ -53,7 +41,6 @@ from tiercluster.tiermap import (
     NodeState,
     TierMap,
     Voters,
-    decode_map,
     first_member_of,
 )
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
@@ -69,6 +56,7 @@ from .raft_groups import RaftWorkers, forget_unfounded
 from .resources import raise_limit
 from .saved_map import MapSaver, examine, forget
 from .shard import ShardWorker
+from .single_requests import ask_node, greet
 from .supervisor import Supervisor
 
 # A full collection walks every entry of the directory, which would stop the heartbeats, so it
@@ -81,8 +69,6 @@ TRIM_INTERVAL_S = 60.0
 TRIM_PAUSE_FACTOR = 5000
 INBOX_LIMIT = 10  # messages queued for the main thread; see `Node.on_hangup`
 KEPT_FREE_BYTES = 32 * 2**20  # between trims: a large answer's values, and the answer made of them
-REQUEST_TIMEOUT_S = 1.5  # for another node's answer; a dead host does not even refuse to connect
-POLL_S = 0.05
 # Begins a clean stop, and never counts as the second signal. Before the node has a handler for it,
 # it ends the process, which has not opened its disk by then.
 END_OF_INPUT = signal.SIGUSR1
@@ -320,7 +306,7 @@ class Node:
         for member in members:
             # A member that does not answer in time, or answers badly, is left out.
             with suppress(TierclusterError, ValueError, zmq.ZMQError):
-                answer = _request(
+                answer = ask_node(
                     member.address, Kind.STATUS, StatusQuery(), keys, to=(member.id, cluster_id)
                 )
                 statuses[member.id] = decode_status(answer)
@@ -628,7 +614,7 @@ def _refuse_duplicate_id(settings: NodeSettings, saved: TierMap, keys: CurveKeys
 
     # A joining node also looks at its address in the running cluster's tier map.
     seed_address, _, _ = settings.joins_through.partition(",")
-    seed = _greet(seed_address, keys) if seed_address else None
+    seed = greet(seed_address, keys) if seed_address else None
     if seed is None:
         return
     member = seed.tier_map.member(settings.id)
@@ -654,7 +640,7 @@ def _find_duplicate(
     if member is None or member.address == settings.address:
         return None
 
-    other = _greet(member.address, keys)
+    other = greet(member.address, keys)
     if other is None:
         return None
 
@@ -662,53 +648,3 @@ def _find_duplicate(
     if is_same_cluster and other.node == member.id:
         return member.address
     return None
-
-
-class _Greeting(NamedTuple):
-    """What a running node says about itself."""
-
-    node: str
-    tier_map: TierMap
-
-
-def _greet(address: str, keys: CurveKeys | None) -> _Greeting | None:
-    """Ask the node at this address for its id and its tier map.
-
-    Return None if it gives no valid answer, because a failed check must not block the start.
-    """
-    with suppress(TierclusterError, ValueError):
-        answer = _request(address, Kind.HELLO, Hello(), keys)
-        if isinstance(answer, Welcome):
-            return _Greeting(answer.node, decode_map(answer.map))
-    return None
-
-
-def _request(
-    address: str, kind: Kind, fields: Fields, keys: CurveKeys | None, to: Recipient = ANY_MEMBER
-) -> Result | None:
-    """Send one request to the node at this address, and return its answer; None if none comes."""
-    request_id = 1  # It is the only request on this connection.
-    client_id = os.urandom(CLIENT_ID_BYTES)
-    request = Request.plain(kind, request_id, client_id, fields, to=to)
-
-    context = new_context()
-    deadline = monotonic() + REQUEST_TIMEOUT_S
-    link = Link(context, address, keys)
-    is_sent = False
-    try:
-        while True:
-            now = monotonic()
-            if now >= deadline or link.failed_at:
-                return None
-
-            link.read_monitor(now)
-            if not is_sent:  # Sending fails until the connection is established.
-                is_sent = link.send(encode_request(request))
-
-            reply = link.receive(now)
-            if reply is not None and reply.rid == request_id:
-                return reply.fields
-            wait_for([link], POLL_S)
-    finally:
-        link.close()
-        context.term()
