@@ -217,7 +217,10 @@ class PayoffMonitor:
         return runs
 
     def _try_to_bypass(self, call: Call) -> Procedure[None]:
-        """Stop caching, unless the run times that other processes recorded speak against it."""
+        """Stop caching a function whose inputs are slow to hash, unless other processes object.
+
+        They object through the catalog: by having recorded a slow run, or one that has waited.
+        """
         shared_limits = yield from self._catalog.read_bypass_limits()
         recorded_runs = yield from self._read_recorded_runs(call)
 

@@ -170,7 +170,7 @@ class Explainer:
         hit = yield from self.find_hit(call)
         if hit is None:
             explanation = yield from self.explain_miss(call)
-            entries = yield from self._read_stored_results(call)
+            entries = yield from self._read_stored_results(call)  # these are outdated
             newest_trace = next((entry.metadata.trace for entry in entries.values()), b"")
             return replace(explanation, inputs=list_inputs(call, newest_trace))
 
@@ -186,8 +186,8 @@ class Explainer:
             if not is_usable:
                 continue
 
-            # A call can have several results, but real calls may read only its main key. If this
-            # result is under another key, make them look there too, so that they do hit.
+            # A call can have several results, for different input files. Calls normally read only
+            # the first. If this is another, make them read all, so that they really do hit.
             if encoded_key != self._api.space.encode_key(call.key):
                 self._keys.scheme.searches_all_variants = True
 
@@ -294,30 +294,43 @@ class Explainer:
         return (yield from self._prefer_outage(explanation))
 
     def find_ever_changing_globals(self, call: Call) -> Procedure[list[Symbol]]:
-        """Return the globals that differed in each run of this call, if the function never hit."""
+        """Return the globals that had another value in each run, if the function has never hit.
+
+        An example is ``STARTED = time.time()``, which gives each run a new version of the code.
+        """
         current_hashes = dict(shorten_digests(self._keys.scheme.symbols(call)))
-        if not any(_is_global(Symbol.parse(label)) for label in current_hashes):
+        global_symbols = list(filter(_is_global, map(Symbol.parse, current_hashes)))
+        if not global_symbols:
             return []
 
-        related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
-        newest_first = _sort_for_comparison(related.records, python_release_of(call.version))
-        versions = list(dict.fromkeys(record.version for record in newest_first))
-        if len(versions) != FUTILE_RUNS or call.version in versions:  # so only one run warns
-            return []
-        counters = yield from self.catalog.read_hit_counters()
-        if counters.hits:
+        earlier_versions = yield from self._find_versions_without_hits(call)
+        if not earlier_versions:
             return []
 
         hashes_by_run = [current_hashes]
-        for version in versions[:FUTILE_RUNS]:
-            hashes_by_run.append(dict((yield from self.catalog.read_symbols(version)) or ()))
+        for version in earlier_versions:
+            earlier_hashes = yield from self.catalog.read_symbols(version)
+            hashes_by_run.append(dict(earlier_hashes or ()))
 
-        changing = []
-        for label in current_hashes:
-            values = {hashes[label] for hashes in hashes_by_run if label in hashes}
-            if len(values) == len(hashes_by_run):
-                changing.append(Symbol.parse(label))
-        return [symbol for symbol in changing if _is_global(symbol)]
+        def differs_in_each_run(symbol: Symbol) -> bool:
+            distinct_hashes = {hashes[symbol] for hashes in hashes_by_run if symbol in hashes}
+            return len(distinct_hashes) == len(hashes_by_run)
+
+        return [symbol for symbol in global_symbols if differs_in_each_run(symbol)]
+
+    def _find_versions_without_hits(self, call: Call) -> Procedure[list[str]]:
+        """Return the earlier code versions that have run this call, if the function has never hit.
+
+        The list is empty unless there are exactly `FUTILE_RUNS`, so that only one run warns.
+        """
+        related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
+        newest_first = _sort_for_comparison(related.records, python_release_of(call.version))
+        versions = list(dict.fromkeys(record.version for record in newest_first))
+        if len(versions) != FUTILE_RUNS or call.version in versions:
+            return []
+
+        counters = yield from self.catalog.read_hit_counters()
+        return [] if counters.hits else versions
 
     def _take_load_failure(self, encoded_keys: Iterable[bytes]) -> str | None:
         """Return why this process has just failed to load one of these results, if it has."""
@@ -342,6 +355,7 @@ class Explainer:
         """Explain a miss from the records of earlier results for the same arguments."""
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
 
+        # A batched function with default keys stores most of its results without records.
         may_lack_records = self._is_batched and call.version != NO_VERSION
         if may_lack_records and not related.records:
             explanation = yield from self._explain_from_stored_rows(call)
@@ -364,11 +378,11 @@ class Explainer:
         return (yield from self._explain_new_arguments(call))
 
     def _explain_from_stored_rows(self, call: Call) -> Procedure[Explanation | None]:
-        """Explain a miss by the rows that are stored for the same item, but have no records.
+        """Explain the miss of one item of a batch by its stored results, which have no records.
 
-        Return None if there are no such rows.
+        Return None if the item has no results, with any code or inputs.
         """
-        row_keys = yield from scans.all_keys(self._api, call.group, MAX_COMPARED)
+        row_keys = yield from scans.all_keys(self._api, call.group, MAX_COMPARED)  # same arguments
         rows = yield from peek_stored_results(self._api, row_keys)
 
         own_key = without_variant(self._api.space.encode_key(call.key))

@@ -1,8 +1,8 @@
-"""Lets the threads and tasks of one process wait for each other's run of the same call.
+"""Lets the threads and tasks of one process wait for each other's run (*flight*) of the same call.
 
-The first caller to miss a key begins a *flight*, and computes. Later callers wait until that flight
-has *landed*, and then read the cache like any hit. So each gets a copy of its own, and no caller
-gets a result that was invalidated, or that depends on inputs which differ for it.
+The first caller to miss a key is the *leader* of a flight, and computes. Later callers wait until
+that flight has finished, and then read the cache like any hit. So each gets a copy of its own, and
+no caller gets a result that was invalidated, or that depends on inputs which differ for it.
 
 A caller never waits for a flight that is waiting for the caller, as in a recursion. It cannot see
 every such cycle. So it also gives up if the flight is blocked by another thread (`stalls`), and in
@@ -16,7 +16,7 @@ from collections.abc import Hashable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tiercluster.common.clock import monotonic
@@ -32,7 +32,7 @@ MIN_POLL_INTERVAL_S: Final = 0.001
 MAX_POLL_INTERVAL_S: Final = 0.05
 POLL_SHARE: Final = 0.05  # polling lengthens a wait by at most this share
 STALL_CHECK_INTERVAL_S: Final = 0.2
-MAX_REMEMBERED: Final = 1024  # keys whose latest landing is known
+MAX_REMEMBERED: Final = 1024  # keys whose latest flight is remembered
 
 
 class Landing(Enum):
@@ -44,17 +44,22 @@ class Landing(Enum):
     UNCACHEABLE = auto()  # no later result is likely to be stored either
 
 
+class _FinishedFlight(NamedTuple):
+    finished_at: float  # a monotonic time
+    landing: Landing
+
+
 class Flight:
     """One run that other callers may wait for.
 
     Attributes:
-        owns_claim: Whether its caller has put the placeholder under the key; see `claims`.
+        owns_claim: Whether its leader has claimed the key; see `claims`.
         landing: How it has ended; None until then.
     """
 
     def __init__(self, key: Hashable, *, owns_claim: bool) -> None:
         self._key = key
-        self._pid = os.getpid()  # in the child of a fork, the flight would never land
+        self._pid = os.getpid()  # in the child of a fork, the flight would never finish
         self._awaited: list[Flight] = []  # by the calls that its function has made
         self._stalls = StallDetector()
         self._checked_at = 0.0
@@ -64,7 +69,7 @@ class Flight:
 
     @contextmanager
     def leading(self) -> Iterator[None]:
-        """Mark the calls in this block as made by the flight. It must have landed at the end."""
+        """Mark the calls in this block as made by the flight, which is over when the block ends."""
         token = _enclosing.set((*_enclosing_flights(), self))
         try:
             yield
@@ -78,17 +83,19 @@ class Flight:
         if self.landing is not None:
             return
         with fork_lock():
-            _landings.put(self._key, (monotonic(), landing))
+            _finished_flights.put(self._key, _FinishedFlight(monotonic(), landing))
             if _flights.get(self._key) is self:
                 del _flights[self._key]
             self.landing = landing
         self._stalls.watch = None  # `_flights_of_watch` would otherwise keep the watch alive
 
     def wait(self) -> Procedure[Landing | None]:
-        """Return how the flight has landed; None if waiting for it could last for ever."""
+        """Wait for the flight, and return how it has ended; None if waiting could last for ever."""
+        # This caller may itself be running inside other flights, which then wait too.
         waiting_flights = _enclosing_flights()
         with fork_lock():
-            if any(self._leads_to(flight) for flight in waiting_flights):
+            would_deadlock = any(self._waits_for(flight) for flight in waiting_flights)
+            if would_deadlock:
                 return None
             for flight in waiting_flights:
                 flight._awaited.append(self)
@@ -113,13 +120,13 @@ class Flight:
             self._has_stalled = self._stalls.has_stalled()
         return self._has_stalled
 
-    def _leads_to(self, other: Flight) -> bool:
-        """Return whether this flight is the other, or cannot land before the other has."""
-        return self is other or any(each._leads_to(other) for each in set(self._awaited))
+    def _waits_for(self, other: Flight) -> bool:
+        """Return whether this flight is the other, or cannot finish before the other has."""
+        return self is other or any(awaited._waits_for(other) for awaited in set(self._awaited))
 
 
 _flights: dict[Hashable, Flight] = {}
-_landings = Recent[Hashable, tuple[float, Landing]](MAX_REMEMBERED)
+_finished_flights = Recent[Hashable, _FinishedFlight](MAX_REMEMBERED)  # the latest for each key
 _enclosing = ContextVar[tuple[Flight, ...]]("tiercluster_flights", default=())
 _flights_of_watch = WeakKeyDictionary[Watch, tuple[Flight, ...]]()
 
@@ -127,24 +134,31 @@ _flights_of_watch = WeakKeyDictionary[Watch, tuple[Flight, ...]]()
 def begin_or_find(key: Hashable, *, owns_claim: bool) -> tuple[Flight, bool]:
     """Return the flight for a key that has missed, and whether the caller is to lead it."""
     with fork_lock():
-        flight = _flights.get(key)
-        latest = _landings.get(key)
-        is_futile = latest is not None and latest[1] is Landing.UNCACHEABLE
-
-        # Two callers own a claim only if the first claim was deleted, which dooms its result.
-        if flight is not None and flight._pid == os.getpid():
-            is_doomed = flight.owns_claim and owns_claim
-            if not (is_futile or is_doomed):
-                return flight, False
+        running = _flights.get(key)
+        if running is not None and _is_worth_waiting_for(running, we_own_claim=owns_claim):
+            return running, False
 
         flight = _flights[key] = Flight(key, owns_claim=owns_claim)
         return flight, True
 
 
+def _is_worth_waiting_for(flight: Flight, *, we_own_claim: bool) -> bool:
+    """Return whether a running flight is likely to store its result."""
+    if flight._pid != os.getpid():
+        return False  # it runs in the parent of this forked process
+
+    # If we could claim the key too, the flight's claim was deleted, and its result will be refused.
+    if flight.owns_claim and we_own_claim:
+        return False
+
+    previous = _finished_flights.get(flight._key)
+    return previous is None or previous.landing is not Landing.UNCACHEABLE
+
+
 def was_stored_since(key: Hashable, moment: float) -> bool:
     """Return whether a flight has stored a result for a key since this monotonic time."""
-    latest = _landings.get(key)
-    return latest is not None and latest[0] >= moment and latest[1] is Landing.STORED
+    latest = _finished_flights.get(key)
+    return latest is not None and latest.finished_at >= moment and latest.landing is Landing.STORED
 
 
 def follow_into_threads(watch: Watch) -> None:

@@ -79,7 +79,7 @@ class FormerNames:
         return self._names_owned_by_this_copy(entries)
 
     def has_copy_under_other_name(self) -> Procedure[bool]:
-        """Return whether an equally named script has run this function, but not under our name."""
+        """Return whether an equally named script has run this function, but in another project."""
         if not self._script.path:
             return False
 

@@ -98,7 +98,7 @@ class ValueLoader:
         if self._caller is not None:
             yield from self._caller.read_tokens(self._source, [self._tags], calls=None)
 
-        # Without a lock, the read that misses also claims the key.
+        # Without a lock, the read that misses also claims the key, which saves a request.
         cached = yield from self.api.cached(self.encoded_key, None if lock else self._claim.fetch)
         if cached is not None:
             self.api.lookups.count(is_hit=True)
@@ -124,22 +124,25 @@ class ValueLoader:
         """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
         metadata = yield from self._prepare(lock_state)
 
+        # The value inherits the tags and the TTLs of any cached results that the function uses.
         heir = Heir(self._source, is_declared=None)
         value = self._value_or_function
         cost_s = 0.0
         if callable(value):
             value, cost_s = yield from heir.run(lock_state.compute_timed(value))
+
+        # Without our own tags and the inherited ones, an invalidation could go unnoticed.
         if metadata is None:
             return Outcome(value, Status.UNPREPARED)
-
-        tokens = yield from heir.settle(len(metadata.tokens))
+        inherited_tokens = yield from heir.settle(len(metadata.tokens))
         if not heir.is_complete:
             return Outcome(value, Status.UNPREPARED)
-        if heir.hidden_inputs:
+
+        if heir.hidden_inputs:  # the value depends on something that a hit could not check
             self.api.swallowed.note(SerializationError(heir.hidden_inputs[0].reason), NOT_CACHED)
             return Outcome(value, Status.NOT_STORED)
 
-        metadata = add_inherited(tokens, metadata._replace(cost_s=cost_s))
+        metadata = add_inherited(inherited_tokens, metadata._replace(cost_s=cost_s))
         store_once = partial(self._store, value, metadata, heir.limit_ttl(self._source.ttl_s))
         store = lock_state.store_with_retries(self.api, store_once, cost_s)
         status = yield from self.api.best_effort(store, fallback=Status.NOT_STORED)

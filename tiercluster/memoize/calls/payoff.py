@@ -1,4 +1,4 @@
-"""Decides from measured times whether caching a function is slower than simply running it.
+"""Decides whether *checking* (hashing) a function's inputs takes longer than simply running it.
 
 Each call of a cached function first *checks* its inputs, which means hashing them for the key. For
 a quick function of a large value, that takes longer than running the function.

@@ -143,7 +143,7 @@ def _format_collection(value: Any, hidden_types: tuple[type, ...]) -> str:
 
 
 def _fields_of(value: Any) -> dict[str, Any]:
-    """Return the named items of a small dict, dataclass or like record; none for other values."""
+    """Return the fields of a small dict, named tuple, dataclass or the like; none for the rest."""
     cls = type(value)
     fields = {}
     if cls is dict and len(value) <= MAX_PREVIEW_FIELDS:
@@ -153,23 +153,26 @@ def _fields_of(value: Any) -> dict[str, Any]:
     elif is_dataclass(cls) or any(derives_from(cls, name) for name in _RECORD_CLASSES):
         fields = {name: item for name, item in attributes(value).items() if name[:1] != "_"}
 
-    # A key that is no plain name may be data, such as an e-mail address or a token.
-    has_names = all(type(name) is str and _FIELD_NAME().fullmatch(name) for name in fields)
-    return fields if has_names and len(fields) <= MAX_PREVIEW_FIELDS else {}
+    # A key that is not a plain name may be private data, such as an e-mail address or a token.
+    has_plain_names = all(type(name) is str and _FIELD_NAME().fullmatch(name) for name in fields)
+    return fields if has_plain_names and len(fields) <= MAX_PREVIEW_FIELDS else {}
 
 
 def _format_fields(
     cls: type, fields: dict[str, Any], hidden_types: tuple[type, ...], *, may_nest: bool = True
 ) -> str:
-    """Show the numbers in a record, as in ``{depth: 3, rate: 0.1, ...}``, and none of its text."""
+    """Format the numeric fields of a dict or an object, as in ``{depth: 3, rate: 0.1, ...}``.
+
+    Text is never shown, since it may be secret. With ``may_nest``, one more level is shown.
+    """
     separator = ": " if cls is dict else "="
     items = []
     for name, item in fields.items():
-        is_numpy_number = derives_from(type(item), "numpy:number")
-        is_number = item is None or type(item) in (bool, int, float) or is_numpy_number
         if _is_secret_name(name):
             continue
-        if is_number:
+
+        is_numpy_number = derives_from(type(item), "numpy:number")
+        if item is None or type(item) in (bool, int, float) or is_numpy_number:
             items.append(f"{name}{separator}{_format_number(item, hidden_types)}")
         elif may_nest and _fields_of(item) and not _is_hidden(type(item), hidden_types):
             nested = _format_fields(type(item), _fields_of(item), hidden_types, may_nest=False)

@@ -133,7 +133,7 @@ class Loader(Protocol):
 
     @property
     def owns_claim(self) -> bool:
-        """Whether the read that missed has put the caller's placeholder under the key."""
+        """Whether the read that missed has also claimed the key for this caller."""
 
     def read(self) -> Procedure[Just | None]:
         """Return the cached value, if there is one by now."""
@@ -338,31 +338,33 @@ def load_missing(
 
 
 def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcome]:
-    """Wait for a caller in this process that computes the same value, or else compute it."""
+    """Wait for a caller in this process that computes the same value, or else compute it.
+
+    ``started_at`` is the monotonic time before the read that has missed.
+    """
     key = (id(loader.api.store), loader.encoded_key)
     lock_state = LockState()
     failures = 0
 
-    # During an outage, the other caller's value would not reach us.
+    # Waiting is pointless during an outage, because we get the other caller's value from the cache.
     while failures < MAX_FAILED_FLIGHTS and not loader.api.circuit_breaker.is_open:
         flight, is_leader = flights.begin_or_find(key, owns_claim=loader.owns_claim)
         if is_leader:
             with flight.leading():
-                has_just_landed = not loader.owns_claim and flights.was_stored_since(
-                    key, started_at
-                )
-                return (yield from _lead(flight, loader, lock_state, read_first=has_just_landed))
+                # An earlier leader may have stored the value since our miss.
+                may_be_stored = not loader.owns_claim and flights.was_stored_since(key, started_at)
+                return (yield from _lead(flight, loader, lock_state, read_first=may_be_stored))
 
         landing = yield from flight.wait()
         lock_state = LockState(has_waited=True)
         if landing is None or landing is Landing.UNCACHEABLE:
-            break
+            break  # no value can be expected from the other callers
 
         started_at = monotonic()
         cached = yield from loader.read()
         if cached is not None:
             return Outcome(cached.value, Status.ALREADY_CACHED)
-        if landing is not Landing.ABANDONED:
+        if landing is not Landing.ABANDONED:  # a cancelled leader does not count
             failures += 1
 
     return (yield from loader.compute_and_store(lock_state))
@@ -382,6 +384,7 @@ def _lead(
         flight.land(Landing.FAILED)
         raise
 
+    # ``unless=`` or ``cache_none=`` may exclude this result, and still accept the next one.
     flight.land(Landing.FAILED if outcome.reason == EXCLUDED else _LANDINGS[outcome.status])
     return outcome
 

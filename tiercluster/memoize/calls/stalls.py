@@ -61,9 +61,8 @@ def _waits_for_thread(frame: FrameType) -> bool:
         return True
 
     # A lock is written in C, so the frame stands at a ``with`` statement or a call of ``acquire``.
-    executed = [each for each in dis.get_instructions(frame.f_code) if each.offset <= frame.f_lasti]
-    if [each.opname for each in executed[-1:]] == ["BEFORE_WITH"]:
-        return True
-    if [each.opname for each in executed[-2:]] == ["LOAD_SPECIAL", "CALL"]:  # since Python 3.14
-        return True
-    return any(each.argval == "acquire" for each in executed[-_CALL_INSTRUCTIONS:])
+    executed = [op for op in dis.get_instructions(frame.f_code) if op.offset <= frame.f_lasti]
+    opnames = [op.opname for op in executed]
+    is_entering_with = opnames[-1:] == ["BEFORE_WITH"]
+    is_entering_with |= opnames[-2:] == ["LOAD_SPECIAL", "CALL"]  # since Python 3.14
+    return is_entering_with or any(op.argval == "acquire" for op in executed[-_CALL_INSTRUCTIONS:])

@@ -1,8 +1,20 @@
 """The *catalog*: metadata about cached functions and their results.
 
-Listings, `explain` and `prune` read it. A hit does not depend on it.
+Listings, `explain` and `prune` read it. A hit does not depend on it. These terms are used
+throughout the package:
+
+record        the catalog entry that describes one result
+code version  the hash of a function's code and globals, which is a part of each default key
+default key   a key that tiercluster derives, as opposed to a *custom key* from ``key=``
+row           the result for one item of a batched function; most quick rows have no record
 
 catalog      reads and writes the entries of one function
+entries      parses, reads and writes entries of any function
+clearing     deletes the results of one function
+stored       checks which results still exist
+result_lists lists the results of one function
+counters     stores the numbers of hits, and the times of last use
+exported     the records in archives
 entry_keys   the keys of those entries
 call_tags    the tags by which an invalidation reaches the callers of a function
 records      the entry that describes one result

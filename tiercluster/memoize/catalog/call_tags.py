@@ -1,4 +1,4 @@
-"""The tags by which a result depends on the cached functions that its run has called.
+"""The tags by which invalidating a cached function also invalidates the results of its callers.
 
 They work like the user's tags: each has a token, and deleting that invalidates all results that
 were stored with it. A function has three kinds:
@@ -61,7 +61,7 @@ class CallTags(NamedTuple):
     def invalidate_after(
         self, api: Api, delete: Procedure[T], calls: Sequence[Key] | None
     ) -> Procedure[T]:
-        """Delete the results of some calls, and then `invalidate` those that have used them."""
+        """Run ``delete`` for some calls' results, and then invalidate those of their callers."""
         try:
             result = yield from delete
         except TierclusterError as error:
@@ -71,17 +71,22 @@ class CallTags(NamedTuple):
         return result
 
     def invalidate(self, api: Api, calls: Sequence[Key] | None) -> Procedure[None]:
-        """Invalidate the results that have used these calls; with None, any call.
+        """Invalidate the results of the functions that have made these calls; with None, any call.
 
-        The calls' own results must be gone already, or a run could pair one with a new token.
+        Delete the calls' own results first. Otherwise a caller could read an old result, and store
+        its own with the new token of the tag, which would keep it valid.
         """
         ids = self._ids_of(calls)
         try:
             for start in range(0, len(ids), _MAX_IDS_PER_DELETE):
                 yield from api.tags.invalidate_ids(ids[start : start + _MAX_IDS_PER_DELETE])
 
-            # A run that swaps its tokens for this one reads it first, and then checks the others.
-            # With the opposite order here, that run cannot miss both deletes.
+            # The tag for any call must come last. A caller that has made many calls replaces their
+            # tags by that one tag, in two steps:
+            # 1. It reads the token of the tag for any call.
+            # 2. It checks that the tags of its single calls are still valid.
+            # If step 1 comes before the next line, the caller's token is invalidated here. If it
+            # comes after, step 2 sees the invalidations above.
             yield from api.tags.invalidate_ids([self.any])
         except TierclusterError as error:
             self._leave_pending(api, error, calls)

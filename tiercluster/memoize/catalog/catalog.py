@@ -231,17 +231,18 @@ class Catalog:
     def add_version(
         self, record: Record, symbols: Mapping[str, bytes], flags: int
     ) -> Procedure[None]:
-        """Store the `CodeVersion` of a new result, which explains later misses.
+        """Store the hashes of the code and globals behind a new result, to explain later misses.
 
         Args:
-            record: The record of a result that this version has just computed.
-            symbols: The hashes of the code and globals, by label.
-            flags: The flags of the result's entry, whose eviction priority the version gets.
+            record: The metadata of a result that this version of the code has just computed.
+            symbols: The hashes of the code and globals, by name.
+            flags: The flags of the result's entry. This entry gets the same eviction priority.
         """
-        # Listings depend on the entry if most rows have no records. It is then written in any case,
-        # with the highest priority, since rows that keep hitting are never evicted.
         rows = None
         if record.is_sample:
+            # Most results of this batch have no records, so listings find them only through this
+            # entry. Always write it, with the highest priority, so that it lasts as long as they
+            # do.
             rows = UnrecordedRows(
                 function=record.function,
                 size_bytes=record.size_bytes,
@@ -251,11 +252,12 @@ class Catalog:
             flags |= COST
         elif not symbols or not self._version_throttle.allows(record.version):
             return
+            return
 
-        # The entry is needed for as long as the record, which is kept longer than the result. It
-        # also serves the results of the next interval, during which this write is skipped.
+        # The entry must outlive the records of all results until the throttle allows another write.
         extra_lifetime_s = record.retention_s + REWRITE_INTERVAL_S
 
+        # The hashes of a version never change, so only new rows are a reason to overwrite it.
         write_class, mode = (OnceStoreOp, Mode.ADD) if rows is None else (StoreOp, Mode.SET)
         write = write_class(
             mode,
@@ -350,7 +352,7 @@ class Catalog:
         yield from CallTags.of_function(self._result_prefix).invalidate(self._api, calls=None)
 
         # If a script's project was renamed, results remain under the old name. They can only be
-        # found through the script's "copy tokens", so deleting those makes them unreachable.
+        # found through tokens in the catalog, so deleting those makes them unreachable.
         is_in_script = "@" in self._result_prefix  # as in "function@location:"
         if is_in_script:
             yield from scans.delete_selected(self._catalog_api, self.copy_tokens_prefix)
@@ -361,8 +363,8 @@ class Catalog:
     def _clear_custom_keys(self, on_keys: OnKeys) -> Procedure[int]:
         """Delete the function's results that were stored with ``key=``, and return their number.
 
-        The function's code is not available here. So this reads the *records*, the metadata that is
-        stored about each result, to find out which custom keys the function has used.
+        The function's code is not available here. So this reads the records of its results, to find
+        out which custom keys the function has used.
         """
         deleted_count = 0
         default_key_versions = set[str]()
@@ -487,7 +489,7 @@ class Catalog:
             if key is None:
                 continue
 
-            pattern = b"*:%b:%b?" % (key.version, key.inputs)
+            pattern = b"*:%b:%b?" % (key.version, key.inputs)  # "*" matches any arguments
             scan = scans.KeyScan(self._catalog_api, records_prefix, match=pattern, limit=1)
             while not scan.is_done:
                 record_keys += yield from scan.encoded_keys()
@@ -541,6 +543,7 @@ class Catalog:
             stored_records += yield from filter_stored(self._api, records)
             on_keys(len(batch))
 
+        # Most results of a batched function have no record, and must be found by their keys.
         if any(record.is_row for record in all_records):
             stored_records += yield from self._describe_unlisted_rows(
                 all_records, stored_records, on_keys
@@ -565,7 +568,9 @@ class Catalog:
     def _describe_unlisted_rows(
         self, all_records: Sequence[Record], stored_records: Sequence[StoredRecord], on_keys: OnKeys
     ) -> Procedure[list[StoredRecord]]:
-        """Make up a record for each stored row that has none, from the newest of its version.
+        """Make up records for the results (rows) of a batched function that were stored without.
+
+        Each is a copy of the newest record of its code version, with the row's own key and size.
 
         Args:
             all_records: All records of the function.
@@ -655,7 +660,7 @@ def _read_costs(keys: CatalogKeys, result_keys: Sequence[Key]) -> Procedure[dict
     if costs_s or not result_keys:
         return costs_s
 
-    # The results may be rows that were stored without records. Those have their cost in the header.
+    # A batched function stores most results without records. Those have their cost in the header.
     peek = PeekOp(Space(keys.namespace).encode_keys(result_keys), with_heads=True)
     yield peek
     for result_key, header in zip(result_keys, peek.heads, strict=True):
@@ -800,7 +805,11 @@ def _parse_record(encoded_key: bytes, data: bytes | None) -> Record | None:
 
 
 def parse_stand_in(encoded_key: bytes, data: bytes | None) -> Record | None:
-    """Turn a `CodeVersion` into a record for its rows; None if it has none, or is not valid."""
+    """Make up a record that stands for all results of a code version that have no records.
+
+    Such results come from batched functions, and the version's entry describes them. Return None if
+    the entry describes none, is invalid, or does not belong under this key.
+    """
     code_version = parse_entry(CodeVersion, data)
     namespace = scope_of(encoded_key)
     version = version_of_entry(encoded_key)
@@ -898,7 +907,7 @@ def read_records(encoded_keys: Sequence[bytes]) -> Procedure[list[Record]]:
 
 
 def read_stand_ins(catalog_keys: Iterable[bytes]) -> Procedure[list[Record]]:
-    """Make up a record of no call for each `CodeVersion` under these keys that has quick rows."""
+    """Return a made-up record for each code version under these keys that has unrecorded rows."""
     version_keys = [key for key in catalog_keys if is_key_of_code_version(key)]
     stand_ins = yield from read_entries(version_keys, parse_stand_in)
     return [record for record in stand_ins.values() if record is not None]
@@ -928,7 +937,7 @@ def filter_stored(api: Api, records: Sequence[Record]) -> Procedure[list[StoredR
 
 
 def peek_stored_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[list[StoredResult]]:
-    """Describe the complete results under these keys, reading only the header of each value."""
+    """Return the size and header of each complete result under these keys, without its value."""
     if not encoded_keys:
         return []
     peek, has_result = yield from peek_results(api, encoded_keys)
@@ -991,7 +1000,7 @@ def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[Pee
     entries = zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)
     for key, version, header, flags in entries:
         exists = version > 0
-        is_being_computed = header and is_claim(header, flags)
+        is_being_computed = header and is_claim(header, flags)  # a placeholder, not yet a result
         has_result.append(exists and not is_being_computed and key not in incomplete_keys)
     return peek, has_result
 

@@ -1,4 +1,4 @@
-"""Lists the cached functions by scanning the catalog, which has records of their results.
+"""Lists the cached functions by scanning the *catalog*, which has a *record* about each result.
 
     scan the catalog --> read one record of each version --> peek at the results
                          (it names the function)             (are they there, and how large?)
@@ -138,7 +138,7 @@ class ListedFunction:
         one_key_per_version = [keys_by_version[version][0] for version in unread_versions]
         yield from self._read_records(one_key_per_version)
 
-        # The records of a few rows may be all that a batched version had, and may be gone.
+        # A version of a batched function may have results but no records. Its own entry shows that.
         version_keys = _keys_starting_with(self._versions_prefix, catalog_keys)
         known_versions = self._default_key_versions
         unknown_keys = [key for key in version_keys if version_of_entry(key) not in known_versions]
@@ -172,7 +172,10 @@ class ListedFunction:
                     self._add_to_totals(stored_records)
 
     def count_rows(self, max_keys: int | None = None) -> Procedure[None]:
-        """Add the rows of a batched function to its totals, after all calls of `count_results`."""
+        """Count the results (rows) of a batched function by their keys, as most have no record.
+
+        Call this after all calls of `count_results`.
+        """
         if not self._batched_versions:
             return
 
@@ -264,7 +267,7 @@ class ListedFunction:
         return records
 
     def _remember_stand_in(self, stand_in: Record) -> None:
-        """Note a code version whose rows must be found by their keys."""
+        """Note a code version of a batched function, whose results must be found by their keys."""
         self._learn_name(stand_in)
         self._seen_versions.add(stand_in.version)
         self._default_key_versions.add(stand_in.version)
@@ -361,6 +364,8 @@ class Listing:
             for function, catalog_keys in self._group_by_function(page):
                 if not function.name:
                     yield from function.identify(catalog_keys)
+
+                # Once a function's name is known, its other entries are of no interest.
                 key_counts[function.catalog_prefix] += len(catalog_keys)
                 if function.name and key_counts[function.catalog_prefix] >= MIN_SKIPPED_KEYS:
                     scan.skip(function.catalog_prefix)
@@ -392,16 +397,18 @@ class Listing:
     def find_current_versions(self, functions: Collection[ListedFunction]) -> Procedure[None]:
         """Find out which code version of each function has stored the newest result.
 
-        So far, only one record of each version has been read, and the version with the newest of
-        those is the favourite. It usually has the most records, so we try not to read them.
+        So far, only one record of each version has been read. The version that seems newest usually
+        has the most records, so those are read only if another version turns out to have a newer
+        one.
         """
-        # Read all versions except the favourite. If none has a newer record, the favourite wins.
-        rivals = {function: function.other_versions for function in functions}
-        yield from self._find_newest_records(rivals)
+        seemingly_older = {function: function.other_versions for function in functions}
+        yield from self._find_newest_records(seemingly_older)
 
-        # A favourite that was overtaken is now among the other versions, and must be read as well.
-        overtaken = {function: function.other_versions - rivals[function] for function in functions}
-        yield from self._find_newest_records(overtaken)
+        # If one of those has a newer record, the version that seemed newest must be read as well.
+        still_unread = {
+            function: function.other_versions - seemingly_older[function] for function in functions
+        }
+        yield from self._find_newest_records(still_unread)
 
     def stats(self) -> Procedure[list[FunctionStats]]:
         """Return the statistics of all functions, largest first."""
@@ -506,11 +513,11 @@ def _compute_stats(
 
     # Find the newest code version. The one that seems newest so far usually has the most records,
     # so those are read only if another version turns out to have a newer one.
-    rivals = function.other_versions
-    if rivals:
-        yield from function.find_newest_records(keys, rivals)
-        overtaken = function.other_versions - rivals
-        yield from function.find_newest_records(keys, overtaken)
+    seemingly_older = function.other_versions
+    if seemingly_older:
+        yield from function.find_newest_records(keys, seemingly_older)
+        still_unread = function.other_versions - seemingly_older
+        yield from function.find_newest_records(keys, still_unread)
 
     return (yield from function.read_stats())
 

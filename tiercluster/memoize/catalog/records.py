@@ -37,9 +37,7 @@ NO_TOKENS: Final = in_envelope(b"", RAW, Metadata())  # the `Record.tokens` of a
 
 MAX_UNSAMPLED_ROWS: Final = 32  # a batch up to this size has a record for each row
 QUICK_ROW_S: Final = 0.001  # so does a batch whose rows have each taken at least this long
-SAMPLE_ROWS: Final = (
-    8  # the rows that get a record in any other batch, if it is the first of its call
-)
+SAMPLE_ROWS: Final = 8  # the rows that get a record in any other batch, if it is a call's first
 
 
 _Seconds = Annotated[float, Range(0, 2**40)]
@@ -143,7 +141,7 @@ def is_sampled(version: str, batch_size: int | None, cost_s: float) -> bool:
     return batch_size > MAX_UNSAMPLED_ROWS and cost_s < QUICK_ROW_S
 
 
-# Older records lack the last fields.
+# A record leaves out its last fields if they have their defaults.
 _form_of: Callable[[type], codec.Form] = cache(partial(codec.record, omits_defaults=True))
 _STORED_AT_INDEX = [field.name for field in fields(Record)].index("stored_at")
 

@@ -71,7 +71,7 @@ class Lookup(Enum):
 
 
 class Selector(NamedTuple):
-    """One attribute access or lookup in a chain such as ``config.rates[year]`` (a *route*).
+    """One attribute access or item lookup in a chain such as ``config.rates[year]``.
 
     Attributes:
         key: The attribute's name, or the key that is looked up.
@@ -278,7 +278,7 @@ def _drop_unreliable_lookups(
 
 
 def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction]) -> CodeAnalysis:
-    """Analyze a code object without the functions and comprehensions that are nested in it."""
+    """Find what a code object reads, assigns and imports, without its nested functions."""
     events = tuple(_find_events(instructions, code.co_freevars))
     uses = tuple(event.action for event in events if isinstance(event.action, Use))
     imports = tuple(event.action for event in events if isinstance(event.action, Import))
@@ -464,7 +464,7 @@ def shifts_arguments(
             return True
 
     # The wrapper may leave the call to an inner function that has ``args`` in its closure.
-    inner_functions = [each.argument for each in instructions if type(each.argument) is CodeType]
+    inner_functions = [op.argument for op in instructions if type(op.argument) is CodeType]
     return any(
         shifts_arguments(inner, args_name, leading_count, wrapped_names)
         for inner in inner_functions
@@ -480,8 +480,8 @@ def _is_shifting_load(
 ) -> bool:
     """Return whether the expression that loads ``args`` at ``index`` moves its items.
 
-    ``(session,) + args`` always does. ``f(a, b, *args)`` does unless the function that contains it
-    also receives two arguments before ``*args``, that is, unless ``leading_count`` is 2.
+    ``(session,) + args`` always does. ``f(a, b, *args)`` does, except in a wrapper that itself
+    takes two arguments before ``*args``. ``leading_count`` is the number of such arguments.
     """
     following = instructions[index + 1]
     if following.matches("BINARY_OP", "+"):
@@ -596,7 +596,7 @@ def operand_spans(instructions: Sequence[Instruction], index: int, count: int) -
 
 def _arguments_of(instructions: Sequence[Instruction], names: Collection[str]) -> frozenset[Any]:
     """Return the arguments of all instructions that have one of these names."""
-    return frozenset(each.argument for each in instructions if each.name in names)
+    return frozenset(op.argument for op in instructions if op.name in names)
 
 
 def _as_pairs(instructions: Sequence[Instruction]) -> list[tuple[str, Any]]:

@@ -1,7 +1,7 @@
-"""Reads bytecode to tell whether code uses the name of a folder, and not only the files in it.
+"""Tells from bytecode whether code reads a folder's name, as ``Path(__file__).parent.name`` does.
 
 Keys have the paths in a checkout in relative form, so that colleagues share results. That is wrong
-for code such as ``Path(__file__).parent.name``, whose result differs in a copy of the project.
+for such code, whose result differs in a copy of the project.
 
 The *depth* of a path is the number of its segments below the folder: 0 for the folder itself, and 1
 for a file in it. We follow each path through the variables that it is assigned to. Variables of the
@@ -49,8 +49,8 @@ class Variable(NamedTuple):
     is_container: bool = False
 
 
-class _Step(NamedTuple):
-    """What code does with the path in a variable, after going up some levels from it.
+class _Flow(NamedTuple):
+    """Where the path in a variable goes. ``root = file.parent`` goes one level up, into ``root``.
 
     Attributes:
         target: The variable that gets the path. With None, the code reads its last segment.
@@ -69,25 +69,39 @@ class _Argument(NamedTuple):
     is_only_one: bool
 
 
+class _Conversion(NamedTuple):
+    """An expression that turns a path into another, such as ``.parent`` or ``abspath(...)``.
+
+    Attributes:
+        end_index: The index of the instruction that leaves the new path on the stack.
+    """
+
+    end_index: int
+    levels_up: int
+
+
 def reads_folder_name(codes: Sequence[CodeType], depths: Mapping[Variable, int]) -> bool:
     """Return whether code may read the name of a folder, or of one above it.
 
+    This follows each path from variable to variable, until the code reads its last segment.
+
     Args:
         codes: The functions that a call may run.
-        depths: The variables that hold a path in the folder, each with the path's depth.
+        depths: The variables that hold a path in the folder, each with the number of levels that
+            the path is below the folder.
     """
-    known = dict(depths)
-    pending = list(known)
+    lowest_depths = dict(depths)
+    pending = list(lowest_depths)
     while pending:
         variable = pending.pop()
-        for step in _steps_from(variable, codes):
-            depth = known[variable] - step.levels_up
-            if step.target is None:
-                if depth <= 0:
+        for flow in _flows_from(variable, codes):
+            depth = max(lowest_depths[variable] - flow.levels_up, 0)
+            if flow.target is None:  # the code reads the last segment, as with ``.name``
+                if depth == 0:
                     return True
-            elif max(depth, 0) < known.get(step.target, ANY_DEPTH):
-                known[step.target] = max(depth, 0)
-                pending.append(step.target)
+            elif depth < lowest_depths.get(flow.target, ANY_DEPTH):
+                lowest_depths[flow.target] = depth
+                pending.append(flow.target)
     return False
 
 
@@ -96,7 +110,8 @@ def name_in_calls(code: CodeType) -> str:
     return code.co_qualname.removesuffix(".__init__").rpartition(".")[2]
 
 
-def _steps_from(variable: Variable, codes: Sequence[CodeType]) -> Iterator[_Step]:
+def _flows_from(variable: Variable, codes: Sequence[CodeType]) -> Iterator[_Flow]:
+    """Yield each place to which these functions pass the path in a variable."""
     for code in codes:
         # Most functions do not mention the variable, and need not be examined.
         if variable.function is None:
@@ -104,17 +119,17 @@ def _steps_from(variable: Variable, codes: Sequence[CodeType]) -> Iterator[_Step
         else:
             is_mentioned = variable.function == name_in_calls(code)
         if is_mentioned:
-            yield from (step for step in _steps_in(code, code) if step.source == variable)
+            yield from (flow for flow in _flows_in(code, code) if flow.source == variable)
 
 
 @lru_cache(MAX_CODES)
-def _steps_in(code: CodeType, function: CodeType) -> tuple[_Step, ...]:
+def _flows_in(code: CodeType, function: CodeType) -> tuple[_Flow, ...]:
     """Return what happens to each value that is loaded by ``code``, a part of ``function``."""
-    steps = list(_PathTracer(code, function).trace())
+    flows = list(_PathTracer(code, function).trace())
     for constant in code.co_consts:
         if type(constant) is CodeType:
-            steps += _steps_in(constant, function)
-    return tuple(steps)
+            flows += _flows_in(constant, function)
+    return tuple(flows)
 
 
 class _PathTracer:
@@ -125,119 +140,146 @@ class _PathTracer:
 
     def __init__(self, code: CodeType, function: CodeType) -> None:
         self._function = function
-        self._name = name_in_calls(function)
+        self._function_name = name_in_calls(function)
         self._instructions = list(_with_plain_calls(instructions_of(code)))
-        self._arguments = dict(self._find_arguments())
+        self._arguments_by_index = dict(self._find_arguments())
 
-    def trace(self) -> Iterator[_Step]:
-        parameters = self._function.co_varnames[: self._function.co_argcount]
-        for parameter in parameters:
-            yield _Step(Variable(_PARAMETERS, self._name), 0, Variable(parameter, self._name))
+    def trace(self) -> Iterator[_Flow]:
+        """Yield where the value of each variable goes, assuming that it is a path."""
+        # We do not match arguments to parameters, so any argument may flow into any parameter.
+        any_argument = Variable(_PARAMETERS, self._function_name)
+        for parameter in self._function.co_varnames[: self._function.co_argcount]:
+            yield _Flow(any_argument, levels_up=0, target=Variable(parameter, self._function_name))
 
         for index, instruction in enumerate(self._instructions):
-            if not instruction.name.startswith("LOAD_") or instruction.name == "LOAD_CONST":
+            loads_name = instruction.name.startswith("LOAD_") and instruction.name != "LOAD_CONST"
+            if not loads_name:
                 continue
+
             source = self._variable_of(instruction)
-            match self._following(index):
-                case [("CALL", 0), *_]:  # as in ``Path.cwd()``
+            match self._instructions_after(index):
+                case [("CALL", 0), *_]:  # ``source()``, such as ``Path.cwd()``
                     yield from self._follow(source, index + 1)
                 case [("GET_ITER", _), ("FOR_ITER", _), *_] | [_, ("BINARY_OP", "[]"), *_]:
+                    # In ``for x in source`` or ``source[key]``, an item may be the path.
                     yield from self._follow(source._replace(is_container=True), index + 2)
                     yield from self._follow(source, index)
                 case _:
                     yield from self._follow(source, index)
 
-    def _follow(self, source: Variable, index: int) -> Iterator[_Step]:
+    def _follow(self, source: Variable, index: int) -> Iterator[_Flow]:
+        """Yield where the path that the instruction at ``index`` loads ends up, if anywhere.
+
+        For ``root = Path(source).parent``, it goes one level up, and then into ``root``.
+        """
         levels_up = 0
         while (conversion := self._find_conversion(index)) is not None:
-            index, levels = conversion
-            levels_up += levels
+            index = conversion.end_index
+            levels_up += conversion.levels_up
 
         segments_read = self._count_segments_read(index)
         if segments_read:
-            yield _Step(source, levels_up + segments_read - 1, target=None)
-        elif (target := self._find_target(index)) is not None:
-            yield _Step(source, levels_up, target)
+            # Reading two segments reveals as much as going up once and reading one.
+            yield _Flow(source, levels_up + segments_read - 1, target=None)
+            return
 
-    def _find_conversion(self, index: int) -> tuple[int, int] | None:
-        """If the path is turned into another, return where that ends, and how far up it leads."""
-        argument = self._arguments.get(index)
+        target = self._find_target(index)
+        if target is not None:
+            yield _Flow(source, levels_up, target)
+
+    def _find_conversion(self, index: int) -> _Conversion | None:
+        """Return the expression that turns the path at ``index`` into another path, if any."""
+        argument = self._arguments_by_index.get(index)
         if argument is not None and argument.is_only_one:
-            if argument.function in _SAME_PATH:
-                return argument.call_index, 0
+            if argument.function in _SAME_PATH:  # such as ``abspath(path)``
+                return _Conversion(argument.call_index, levels_up=0)
             if argument.function == "dirname":
-                return argument.call_index, 1
+                return _Conversion(argument.call_index, levels_up=1)
 
-        match self._following(index):
+        match self._instructions_after(index):
             case [("LOAD_ATTR", "parent"), *_]:
-                return index + 1, 1
+                return _Conversion(index + 1, levels_up=1)  # path.parent
             case [("LOAD_ATTR", "parents"), ("LOAD_CONST", int(number)), ("BINARY_OP", "[]"), *_]:
-                return index + 3, number + 1
+                return _Conversion(index + 3, levels_up=number + 1)  # path.parents[1]
             case [("LOAD_CONST", ".."), ("BINARY_OP", "/"), *_]:
-                return index + 2, 1
+                return _Conversion(index + 2, levels_up=1)  # path / ".."
             case [("LOAD_ATTR", name), ("CALL", 0), *_] if name in _SAME_PATH:
-                return index + 2, 0
+                return _Conversion(index + 2, levels_up=0)  # path.resolve()
             case [("LOAD_ATTR", "rstrip"), _, ("CALL", 1), *_]:
-                return index + 3, 0
+                return _Conversion(index + 3, levels_up=0)  # path.rstrip("/")
         return None
 
     def _count_segments_read(self, index: int) -> int:
-        """Return how many segments at the end of the path the code may read as text."""
-        argument = self._arguments.get(index)
-        if argument is not None and argument.function in _SEARCHES:
-            return 2
-        if argument is not None:
-            return 1 if argument.is_only_one and argument.function in _LAST_SEGMENT else 0
+        """Return how many segments at the end of the path at ``index`` the code may read as text.
 
-        match self._following(index):
+        A search in the path is taken to read two: the name of a file, and that of its folder.
+        """
+        argument = self._arguments_by_index.get(index)
+        if argument is not None:
+            if argument.function in _SEARCHES:
+                return 2  # re.search(pattern, path)
+            if argument.is_only_one and argument.function in _LAST_SEGMENT:
+                return 1  # basename(path)
+            return 0
+
+        match self._instructions_after(index):
             case [("LOAD_ATTR", "parts"), ("LOAD_CONST", int(number)), *_] if number < 0:
-                return -number
+                return -number  # path.parts[-2]
             case [("LOAD_ATTR", "parts"), *_]:
                 return ANY_DEPTH
             case [("LOAD_ATTR", "split"), ("LOAD_CONST", "/"), _, ("LOAD_CONST", int(number))]:
-                return -number if number < 0 else ANY_DEPTH
+                return -number if number < 0 else ANY_DEPTH  # path.split("/")[-2]
             case [("LOAD_ATTR", name), *_] if name in _LAST_SEGMENT:
-                return 1
+                return 1  # path.name
             case [("CONTAINS_OP", _), *_]:
-                return 2
+                return 2  # "test" in path
             case [("LOAD_CONST", slice()), *_] | [_, _, ("BUILD_SLICE" | "BINARY_SLICE", _), *_]:
-                return 1
+                return 1  # path[-4:]
         return 0
 
     def _find_target(self, index: int) -> Variable | None:
-        """Return the variable that the path is assigned or passed to, or the returning function."""
-        if index in self._arguments:
-            return Variable(_PARAMETERS, self._arguments[index].function)
+        """Return the variable that receives the path at ``index``, if any.
 
-        match self._following(index):
-            case [("STORE_FAST" | "STORE_DEREF" | "STORE_GLOBAL", _), *_]:
+        A returned path is treated as a variable that has the name of the function.
+        """
+        if index in self._arguments_by_index:  # load(path)
+            return Variable(_PARAMETERS, self._arguments_by_index[index].function)
+
+        match self._instructions_after(index):
+            case [("STORE_FAST" | "STORE_DEREF" | "STORE_GLOBAL", _), *_]:  # root = path
                 return self._variable_of(self._instructions[index + 1])
-            case [("LOAD_FAST", _), ("STORE_ATTR", name), *_]:
+            case [("LOAD_FAST", _), ("STORE_ATTR", name), *_]:  # self.root = path
                 return Variable(name)
-            case [("RETURN_VALUE", _), *_]:
-                return Variable(self._name)
+            case [("RETURN_VALUE", _), *_]:  # return path
+                return Variable(self._function_name)
         return None
 
     def _variable_of(self, instruction: Instruction) -> Variable:
         name = str(instruction.argument)
         is_local = instruction.name.endswith(("_FAST", "_DEREF"))
         if is_local and name not in self._function.co_freevars:
-            return Variable(name, self._name)
+            return Variable(name, self._function_name)
         return Variable(name)
 
-    def _following(self, index: int) -> list[tuple[str, Any]]:
-        return [(each.name, each.argument) for each in self._instructions[index + 1 : index + 5]]
+    def _instructions_after(self, index: int) -> list[tuple[str, Any]]:
+        """Return the name and argument of the next four instructions, for a ``match``."""
+        return [(op.name, op.argument) for op in self._instructions[index + 1 : index + 5]]
 
     def _find_arguments(self) -> Iterator[tuple[int, _Argument]]:
-        """Yield the index at which each argument of a call ends, with the facts about that call."""
+        """Yield each argument of each call, with the index of the argument's last instruction."""
         for index, call in enumerate(self._instructions):
             if call.name not in ("CALL", "CALL_KW") or not call.argument:
                 continue
-            count = call.argument + 1 if call.name == "CALL_KW" else call.argument  # with the names
-            spans = list(operand_spans(self._instructions, index, count))
+
+            operand_count = call.argument
+            if call.name == "CALL_KW":
+                operand_count += 1  # for the tuple of the keywords
+
+            # The spans come last first, and the function is loaded just before the first argument.
+            spans = list(operand_spans(self._instructions, index, operand_count))
             function = str(self._instructions[spans[-1].start - 1].argument)
             for span in spans:
-                yield span.end - 1, _Argument(function, index, is_only_one=count == 1)
+                yield span.end - 1, _Argument(function, index, is_only_one=operand_count == 1)
 
 
 def _with_plain_calls(instructions: Iterator[Instruction]) -> Iterator[Instruction]:

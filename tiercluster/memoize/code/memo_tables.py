@@ -1,4 +1,4 @@
-"""Recognizes a dict in which code only remembers what it has computed.
+"""Recognizes from bytecode a dict that code uses only as a memo: to remember what it has computed.
 
     if key not in MEMO:                 if key in MEMO:
         MEMO[key] = compute(key)            return MEMO[key]
@@ -11,81 +11,110 @@ not true of a vocabulary, as in ``ids[word] = len(ids)``, or of a record of what
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from enum import Enum, auto
 from types import CodeType
+from typing import NamedTuple
 
 from .bytecode import ITEM, Instruction, instructions_of
 
 _VARIABLE_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
 _KEY_PARTS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_CONST", "LOAD_ATTR", "BUILD_TUPLE")
-_READ_ITEM = "read"
-_STORE_ITEM = "store"
-_TEST = "test"
+
+
+class _Action(Enum):
+    TEST = auto()  # ``key in memo``
+    READ = auto()  # ``memo[key]``
+    STORE = auto()  # ``memo[key] = value``
+    OTHER = auto()
+
+
+class _DictUse(NamedTuple):
+    """What code does with a dict, and the index of the instruction that does it."""
+
+    action: _Action
+    position: int
 
 
 def is_memo_table(name: str, codes: Iterable[CodeType]) -> bool:
     """Return whether all uses of a global or closure variable in some code are those of a memo."""
-    return all(_uses_only_as_memo(name, code) for code in codes)
+    return all(
+        _uses_only_as_memo(name, code) and is_memo_table(name, _nested_code(code)) for code in codes
+    )
 
 
 def _uses_only_as_memo(name: str, code: CodeType) -> bool:
+    """Return whether a function does not use the dict ``name``, or uses it only as a memo.
+
+    Such a function tests for a key once, then stores one item, and otherwise only reads items.
+    """
     if name not in (*code.co_names, *code.co_freevars):
-        return is_memo_table(name, _nested_code(code))
+        return True
 
-    steps = list(instructions_of(code))
+    instructions = list(instructions_of(code))
     uses = [
-        _classify_use(steps, index)
-        for index, step in enumerate(steps)
-        if step.name in _VARIABLE_LOADS and step.argument == name
+        _classify_use(instructions, index)
+        for index, instruction in enumerate(instructions)
+        if _loads_variable(instruction, name)
     ]
-    kinds = [kind for kind, _ in uses if kind != _READ_ITEM]
-    if uses and kinds != [_TEST, _STORE_ITEM]:
-        return False
+    if not uses:
+        return True
 
-    positions = dict(uses)
-    is_memo = not uses or _skips_only_the_store(
-        steps, name, positions[_TEST], positions[_STORE_ITEM]
-    )
-    return is_memo and is_memo_table(name, _nested_code(code))
+    other_than_reads = [use for use in uses if use.action is not _Action.READ]
+    if [use.action for use in other_than_reads] != [_Action.TEST, _Action.STORE]:
+        return False
+    test, store = other_than_reads
+    return _skips_only_the_store(instructions, name, test.position, store.position)
 
 
 def _nested_code(code: CodeType) -> list[CodeType]:
     return [constant for constant in code.co_consts if type(constant) is CodeType]
 
 
-def _classify_use(steps: Sequence[Instruction], load_index: int) -> tuple[str, int]:
-    """Return what the code does with the dict that it has just loaded, and at which index."""
-    index = load_index + 1
-    if steps[index].name == "CONTAINS_OP":
-        return _TEST, index
+def _loads_variable(instruction: Instruction, name: str) -> bool:
+    return instruction.name in _VARIABLE_LOADS and instruction.argument == name
 
-    # The key is the one value that the following instructions leave on the stack.
-    depth = 0
-    while steps[index].name in _KEY_PARTS:
-        depth += steps[index].effect or 0
+
+def _classify_use(instructions: Sequence[Instruction], load_index: int) -> _DictUse:
+    """Return what the code does with the dict that it loads at ``load_index``."""
+    index = load_index + 1
+    if instructions[index].name == "CONTAINS_OP":
+        return _DictUse(_Action.TEST, index)
+
+    # Skip the instructions that compute the key. They must leave one value on the stack.
+    values_added = 0
+    while instructions[index].name in _KEY_PARTS:
+        values_added += instructions[index].effect or 0
         index += 1
 
-    if depth == 1 and steps[index].matches("BINARY_OP", ITEM):
-        return _READ_ITEM, index
-    if depth == 1 and steps[index].name == "STORE_SUBSCR":
-        return _STORE_ITEM, index
-    return "", index
+    if values_added == 1 and instructions[index].matches("BINARY_OP", ITEM):
+        return _DictUse(_Action.READ, index)
+    if values_added == 1 and instructions[index].name == "STORE_SUBSCR":
+        return _DictUse(_Action.STORE, index)
+    return _DictUse(_Action.OTHER, index)
 
 
-def _skips_only_the_store(steps: Sequence[Instruction], name: str, test: int, store: int) -> bool:
-    """Return whether finding the key merely saves computing its value."""
-    jump = steps[test + 1]
+def _skips_only_the_store(
+    instructions: Sequence[Instruction], name: str, test_index: int, store_index: int
+) -> bool:
+    """Return whether finding a key in the dict ``name`` merely saves computing its value.
+
+    The indexes are those of the instructions for ``key in memo`` and for ``memo[key] = value``.
+    """
+    jump = instructions[test_index + 1]
     if not (jump.is_jump and jump.name.endswith("IF_FALSE")):
         return False
 
-    is_not_in = bool(steps[test].argument)
+    is_not_in = bool(instructions[test_index].argument)
     if is_not_in:
-        # The jump leads to the statement after the store, and nothing returns before that.
-        lands_after_store = steps[store].offset < jump.argument <= steps[store + 1].offset
-        returns = any(step.name.startswith("RETURN") for step in steps[test:store])
-        return lands_after_store and not returns
+        # ``if key not in memo:`` must end with the store, and must not return before that.
+        store, after_store = instructions[store_index : store_index + 2]
+        ends_with_store = store.offset < jump.argument <= after_store.offset
+        returns = any(op.name.startswith("RETURN") for op in instructions[test_index:store_index])
+        return ends_with_store and not returns
 
-    first = steps[test + 2]
-    if not (first.name in _VARIABLE_LOADS and first.argument == name):
+    # ``if key in memo:`` must be followed by ``return memo[key]``.
+    body_index = test_index + 2
+    if not _loads_variable(instructions[body_index], name):
         return False
-    kind, index = _classify_use(steps, test + 2)
-    return kind == _READ_ITEM and steps[index + 1].name == "RETURN_VALUE"
+    use = _classify_use(instructions, body_index)
+    return use.action is _Action.READ and instructions[use.position + 1].name == "RETURN_VALUE"

@@ -295,7 +295,7 @@ def home_of(function: Any) -> Home:
     """Return the location of the script or notebook that defines a function.
 
     This tells apart programs that are all called ``__main__``. A notebook's location is its working
-    directory. For a function of an imported module, the `Home` is empty.
+    directory. For a function of an imported module, the location is empty.
     """
     script = script_of(function)
     if not script:
@@ -303,8 +303,11 @@ def home_of(function: Any) -> Home:
 
     spec = script.get("__spec__")  # ``python -m`` sets this
     module = spec.name if isinstance(spec, ModuleSpec) else SCRIPT
-    if module.rpartition(".")[2] in SCRIPTS or not script.get("__file__"):
+    is_called_main = module.rpartition(".")[2] in SCRIPTS
+    if is_called_main or not script.get("__file__"):
         return _home_of_script(script)
+
+    # After ``python -m shop.train``, the module's name identifies the script.
     return Home(checkout=_find_project_root(module, script["__file__"]), module=module)
 
 
@@ -435,15 +438,18 @@ def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
     """
     if native_base(kind) is kind:  # implemented in C
         return [kind.__module__, kind.__qualname__]
-    original_names = register_if_copied(kind) if is_from_script(kind) else None
-    if module_of(kind) != SCRIPT:
-        return [original_names[0] if original_names else _importable_name(kind, may_be_replaced)]
 
     # A worker process gets a pickled copy of a script's class, which carries the original's names.
-    if original_names:
-        return list(original_names)
+    original_names = register_if_copied(kind) if is_from_script(kind) else None
+
+    if module_of(kind) != SCRIPT:  # the name of its module is unique
+        if original_names:
+            return [original_names[0]]
+        return [_importable_name(kind, may_be_replaced)]
 
     # All scripts are called ``__main__``, so the file name has to tell them apart.
+    if original_names:
+        return list(original_names)
     scope = current_scope.get()
     script_name = _script_file_name(scope.script if scope else None)
     return [_importable_name(kind, may_be_replaced), script_name]

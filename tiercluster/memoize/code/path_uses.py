@@ -1,4 +1,4 @@
-"""Reads bytecode to find out whether a string may be passed on as a complete path.
+"""Tells from bytecode whether a string is used as a whole path, or only as the start of one.
 
 ``load(DATA)`` may read all of a folder. ``load(DATA / "a.csv")`` names only one file, like
 ``load("data/a.csv")``, and ``reply["data"]`` names nothing. Any use that is not recognized here may
@@ -57,6 +57,19 @@ class _Use(NamedTuple):
 
     source: Source
     role: Role
+
+
+class _Load(NamedTuple):
+    """A value that code loads, such as the ``"data"`` in ``ROOT / "data"``.
+
+    Attributes:
+        start: The index of the instruction that loads the value.
+        end: The index of the instruction that completes its path, here the ``/``.
+    """
+
+    source: Source
+    start: int
+    end: int
 
 
 def find_roles(
@@ -129,48 +142,43 @@ class _UseClassifier:
         ]
         self._key_indexes = set(_indexes_of_literal_keys(instructions))
         self._name_ends = dict(_spans_of_literal_names(instructions))  # by their first index
+
+        # The instructions inside ``Path(...)`` and ``os.path.join(...)``.
         joins = list(_arguments_of_joins(instructions))
         self._join_argument_indexes = {index for arguments in joins for index in arguments}
-
-        # In ``Path(download(DATA))``, the join is not the first to get ``DATA``.
-        self._direct_join_indexes = {
-            index
-            for arguments in joins
-            for start, end in _split_arguments(instructions, arguments)
-            if not any(each.name in ("CALL", "CALL_KW") for each in instructions[start:end])
-            for index in range(start, end)
-        }
+        self._direct_join_indexes = set(_indexes_of_plain_arguments(instructions, joins))
 
     def classify(self) -> Iterator[_Use]:
-        """Yield each use of a literal, variable or attribute."""
-        # Pair each with the end of its expression, such as the ``/`` in ``ROOT / "data"``.
+        """Yield each use of a literal, variable or attribute, with its role as a path."""
         loads = [
-            (source, index, self._end_of_path(index))
+            _Load(source, index, self._end_of_path(index))
             for index, instruction in enumerate(self._instructions)
             for source in _sources_loaded_by(instruction)
         ]
-        possible_whole_paths = {source for source, _, end in loads if self._may_be_whole_path(end)}
+        used_as_whole_path = {load.source for load in loads if self._may_be_whole_path(load.end)}
 
-        for source, index, end in loads:
-            consumer = self._instructions[end + 1]
-            has_slash = isinstance(source, StringLiteral) and "/" in source.text
-            if consumer.name == "BUILD_CONST_KEY_MAP" and has_slash:
-                # A dict key with a slash may be a path: ``{"models/a": 0.7, "models/b": 0.3}``.
-                is_whole_path = True
-            elif consumer.name == "STORE_FAST":
-                # After ``folder = "data"``, what matters is how the code uses ``folder``.
-                variable = consumer.argument
-                is_whole_path = variable in possible_whole_paths
+        for load in loads:
+            is_after_slash = _operation_of(self._instructions[load.start + 1]) == _DIVIDE
+            if not self._may_end_up_as_whole_path(load, used_as_whole_path):
+                yield _Use(load.source, Role.PARTIAL)
+            elif is_after_slash or load.start in self._direct_join_indexes:
+                yield _Use(load.source, Role.JOINED)  # ``ROOT / x`` or ``Path(x)``
             else:
-                is_whole_path = self._may_be_whole_path(end)
+                yield _Use(load.source, Role.WHOLE)
 
-            is_divisor = _operation_of(self._instructions[index + 1]) == _DIVIDE
-            if not is_whole_path:
-                yield _Use(source, Role.PARTIAL)
-            elif is_divisor or index in self._direct_join_indexes:
-                yield _Use(source, Role.JOINED)
-            else:
-                yield _Use(source, Role.WHOLE)
+    def _may_end_up_as_whole_path(self, load: _Load, used_as_whole_path: set[Source]) -> bool:
+        """Return whether a value may be used as a whole path, directly or through a variable."""
+        consumer = self._instructions[load.end + 1]
+        if consumer.name == "STORE_FAST":
+            # After ``folder = "data"``, what matters is how the code uses ``folder``.
+            variable = consumer.argument
+            return variable in used_as_whole_path
+
+        # A dict key with a slash may be a path: ``{"models/a": 0.7, "models/b": 0.3}``.
+        has_slash = isinstance(load.source, StringLiteral) and "/" in load.source.text
+        if consumer.name == "BUILD_CONST_KEY_MAP" and has_slash:
+            return True
+        return self._may_be_whole_path(load.end)
 
     def _end_of_path(self, index: int) -> int:
         """Go from ``x`` to the instruction that completes ``ROOT / x`` or ``Path(x)``, if any."""
@@ -182,7 +190,7 @@ class _UseClassifier:
             index += 1
 
     def _may_be_whole_path(self, index: int) -> bool:
-        """Return False if a value is only used as a key, or as the start of a longer path."""
+        """Return False if the value at ``index`` is only a key, or the start of a longer path."""
         previous = _operation_of(self._instructions[index - 1])
         following = self._instructions[index + 1]
 
@@ -225,13 +233,8 @@ class _UseClassifier:
 
     def _is_followed_by_name(self, index: int) -> bool:
         """Return whether a literal name is appended to the value at ``index``: ``x / "a.csv"``."""
-        is_f_string_field = self._instructions[index + 1].name.startswith("FORMAT")
-        if is_f_string_field:  # ``f"{x}/a.csv"``
-            start = index
-            while self._instructions[start].name == "LOAD_ATTR":  # ``f"{settings.x}/a.csv"``
-                start -= 1
-            starts_file_name = start in self._name_ends
-            return starts_file_name and str(self._instructions[index + 2].argument).startswith("/")
+        if self._instructions[index + 1].name.startswith("FORMAT"):
+            return self._is_folder_in_f_string(index)
 
         name_end = self._name_ends.get(index + 1)
         if name_end is None:
@@ -245,6 +248,14 @@ class _UseClassifier:
                 return bool(operator == "/")
             case _:  # ``os.path.join(x, "a")``
                 return index in self._join_argument_indexes
+
+    def _is_folder_in_f_string(self, index: int) -> bool:
+        """Return whether the value at ``index`` is used like ``x`` in ``f"{x}/a.csv"``."""
+        start = index
+        while self._instructions[start].name == "LOAD_ATTR":  # ``f"{settings.x}/a.csv"``
+            start -= 1
+        starts_file_name = start in self._name_ends
+        return starts_file_name and str(self._instructions[index + 2].argument).startswith("/")
 
 
 def _sources_loaded_by(instruction: Instruction) -> list[Source]:
@@ -316,6 +327,19 @@ def _arguments_of_joins(instructions: Sequence[Instruction]) -> Iterator[range]:
             if stack_depth < 0 or (stack_depth == 0 and instructions[end].name == "CALL"):
                 yield range(start + 1, end)
                 break
+
+
+def _indexes_of_plain_arguments(
+    instructions: Sequence[Instruction], calls: Iterable[range]
+) -> Iterator[int]:
+    """Yield the indexes of the instructions in those arguments that contain no further call.
+
+    In ``Path(ROOT, download(DATA))``, that is only the load of ``ROOT``.
+    """
+    for arguments in calls:
+        for start, end in _split_arguments(instructions, arguments):
+            if not any(op.name in ("CALL", "CALL_KW") for op in instructions[start:end]):
+                yield from range(start, end)
 
 
 def _split_arguments(instructions: Sequence[Instruction], arguments: range) -> Iterator[Span]:

@@ -1,4 +1,4 @@
-"""Gives a script's location a name (its *home*) that is the same in all checkouts of a project.
+"""Names a script's location (its *home*), in a way that is the same in all checkouts of a project.
 
 All scripts are called ``__main__``, so keys tell them apart by their homes, such as
 "shop/jobs/train.py". Outside any project, the user's home directory takes the place of the
@@ -167,7 +167,7 @@ def _repository_names(checkout: Path) -> Iterator[str]:
         if not origin:
             break
 
-        checkout = checkout / origin
+        checkout = checkout / origin  # in case the origin is a local path
         is_local_checkout = os_path.exists(checkout / ".git")
         if not is_local_checkout:
             # The last segment of the URL is the same for SSH, HTTPS and forks.

@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 
 from .bytecode import ITEM, MAX_CODES, Access, Use, analyze, statements_of
 
-RECORDERS: Final = ("append", "appendleft", "extend", "add", "update", "clear")  # return nothing
+# Methods of containers that change them. The first kind reveals nothing about their contents.
+RECORDERS: Final = ("append", "appendleft", "extend", "add", "update", "clear")
 FILLERS: Final = (*RECORDERS, "setdefault")
 _ATTRIBUTE_CHECKS = ("hasattr", "getattr")
 

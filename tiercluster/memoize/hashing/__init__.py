@@ -1,5 +1,14 @@
 """Fingerprints: hashes of values that are the same in every process.
 
+These terms are used throughout the package:
+
+description  nested lists of primitive values that stand for a value, and that are then hashed
+state        an object's attributes and other contents, from which its description is made
+record       an object that holds only plain data, such as a dataclass or a named tuple
+handle       a library's object that leads outside the process, such as a connection
+cache entry  what an object caches in itself: a cached property, or an item of a memo dict
+fill         a cache entry that a cached function has added, and that keys therefore leave out
+
 fingerprints       the walk through a value; start here
 labels             unique names for the functions and classes in a value
 columns            hashing many values of one class at once

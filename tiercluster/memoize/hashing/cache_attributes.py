@@ -1,4 +1,4 @@
-"""Decides which attributes of an object are internal caches, by inspecting its class's bytecode.
+"""Decides from a class's bytecode which of its attributes are internal caches, and not real state.
 
 A function that only fills a cache has not changed its argument. The state alone cannot tell:
 ``graph.add_node(k)`` and ``self._squares[k] = k * k`` both add an item to a private dict. But the
@@ -121,10 +121,13 @@ def _guess_role_of_private(kind: type, name: str) -> Role:
 
 
 def refine_role(kind: type, name: str, guess: Role, value: Any) -> Role:
-    """Decide whether an attribute is ordinary state or a kind of cache, given its present value.
+    """Correct the guessed role of an attribute if its present value contradicts the guess.
 
-    ``guess`` is the role that the code of the class ``kind`` suggests for the attribute ``name``.
-    It stands unless the value contradicts it.
+    Args:
+        kind: The class that has the attribute.
+        name: The attribute's name.
+        guess: The role that the code of the class suggests: ordinary state, or a kind of cache.
+        value: The attribute's value.
     """
     value_type: type = type(value)
     match guess:
@@ -269,7 +272,7 @@ def _is_loaded_by_each_reader(kind: type, name: str) -> bool:
     if other_writes:
         return False  # some method changes the attribute in another way, so it is real state
 
-    # These methods test whether the attribute is missing, and load it if so.
+    # Find the methods with a check such as ``if self.model is None: self.load()``.
     checkers = [
         method
         for method in methods
@@ -380,6 +383,7 @@ def _write_kinds(kind: type, name: str) -> frozenset[_WriteKind]:
 
 def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterator[_WriteKind]:
     """Yield the kind of each write that a method makes to ``self.<name>`` or to its contents."""
+    # Each event is a use of a variable, together with whether every call gets that far.
     events = [event for event in analyze(method).events if isinstance(event.action, Use)]
     uses = [event.action for event in events if isinstance(event.action, Use)]
     self_name = method.co_varnames[0]

@@ -139,11 +139,11 @@ def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
     have the same key on the next call. Call this only for a value that is otherwise unchanged.
     """
     for entry_id, entry in _new_or_changed_entries(before, after).items():
-        # A real cache always gets the same value for equal objects. If this entry has had another
-        # value before, it must stay in keys, unless it is only metadata, such as a timestamp.
+        # A real cache always gets the same value for equal objects. So an entry that has had
+        # another value before must stay in keys. Metadata, such as a timestamp, is exempt.
         earlier_fill = _fills.get(entry_id)
-        is_inconsistent = earlier_fill is not None and earlier_fill.digest != entry.digest
-        if is_inconsistent and entry.role is not Role.METADATA:
+        had_other_value = earlier_fill is not None and earlier_fill.digest != entry.digest
+        if had_other_value and entry.role is not Role.METADATA:
             continue
 
         # Lazy loading may have overwritten a placeholder, such as ``_is_loaded = False``. Keep the

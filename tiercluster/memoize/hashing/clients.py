@@ -228,12 +228,12 @@ class Settings:
         A dict of default headers does, for example, but a serializer or a lookup table does not.
         ``owner`` is the class that has the attribute ``name``.
         """
-        # Configuration classes define equality, unlike machinery such as a serializer.
+        # A configuration class defines equality, unlike a helper such as a serializer.
         owner_is_config = not is_compared_by_identity(owner)
         if may_be_client(owner) or _is_from_http_library(owner) or owner_is_config:
             return True
 
-        # The owner is machinery, so accept only the values that clearly look like settings.
+        # In such a helper, accept only the values that clearly look like settings.
         kind: type = type(value)
         if kind is dict:
             is_small = len(value) <= MAX_OPTIONS  # a larger dict is probably a lookup table
@@ -279,6 +279,7 @@ class Settings:
         if _is_plain_mapping(kind):
             return self._describe_mapping(value)
 
+        # The client's own helper objects, their methods, and the library's plain functions.
         if _is_component(value, self._client_class):
             return self._describe_component(value)
         if kind is MethodType and _is_component(value.__self__, self._client_class):
@@ -286,7 +287,7 @@ class Settings:
         if kind is FunctionType and not value.__closure__ and not is_user_code(value):
             return ["function", value.__module__, value.__qualname__]
 
-        # Anything else is hashed by the caller, so only a placeholder goes here.
+        # Anything else, such as the user's hook, is hashed by the caller. Leave a placeholder.
         self.foreign_objects.append(value)
         return ["other"]
 

@@ -79,7 +79,10 @@ class Nesting(NamedTuple):
         return min(self.max_cells, MAX_INNER_CELLS * len(group))
 
     def may_be_cyclic(self, group: Column) -> bool:
-        """Return whether these values of one type may contain themselves, as linked nodes may."""
+        """Return whether these values of one type may contain themselves, as linked nodes may.
+
+        That requires values of the same type further out in the nested collection.
+        """
         sample = group[0]
         groups_of_same_type = [
             enclosing for enclosing in self.enclosing_groups if type(enclosing[0]) is type(sample)
@@ -87,8 +90,8 @@ class Nesting(NamedTuple):
         if not groups_of_same_type or isinstance(sample, tuple):  # a cycle needs something mutable
             return False
 
-        # The hash must not depend on whether equal hashable values are one object or several. So
-        # the test by id below cannot be used for them, and a cycle has to be assumed.
+        # Python may or may not share equal hashable values. Comparing their ids would make the hash
+        # depend on that, so assume a cycle instead.
         if isinstance(sample, Hashable):
             return True
 
@@ -126,7 +129,8 @@ def group_by_type(items: Column) -> tuple[bytes, list[Column]]:
 def split_into_columns(group: Column, max_cells: int) -> list[Column] | None:
     """Split containers, dates or numpy values of one type into lists of their components.
 
-    Return None for any other type, or if a column would be longer than ``max_cells``.
+    For example, ``[{"a": 1}, {"b": 2}]`` gives a column for the lengths, ``["a", "b"]`` and
+    ``[1, 2]``. Return None for any other type, or if a column would be longer than ``max_cells``.
     """
     kind: type = type(group[0])
     if kind in (list, tuple, dict, set, frozenset):
@@ -224,7 +228,8 @@ def containers_in_plain_rows(rows: Column) -> Column | None:
 
         is_container = map(container_types.__contains__, types)
         containers = list(compress(level, is_container))
-        if sum(map(len, containers)) > MAX_CELLS * len(rows):
+        is_too_large = sum(map(len, containers)) > MAX_CELLS * len(rows)
+        if is_too_large:
             return None
 
         if tuple in container_types:  # search the tuples too, but leave them out of the result

@@ -140,7 +140,7 @@ class Holder(Enum):
 
     USER = auto()  # the user's own data
     LIBRARY = auto()  # a library's object, whose strings may name files or environment variables
-    WRAPPER = auto()  # a library's decorator object, whose unhashable parts are only its machinery
+    WRAPPER = auto()  # a library's decorator object, whose unhashable parts are only its internals
 
 
 class _Context(NamedTuple):
@@ -366,9 +366,8 @@ class Description:
             TypeError: A part other than a cache cannot be hashed.
         """
         # A string or number needs no walk, unless it was declared with `constant`.
-        if type(value) in self._primitive_types and not (
-            DECLARED_CONSTANTS and self.find_constant(value)
-        ):
+        is_primitive = type(value) in self._primitive_types
+        if is_primitive and not (DECLARED_CONSTANTS and self.find_constant(value)):
             is_long_text = length_hint(value) > columns.SLICE_CHARS
             digest = columns.digest_of_text(value) if is_long_text else digest_of(value)
             return Fingerprint(digest, digest)
@@ -394,9 +393,9 @@ class Description:
     def _hash_without_caches(self, value: Any) -> bytes:
         """Return the hash of a value without its internal caches.
 
-        A handle, such as a database connection, must not be hashed by its state, since that
-        changes with use. But a handle is only recognized after part of its state has been hashed.
-        So if the walk discovers a handle, its results are discarded, and the walk is repeated.
+        The state of a handle, such as a database connection, must stay out of the hash. But we
+        recognize a handle only when we reach its socket, and have hashed part of its state by then.
+        So if the walk discovers a handle, the walk is repeated without it.
         """
         definitions_before = dict(self.definitions)
         path_count_before = len(self.paths)
@@ -490,8 +489,8 @@ class Description:
         finally:
             graph.in_progress.discard(value_id)
 
-        # Caches such as cached properties are hashed later, and are not in the description. So
-        # remember where this object was, to tell it from an equal one whose caches differ.
+        # A description leaves out caches such as cached properties. If the object has any, note its
+        # position, so that a second occurrence can be told from a copy with different caches.
         contains_caches = len(graph.deferred_entries) > cache_entry_count
         if contains_caches:
             graph.cache_owner_indexes[value_id] = object_index
@@ -506,8 +505,8 @@ class Description:
         """Return the description of an object that was visited before, or None for a new object."""
         graph = self._graph
         if value_id in graph.cache_owner_indexes:
-            # Descriptions omit internal caches. Record that this is the very same object again, or
-            # it would look like a copy whose caches hold something else.
+            # Descriptions omit internal caches, so a copy with other caches would look the same.
+            # Record that this is the very same object again.
             first_index = graph.cache_owner_indexes[value_id]
             graph.cache_owner_repeats.append((graph.objects, first_index))
 
@@ -763,9 +762,9 @@ class Description:
         hashed before. That is much quicker than describing the rows again.
         """
 
-        def compute_digest(description: Description) -> bytes:
+        def compute_digest(hasher: Description) -> bytes:
             nesting = Nesting(max_cells=columns.MAX_CELLS * len(rows))
-            return digest_of(description._describe_column(rows, max_depth, nesting))
+            return digest_of(hasher._describe_column(rows, max_depth, nesting))
 
         is_worth_memoizing = len(rows) == columns.BATCH_ROWS and type(rows[0]) not in PRIMITIVES
         can_memoize = self._context is _IN_USER_DATA and max_depth > columns.MAX_PLAIN_DEPTH
@@ -776,7 +775,7 @@ class Description:
         if containers is None or not self._accept_plain_rows(rows, containers):
             return compute_digest(self)
 
-        # The hash will be reused for other values, so compute it with a fresh `Description`, which
+        # The hash will be reused for other values, so compute it with a fresh hasher, which
         # knows nothing of the objects that this one has seen.
         child = self._create_child(hash_by={})
         child._graph = _Graph()
@@ -850,6 +849,7 @@ class Description:
 
         self._visit_group(group)
         self._record_module(package_of(kind))
+
         outer_context = self._context
         if are_records:
             description = ["group", self._describe_class(kind)]
@@ -909,7 +909,8 @@ class Description:
         if has_internal_caches:
             return None
 
-        # Without ``__eq__``, it matters which of the objects are the same one.
+        # Without ``__eq__``, code can tell an object from an equal copy. So number the objects, to
+        # recognize them if they occur again. Repeats and sentinels need the slower way.
         if is_compared_by_identity(kind):
             may_be_sentinel = not all(attribute_dicts)  # an object without any attributes
             if may_be_sentinel or not self._are_all_new(records):
@@ -1030,14 +1031,14 @@ class Description:
         caches.all_entries[entry_id] = entry
         caches.all_entries.update(fingerprint.entries)  # the value may have caches of its own
 
-        fill = find_fill(entry_id, entry)
+        fill = find_fill(entry_id, entry)  # None unless a cached function has added the entry
         if fill is None:
-            # No cached function has added the entry, so the program may have. Put it in the key.
+            # The program may have assigned the entry, so it belongs in the key.
             caches.entries_in_key.append([entry_id, fingerprint.digest])
             caches.first_error = caches.first_error or fingerprint.hashing_error
             self._merge_child(child)
         elif fill.replaced_digest:
-            # A cached function has overwritten a placeholder. Keep hashing that placeholder.
+            # The function has overwritten a value like ``_is_loaded = False``. Keep hashing that.
             caches.entries_in_key.append([entry_id, fill.replaced_digest])
 
     def _add_details(self, digest_without_caches: bytes, cache_entries: list[list[bytes]]) -> bytes:
@@ -1279,7 +1280,7 @@ class Description:
     # --- other objects --------------------------------------------------------------------------
 
     def _describe_object(self, value: Any, max_depth: int) -> Any:
-        """Describe an object that is neither a built-in container, nor a table, nor code."""
+        """Describe an object that is neither a built-in container, nor an array, nor code."""
         kind: Any = type(value)
         if module_of(kind) in _TYPE_HINT_MODULES:
             structure = type_structure(value)
@@ -1302,12 +1303,12 @@ class Description:
         if isinstance(value, PurePath):
             return self._describe_path(value, max_depth)
 
-        # A decorator's own context variables are its machinery, and are skipped as unhashable.
+        # A decorator's own context variables are internal to it, and are skipped as unhashable.
         if kind is ContextVar and self._context.holder is not Holder.WRAPPER:
             self._require_rehashing()  # each thread and task has a value of its own
             return ["context", *self._describe_items(_current_state_of(value), max_depth)]
 
-        parts = _identifying_parts(value)
+        parts = _identifying_parts(value)  # for an enum member, a method, a partial or a logger
         if parts is not None:
             return ["object", self._describe_class(kind), *self._describe_items(parts, max_depth)]
 
@@ -1346,8 +1347,8 @@ class Description:
         if id(value) in self._handles:
             raise self._handles[id(value)].error
 
-        # A logger or a lock does not affect results, so it is skipped. But not inside a library's
-        # object, where a lock is the sign of a connection or a similar handle.
+        # A logger or a lock does not affect results, so it is skipped. Inside a library's object,
+        # though, a lock must raise an error: it shows that the object is a connection or the like.
         if self._context.possible_handle is None and is_inert(kind) and not is_user_code(kind):
             return ["inert"]
 
@@ -1467,8 +1468,8 @@ class Description:
     def _context_inside(self, value: Any) -> _Context:
         """Return the context in which to describe the attributes of an object.
 
-        The context says whether those attributes are the user's data or a library's, and which
-        enclosing object may be a handle to something outside the process, such as a connection.
+        The context says whether those attributes are the user's data or a library's. It also names
+        the outermost enclosing object that may be a *handle*, such as a database connection.
         """
         kind: type = type(value)
         if is_user_code(kind):

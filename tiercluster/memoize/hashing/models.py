@@ -442,10 +442,10 @@ def _image_file_state(image: Any) -> State:
         file_digest = _remember_unloaded(image, attrs).file_digest
         return State(attrs | exif, extras=(file_digest,))
 
-    unloaded = _unloaded_images.get(id(image))
-    if unloaded is not None and _still_matches_file(image, unloaded):
-        return State(unloaded.attrs | exif, extras=(unloaded.file_digest,))
-    return State(attrs | exif, extras=(image.copy(),))
+    earlier = _unloaded_images.get(id(image))  # from before its pixels were loaded
+    if earlier is not None and _still_matches_file(image, earlier):
+        return State(earlier.attrs | exif, extras=(earlier.file_digest,))
+    return State(attrs | exif, extras=(image.copy(),))  # the copy is hashed by its pixels
 
 
 def _remember_unloaded(image: Any, attrs: dict[str, Any]) -> _UnloadedImage:

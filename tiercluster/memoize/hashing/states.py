@@ -480,13 +480,13 @@ def _may_affect_results(owner: type, name: str, value: Any) -> bool:
     if kind in _FUNCTION_TYPES:
         return True  # the pickle may have only the function's name
 
-    # The library recreates objects such as connection pools after unpickling.
-    is_machinery = is_compared_by_identity(kind) and not is_user_code(kind) and value is not None
-    if is_machinery:
+    # An object without ``__eq__``, such as a connection pool, is recreated after unpickling.
+    is_helper = is_compared_by_identity(kind) and not is_user_code(kind) and value is not None
+    if is_helper:
         return False
 
-    # Private attributes are usually internal state. But an array or data frame is hashed through
-    # its pickle only because it has an unexpected attribute, and that may be a private one.
+    # Private attributes are usually internal state. But we get here for an array or data frame only
+    # if it has an unexpected attribute, which has to be hashed even if it is private.
     is_array_or_frame = bool(library_name(owner))
     return is_array_or_frame or not name.startswith("_")
 

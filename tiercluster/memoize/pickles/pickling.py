@@ -373,7 +373,7 @@ class _LossCheckingPickler(_Pickler):
             )
 
     def _reduce_with_overrides(self, item: Any) -> Any:
-        """Reduce an object by its own pickling methods, and record what those leave out."""
+        """Call an object's own pickling methods, and arrange for checks of what they leave out."""
         kind: Any = type(item)
         reducer = reducer_of(kind)
         reduction: Any = reducer(item) if reducer else item.__reduce_ex__(PROTOCOL)
@@ -385,6 +385,7 @@ class _LossCheckingPickler(_Pickler):
             self._audit_user_reduction(item, reduction)
             return reduction
 
+        # A library has written the methods.
         omitted = _omitted_attributes(attributes(item), reduction)
         self._audit_library_reduction(item, reduction, omitted)
         self._exempt_library_state(kind, reduction)

@@ -224,7 +224,7 @@ class ResultCodec(ValueCodec):
     def decode(self, data: Any, flags: int, encoded_key: bytes = b"") -> Any:
         """Decode a stored result. A pickle is loaded only after its signature has been verified."""
         try:
-            if flags != SIGNED:
+            if flags != SIGNED:  # it is not a pickle
                 return super().decode(data, flags)
 
             # The signature covers the key, and the list of the result's inputs if there is one.

@@ -1,5 +1,15 @@
 """Finds and hashes the user's code and variables that a function refers to: its *reach*.
 
+These terms are used throughout the package:
+
+definition    a function, class or module
+walk          the search that starts at a function, and finds its reach
+label         the unique name of a definition or variable in a key, such as "global shop.RATES"
+use           one place where code accesses a variable, such as ``config.rates[year]``
+lookup chain  the attributes and items that a use takes from its variable: ``.rates[year]``
+guard         a quick check that something is unchanged, which saves hashing it at each call
+large package a package of the user's that takes too long to walk, and is hashed by its files
+
 The result, and how it is found:
 
 reach              `Reach` and `reach_of`; start here
@@ -19,6 +29,7 @@ selections         the part of a variable that ``settings.model`` or ``rates[0]`
 indexed_variables  the same for ``documents[number]``, where the key is an argument
 global_settings    the settings of libraries that can change a result
 locations          whether the name of the checkout or the working directory matters
+lookups            which lookups can be repeated without running code
 
 Code:
 
@@ -28,7 +39,8 @@ trackers           methods that only do bookkeeping, such as those of a rate lim
 lazy_loads         variables that are loaded on first use
 random_draws       draws from the global random generators
 string_references  the globals that SQL queries and formulas refer to
-attachments        the user's code that is attached to a library's classes
+attachments        the user's monkey patches in the classes of libraries
+class_versions     notices quickly that such a class has changed
 docstrings         the definitions whose docstrings a library may read
 imports            imports inside functions
 packages           packages that are too large to analyze function by function

@@ -1,8 +1,8 @@
-"""Finds the user's code that is attached to the classes of a library.
+"""Finds the user's monkey patches in the classes of libraries, so that cache keys cover them.
 
 A pandas accessor, or a method that was added to a class or replaced in it, runs although no name in
 a function leads to it. Python does not report such an assignment, so we search the library's
-classes. All attachments count, since we cannot know which of them the library will call.
+classes. All patches go into the key, since we cannot know which of them the library will call.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Attachment(NamedTuple):
 
 
 class _Search(NamedTuple):
-    """The attachments to a package's classes, with the means to tell that they are still the same.
+    """The patches in a package's classes, with the means to tell that they are still the same.
 
     Attributes:
         modules: The package's modules that were loaded.
@@ -72,7 +72,10 @@ _searches: Recent[str, _Search] = Recent(MAX_MODULES)
 
 
 def attachments_to(package: str) -> list[Attachment]:
-    """Return the user's code that is attached to the classes in a library's loaded modules."""
+    """Return the user's patches in the classes of a library's loaded modules.
+
+    The answer is reused until one of these classes changes, or the library loads another module.
+    """
     modules = _group_modules(len(sys.modules)).get(package, ())
     search = _searches.get(package)
     if search is None or search.modules != modules or not search.versions.are_current():
@@ -96,10 +99,11 @@ def _group_modules(module_count: int) -> dict[str, list[str]]:
 def watch_likely_places(
     modules: Iterable[str], classes: Iterable[type], names: AbstractSet[str], guards: Guards
 ) -> None:
-    """Add checks for new attachments that are quick enough for each hit.
+    """Add guards that notice a new patch in the classes where one is most likely.
 
-    They notice a new member, or a replaced one with one of the ``names``. They cover only the given
-    classes, and those that the modules export.
+    Checking all classes of a library would be too slow for each hit. So the guards cover only the
+    given classes, and those that the modules export. They notice any new member, and the
+    replacement of a member that has one of the ``names``.
     """
     namespaces = [vars(kind) for kind in _with_bases([*classes, *_classes_in(modules)])]
     if not namespaces:
@@ -120,7 +124,7 @@ def _classes_in(modules: Iterable[str]) -> Iterator[type]:
 
 
 def _with_bases(classes: Iterable[type]) -> Collection[type]:
-    """Return those of the classes and their bases that are a library's, and can be changed."""
+    """Return the classes and their bases, except those that are the user's or are immutable."""
     distinct = {id(kind): kind for kind in classes}
     with_bases = {id(base): base for kind in distinct.values() for base in kind.__mro__}
     return [
@@ -131,38 +135,43 @@ def _with_bases(classes: Iterable[type]) -> Collection[type]:
 
 
 def _attachments_in(owner: type) -> Iterator[Attachment]:
+    """Yield each member of a library's class that contains a function or class of the user's."""
     library_globals = globals_in(module_defining(owner))
     for name, value in list(vars(owner).items()):
         kind = type(value)
         # Hot path: PyTorch has tens of thousands of members, most of which are plain methods.
         if kind is FunctionType and value.__closure__ is None:
             if value.__globals__ is library_globals:
-                continue
+                continue  # the library has defined this method itself
         elif not (callable(value) or hasattr(kind, "__get__")):
             continue  # data, such as a registry, changes as the library runs
 
-        member = unpatched(value)
+        member = unpatched(value)  # tiercluster's own patches do not count
         definitions = tuple(_user_definitions_in(member, MAX_LEVELS))
         if definitions:
             yield Attachment(owner, name, member, definitions)
 
 
 def _user_definitions_in(value: Any, levels: int) -> Iterator[Any]:
-    """Yield the user's functions and classes that a method, descriptor or wrapper consists of."""
+    """Yield the user's functions and classes that a method, descriptor or wrapper consists of.
+
+    For ``property(my_getter)``, that is ``my_getter``.
+    """
     kind: type = type(value)
     if _is_user_definition(value):
         yield value
     elif issubclass(kind, StandsFor):
         if callable(value):  # a cached function
             yield value
-    elif hasattr(kind, "__get__") and _is_user_definition(kind):
+    elif hasattr(kind, "__get__") and _is_user_definition(kind):  # the user's own descriptor
         yield value
     elif levels > 0:
-        for part in _parts_of(value):
-            yield from _user_definitions_in(part, levels - 1)
+        for inner in _wrapped_values(value):
+            yield from _user_definitions_in(inner, levels - 1)
 
 
-def _parts_of(value: Any) -> Iterable[Any]:
+def _wrapped_values(value: Any) -> Iterable[Any]:
+    """Return the values inside a closure, a partial or a descriptor; none for any other object."""
     kind: type = type(value)
     if kind is FunctionType:
         return closure_of(value).values()
@@ -172,7 +181,9 @@ def _parts_of(value: Any) -> Iterable[Any]:
         return [value.fget, value.fset]
     if issubclass(kind, staticmethod | classmethod):
         return [value.__func__]
-    if hasattr(kind, "__get__") and kind.__dictoffset__ and not issubclass(kind, type):
+
+    is_descriptor_with_dict = hasattr(kind, "__get__") and kind.__dictoffset__
+    if is_descriptor_with_dict and not issubclass(kind, type):
         return list(peek_attribute(value, "__dict__", {}).values())  # such as an accessor's class
     return ()
 

@@ -21,13 +21,31 @@ _Tag = ctypes.c_char * ctypes.sizeof(ctypes.c_uint)
 _NO_TAG = bytes(ctypes.sizeof(_Tag))
 
 
-class _Checks(NamedTuple):
-    """The classes that are checked by their tags, and the checks of the members of all others."""
+class _TaggedClass(NamedTuple):
+    """A class, a live view of its version tag, and the value that the tag had at first."""
 
-    tagged: list[type]
+    kind: type
+    tag: memoryview
+    original_tag: bytes
+
+    @property
+    def is_unchanged(self) -> bool:
+        return self.original_tag != _NO_TAG and bytes(self.tag) == self.original_tag
+
+
+class _Checks(NamedTuple):
+    """How to check a set of classes: most by their tags, and the rest member by member.
+
+    Attributes:
+        tags: The tag of each of the ``tagged`` classes.
+        original_tags: The original values of these tags, joined so that one comparison checks all.
+        member_guards: The guards for the members of all other classes.
+    """
+
+    tagged: list[_TaggedClass]
     tags: list[memoryview]
-    versions: bytes
-    others: Guards
+    original_tags: bytes
+    member_guards: Guards
 
 
 class ClassVersions:
@@ -35,41 +53,43 @@ class ClassVersions:
 
     def __init__(self, classes: Collection[type]) -> None:
         # The tags come first, so that they do not hide a change while the members are listed.
-        tags = [_tag_of(kind) for kind in classes] if _are_tags_readable() else []
-        versions = list(map(bytes, tags))
-        self._members = {id(kind): _watch_members(kind) for kind in classes}
-        self._checks = self._divide(list(classes), tags, versions, others=Guards())
+        tagged = [_with_tag(kind) for kind in classes]
+        self._guards_by_class_id = {id(kind): _watch_members(kind) for kind in classes}
+        self._checks = self._choose_checks(tagged, member_guards=Guards())
 
     def are_current(self) -> bool:
         checks = self._checks
-        if b"".join(checks.tags) != checks.versions:
+        if b"".join(checks.tags) != checks.original_tags:
             # Some classes change often, such as those that we patch during each run.
-            starts = range(0, len(checks.versions), len(_NO_TAG))
-            versions = [checks.versions[start : start + len(_NO_TAG)] for start in starts]
-            checks = self._checks = self._divide(
-                checks.tagged, checks.tags, versions, checks.others
-            )
-        return checks.others.all_pass()
+            checks = self._checks = self._choose_checks(checks.tagged, checks.member_guards)
+        return checks.member_guards.all_pass()
 
-    def _divide(
-        self, classes: list[type], tags: list[memoryview], versions: list[bytes], others: Guards
-    ) -> _Checks:
-        """Keep the tags that still have these versions, and check the other classes' members."""
+    def _choose_checks(self, classes: list[_TaggedClass], member_guards: Guards) -> _Checks:
+        """Check the classes by their version tags where these are unchanged, else by their members.
+
+        The result also includes the ``member_guards``, which are for further classes.
+        """
+        all_member_guards = Guards()
+        all_member_guards.extend(member_guards)
+
         unchanged = []
-        more_others = Guards()
-        more_others.extend(others)
-        for index, kind in enumerate(classes):
-            if tags and versions[index] != _NO_TAG and bytes(tags[index]) == versions[index]:
-                unchanged.append(index)
+        for tagged in classes:
+            if tagged.is_unchanged:
+                unchanged.append(tagged)
             else:
-                more_others.extend(self._members[id(kind)])
+                all_member_guards.extend(self._guards_by_class_id[id(tagged.kind)])
 
         return _Checks(
-            tagged=[classes[index] for index in unchanged],
-            tags=[tags[index] for index in unchanged],
-            versions=b"".join(versions[index] for index in unchanged),
-            others=more_others,
+            tagged=unchanged,
+            tags=[tagged.tag for tagged in unchanged],
+            original_tags=b"".join(tagged.original_tag for tagged in unchanged),
+            member_guards=all_member_guards,
         )
+
+
+def _with_tag(kind: type) -> _TaggedClass:
+    tag = _tag_of(kind) if _are_tags_readable() else memoryview(_NO_TAG)
+    return _TaggedClass(kind, tag, original_tag=bytes(tag))
 
 
 def _watch_members(kind: type) -> Guards:

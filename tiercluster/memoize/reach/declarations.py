@@ -50,7 +50,7 @@ def constant(value: T) -> T:
     """
     release_unused()
     if type(value) in PRIMITIVES and length_hint(value) <= SLICE_CHARS:
-        return value  # it is quick to hash, and Python may share it with unrelated code
+        return value  # a number or short string is quick to hash, and unrelated code may share it
 
     caller_globals = sys._getframe(1).f_globals
     checkout = checkout_with(caller_globals)
@@ -75,8 +75,10 @@ class _Declaration(UnguardedDescription):
         self._environment_variables = set[str]()
 
     def to_constant(self, value: object) -> Constant:
-        """Hash a value, and return the hash with everything else that keys need from the value."""
+        """Hash a value, and return the hash with the code, files and secrets that it refers to."""
         digest = self.digest(value)
+
+        # Weak references, because a function's globals may lead back to the value.
         definitions = [
             (symbol.without_number(), ref(definition))
             for symbol, definition in self.definitions.items()

@@ -128,7 +128,7 @@ class VariableDescription(Description):
             self._reset()  # discard what the failed attempt has collected
             if not self._tolerate_error(error, value):
                 raise
-            # Hashing has failed for the value as a whole, so only its class can stand for it.
+            # The value as a whole is unhashable, so hash only its class.
             return self._fingerprint_class_only(value)
 
         # A part of the value, such as an entry of a cache, may have been unhashable.
@@ -136,9 +136,8 @@ class VariableDescription(Description):
         if reason and not self._tolerate_error(TypeError(reason), value):
             raise TypeError(reason)
 
-        has_internal_caches = bool(fingerprint.entries)
-        if has_internal_caches:
-            # The quick checks for changes do not cover the contents of those caches.
+        if fingerprint.entries:
+            # Guards cannot see into the internal caches of objects, such as cached properties.
             self.needs_rehashing = True
         return fingerprint._replace(hashing_error="")
 
@@ -162,10 +161,12 @@ class VariableDescription(Description):
         """Return whether to skip a value that cannot be hashed, and record the reason."""
         if super()._tolerate_error(error, value):
             return True
-        first_line = str(error).partition("\n")[0]
+
+        # If the value is inside a connection or the like, report that object instead.
         handle = self._context.possible_handle
-        culprit = value if handle is None else handle
-        self.omissions.setdefault(type(culprit), first_line or type(error).__name__)
+        unhashable = value if handle is None else handle
+        first_line = str(error).partition("\n")[0]
+        self.omissions.setdefault(type(unhashable), first_line or type(error).__name__)
         return not self._is_strict
 
     def _check_size(self) -> None:
@@ -206,7 +207,7 @@ class VariableDescription(Description):
         return super().describe(value, levels)
 
     def _make_relative(self, text: str) -> str:
-        """Return the text to hash for a string, which differs if it is such a path."""
+        """Return a string to hash, made relative if it is in the checkout or the home directory."""
         relative_path = portable_path(text, self._checkout)
         if relative_path is text:
             return text
@@ -214,7 +215,7 @@ class VariableDescription(Description):
         return f"\0in the checkout{relative_path}"
 
     def _hash_primitives(self, leaves: list[Any], kinds: set[type]) -> bytes:
-        """Hash many primitive values at once, making any such paths relative."""
+        """Hash many primitive values at once, with the paths in the checkout made relative."""
         if str in kinds:
             # Hot path: a column can have millions of strings, so search them in C.
             texts = leaves if len(kinds) == 1 else filter(str.__instancecheck__, leaves)
@@ -225,7 +226,7 @@ class VariableDescription(Description):
         return super()._hash_primitives(leaves, kinds)
 
     def _accept_plain_rows(self, rows: list[Any], containers: list[Any]) -> bool:
-        """Return whether rows can be hashed in bulk, which requires that they hold no such path."""
+        """Return whether rows can be hashed in bulk: they must hold no path to make relative."""
         if self._portable_prefixes:
             serialized_rows = plain_memory(rows)
             for prefix in self._portable_prefixes:
@@ -275,9 +276,9 @@ class VariableDescription(Description):
         can_detect_changes = self._try_to_watch_object(value)
         description = super()._describe_object(value, levels)
 
-        # Some objects get only a reference number for now. They are dealt with when described.
-        is_described_later = description[0] == "number"
-        if not is_described_later and (not can_detect_changes or is_proxy(kind)):
+        # An object that was only queued is described as ["number", n], and comes here again later.
+        is_only_queued = description[0] == "number"
+        if not is_only_queued and (not can_detect_changes or is_proxy(kind)):
             self._handle_unwatchable_part()
         return description
 
@@ -292,7 +293,7 @@ class VariableDescription(Description):
         return not is_inside_possible_handle and _cannot_affect_result(value)
 
     def _try_to_watch_object(self, value: Any) -> bool:
-        """Add checks for changes of an object if it needs any. Return False if none would work."""
+        """Add guards for an object if it can change. Return False if no guard would notice that."""
         kind: Any = type(value)
         is_immutable = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_user_code(kind)
         if is_immutable or self.needs_rehashing:
@@ -330,8 +331,7 @@ class VariableDescription(Description):
     def _keeps_caches_inline(self) -> bool:
         """Return whether to hash an object's caches like its other attributes.
 
-        This is done outside of library objects, because guards are quicker for the user's objects,
-        and their changes are reported anyway.
+        That is done for all objects but those of libraries, because guards can then cover them.
         """
         return self._context.holder is not Holder.LIBRARY
 
@@ -369,7 +369,7 @@ class VariableDescription(Description):
     def _visit_group(self, group: list[Any]) -> None:
         """Arrange for later changes of many values of one class to be noticed.
 
-        Containers and records get quick checks. Where those cannot work, the whole variable is
+        Containers and plain data objects get guards. Where those cannot work, the whole variable is
         hashed again at each call. Other values, such as numbers, cannot change.
         """
         if self.needs_rehashing:
@@ -407,9 +407,9 @@ class VariableDescription(Description):
             self.guards.watch_attribute(container, "default_factory")
 
     def _watch_attributes(self, value: Any) -> bool:
-        """Add checks that detect a change of an object's class or attributes.
+        """Add guards that detect a change of an object's class or attributes.
 
-        Return False if the object has state that such checks cannot see, in slots or native code.
+        Return False if the object has state that guards cannot see, in slots or native code.
         """
         kind: type = type(value)
         has_native_state = native_base(kind) not in _IMMUTABLE_BASES

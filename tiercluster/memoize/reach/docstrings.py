@@ -1,7 +1,7 @@
-"""Finds the user's functions and classes whose docstrings a library may read.
+"""Finds the docstrings that belong in a cache key, because a library may read them.
 
 A client for a language model sends the docstring of a tool or a schema as part of the prompt. So a
-docstring counts if its definition is handed to a library, and not merely called.
+docstring goes into the key if its definition is *exposed*: handed to a library, not merely called.
 """
 
 from __future__ import annotations
@@ -51,28 +51,34 @@ def docstring_of(definition: Any) -> str | None:
     return text if is_written else None
 
 
-def find_exposed_definitions(code: Findings) -> list[Any]:
-    """Return the functions and classes in some code that a library may get hold of."""
-    functions = code.definitions.functions
+def find_exposed_definitions(findings: Findings) -> list[Any]:
+    """Return the user's functions and classes that may be handed to a library.
+
+    For ``llm.chat(tools=[get_weather])``, that is ``get_weather``. A function that is only called
+    is left out.
+    """
+    functions = findings.definitions.functions
     passed_names = {name for function in functions for name in _passed_names(function.__code__)}
-    held_ids = set(_ids_of_passed_values(code, passed_names))
+    passed_ids = set(_ids_of_passed_values(findings, passed_names))
 
-    exposed: list[Any] = [
-        function
-        for function in functions
-        if function.__name__ in passed_names
-        or id(function) in held_ids
-        or _is_decorated_by_reader(function)
-        or (code.origin.is_argument and function is code.origin.root)
+    exposed_functions: list[Any] = []
+    for function in functions:
+        is_passed = function.__name__ in passed_names or id(function) in passed_ids
+        is_argument_of_call = findings.origin.is_argument and function is findings.origin.root
+        if is_passed or _decorator_may_read_docstring(function) or is_argument_of_call:
+            exposed_functions.append(function)
+
+    exposed_classes = [
+        kind
+        for kind in findings.definitions.classes
+        if id(kind) in passed_ids or _base_may_read_docstring(kind)
     ]
-    classes = code.definitions.classes
-    schemas = [kind for kind in classes if id(kind) in held_ids or _has_reader_as_base(kind)]
-    return exposed + _with_field_types(schemas, code)
+    return exposed_functions + _with_field_types(exposed_classes, findings)
 
 
-def _ids_of_passed_values(code: Findings, passed_names: Collection[str]) -> Iterator[int]:
-    """Yield the ids of the definitions in the variables that are not only called, like a list."""
-    for symbol, variable in code.variables.items():
+def _ids_of_passed_values(findings: Findings, passed_names: Collection[str]) -> Iterator[int]:
+    """Yield the ids of the definitions in these variables, as in ``TOOLS = [get_weather]``."""
+    for symbol, variable in findings.variables.items():
         if symbol.kind is SymbolKind.OTHER or variable.id.name not in passed_names:
             continue
         for definition in variable.definitions.values():
@@ -81,51 +87,57 @@ def _ids_of_passed_values(code: Findings, passed_names: Collection[str]) -> Iter
                 yield id(definition)
 
 
-def _has_reader_as_base(kind: type) -> bool:
+def _base_may_read_docstring(kind: type) -> bool:
     bases = [base for base in kind.__mro__ if not is_user_code(base)]
     return any(may_read_docstrings(package_of(base)) for base in bases)
 
 
-def _is_decorated_by_reader(function: FunctionType) -> bool:
+def _decorator_may_read_docstring(function: FunctionType) -> bool:
     decorated = function.__globals__.get(function.__name__, function)
     if type(decorated) is FunctionType:
         return may_read_docstrings(module_name(decorated.__globals__).partition(".")[0])
     return may_read_docstrings(package_of(type(decorated)))
 
 
-def _with_field_types(schemas: list[type], code: Findings) -> list[type]:
-    """Extend classes by those that their fields and bases name, which a schema describes too."""
-    parts_by_owner: dict[object, list[Any]] = {}
-    for symbol, variable in code.variables.items():
-        if symbol.kind is SymbolKind.OTHER:  # such as the definition of a class
-            parts_by_owner.setdefault(variable.id.owner, []).extend(variable.definitions.values())
+def _with_field_types(classes: list[type], findings: Findings) -> list[type]:
+    """Return the classes together with those of their fields and bases, at any depth.
 
-    found = list(schemas)
-    for kind in found:  # this loop also visits what it appends
-        for part in parts_by_owner.pop(id(kind), ()):
-            if issubclass(type(part), type):
-                found.append(part)
-    return found
+    The JSON schema of ``class Order: item: Item`` has the docstring of ``Item``, too.
+    """
+    # The fields and bases of a class were hashed as unnamed values that the class owns.
+    definitions_by_owner: dict[object, list[Any]] = {}
+    for symbol, variable in findings.variables.items():
+        if symbol.kind is SymbolKind.OTHER:
+            owned = definitions_by_owner.setdefault(variable.id.owner, [])
+            owned.extend(variable.definitions.values())
+
+    all_classes = list(classes)
+    for kind in all_classes:  # this loop also visits what it appends
+        for definition in definitions_by_owner.pop(id(kind), ()):
+            if issubclass(type(definition), type):
+                all_classes.append(definition)
+    return all_classes
 
 
 @lru_cache(MAX_CODES)
 def _passed_names(code: CodeType) -> frozenset[str]:
     """Return the variables and attributes whose values some code uses other than by calling them.
 
-    In the source, a call begins at the same place as the expression that it calls.
+    For ``run(tools.search)``, that is only "search".
     """
-    names: set[str] = set()
-    names_by_place: dict[object, str] = {}
+    # In the source, ``a``, ``a.b`` and ``a.b()`` all begin at the same position. So at each
+    # position keep only the last name, and drop even that if a call follows.
+    names_by_position: dict[object, str] = {}
     for instruction in dis.get_instructions(code):
         positions = instruction.positions
-        place = positions and (positions.lineno, positions.col_offset)
+        start = positions and (positions.lineno, positions.col_offset)
         if instruction.opname in _NAME_LOADS:
-            names_by_place[place] = instruction.argval  # of ``a.b``, only ``b`` is used whole
+            names_by_position[start] = instruction.argval
         elif instruction.opname.startswith("CALL"):
-            names_by_place.pop(place, None)
-    names.update(names_by_place.values())
+            names_by_position.pop(start, None)
 
+    names = set(names_by_position.values())
     for constant in code.co_consts:
-        if type(constant) is CodeType:
+        if type(constant) is CodeType:  # a nested function
             names |= _passed_names(constant)
     return frozenset(names)

@@ -66,7 +66,7 @@ class VariableRef(NamedTuple):
         return VariableId(id(self.owner), self.name)
 
     def select(self, routes: frozenset[Route], keys: Mapping[str, Any] | None) -> Selection:
-        """Follow chains of lookups in the variable's current value; see `Selection`."""
+        """Follow lookup chains in the variable's current value; see `Selection`."""
         return Selection(self.getter, routes, self.context.tracking.hash_by, keys)
 
 
@@ -78,7 +78,7 @@ class HashedVariable(NamedTuple):
             variable that is hashed by its ``summary``.
         definitions: The user's functions, classes and modules in the value.
         summary: The cheap hash that is used if the variable belongs to a large package.
-        contents: An outline of the value, from which lazy loading can be recognized later.
+        contents: Shallow snapshots of the value, from which lazy loading can be recognized later.
         omissions: The classes of the parts that the key needs but lacks, each with the reason.
         is_library_state: Whether the variable belongs to a library, as a decorator's statistics do.
     """
@@ -100,7 +100,7 @@ class IndexedVariable(NamedTuple):
     """A variable that the function indexes by an argument, as in ``documents[number]``.
 
     Attributes:
-        routes: All chains of lookups that the code applies to the variable.
+        routes: All lookup chains that the code applies to the variable.
         argument_routes: Those of the chains that have an argument as a key.
     """
 
@@ -344,7 +344,7 @@ class Findings:
     """
 
     def __init__(self, origin: Origin, labels: Labels) -> None:
-        """Create an empty record for a search from ``origin``."""
+        """Create an empty record for a walk that starts at ``origin``."""
         self.origin = origin
         self.labels = labels
 

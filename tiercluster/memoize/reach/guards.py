@@ -1,4 +1,4 @@
-"""Quick checks that variables and containers still hold the very same objects as before.
+"""Guards: quick checks that variables and containers still hold the very same objects as before.
 
 Each call of a cached function runs these checks instead of hashing its code and globals again.
 """
@@ -116,7 +116,7 @@ class WeakGuards:
         self._weak_guards: Callable[[], Guards | None] = lambda: None
 
     def all_pass(self) -> bool:
-        """Return whether the variable is unchanged, creating new guards if there are none."""
+        """Return whether the variable is unchanged, renewing the guards if they were collected."""
         guards = self._weak_guards()
         if guards is not None:
             return guards.all_pass()

@@ -1,4 +1,4 @@
-"""Carries out the imports inside a cached function before the call, so that its key covers them.
+"""Runs the imports inside a cached function before the call, so that its key covers their code.
 
 An import runs code. So a module of the user's is imported ahead only if the call would import it
 anyway, and under the same conditions. The key covers only the modules that have been imported.
@@ -180,7 +180,7 @@ def import_ahead(function: Any, is_untracked: Callable[..., bool]) -> None:
 
 
 def may_affect_later_imports(function: FunctionType) -> bool:
-    """Return whether a function may affect later imports, as by changing `sys.path`."""
+    """Return whether a function may change what later imports give, as by changing `sys.path`."""
     analysis = analyze(function.__code__)
 
     # Work out what its local names refer to, as far as that is possible without importing.
@@ -293,7 +293,7 @@ class _EarlyImporter:
             if may_import and is_user_package(package):
                 __import__(name, fromlist=statement.path if statement.is_from else ())
         except Exception:  # noqa: BLE001 - the user's module may raise anything
-            return None  # The run gets the same error, and its result is then not stored.
+            return None  # The function will get the same error when it runs.
 
         # ``import a.b`` binds the package ``a``, whereas ``from a.b import c`` starts at ``a.b``.
         module = sys.modules.get(name if statement.is_from else package)
@@ -301,7 +301,10 @@ class _EarlyImporter:
 
 
 def _may_affect_imports(value: Any, use: Use) -> bool:
-    """Return whether a use of a value changes the environment, `sys.path` or another module."""
+    """Return whether a use of a value may change the environment, `sys.path` or another module.
+
+    Examples are ``os.environ["MODE"] = "test"``, ``sys.path.append(folder)`` and ``os.chdir(x)``.
+    """
     last_name = use.path[-1] if use.path else use.name
     is_assignment = use.access is Access.WRITE
 

@@ -95,6 +95,7 @@ class IndexedVariables:
         for variable_symbol, part in parts:
             if part is None or variable_symbol not in function_inputs.indexed_variables:
                 continue  # the variable had to be hashed whole, which covers this part
+
             all_inputs.append(part)
             for symbol, digest in part.symbols.items():
                 if symbol in digests:  # two variables may have the same name
@@ -109,11 +110,11 @@ class IndexedVariables:
         For example, if ``documents[3]`` is a ``Report``, the methods of ``Report`` are added.
 
         Args:
-            parts: Each variable's symbol, with the hashed part such as ``documents[3]``, or with
+            parts: Each variable's symbol, with its hashed part such as ``documents[3]``. A part is
                 None if the whole variable has to be added.
 
         Returns:
-            The function's code and variables with the additions, and a hash of the additions.
+            The function's code and variables with the additions, and the hash of the additions.
         """
         whole_variables = set[Symbol]()
         definitions: dict[_DefinitionSite, SelectedDefinition] = {}
@@ -122,6 +123,7 @@ class IndexedVariables:
             if part is None:
                 whole_variables.add(variable.symbol)
                 continue
+
             for part_symbol, hashed_part in part.variables.items():
                 for symbol, definition in sorted(hashed_part.definitions.items()):
                     site = _DefinitionSite(variable_symbol, part_symbol, symbol)
@@ -159,7 +161,7 @@ class IndexedVariables:
         self, extended: Reach, definitions: Mapping[_DefinitionSite, SelectedDefinition]
     ) -> bytes:
         added = extended.digests_by_label.items() - self.reach.digests_by_label.items()
-        # Code can tell whether two records have the same class, or two equal ones.
+        # Code can tell whether two objects have the same class, or two equal ones.
         ids = [id(selected.definition) for selected in definitions.values()]
         first_occurrences = [ids.index(definition_id) for definition_id in ids]
         return digest_of([sorted(added), first_occurrences])
@@ -218,8 +220,8 @@ class _CachedLookup:
         An earlier result is reused if it is still valid. None means that the whole variable must be
         hashed instead.
         """
-        # Look in the cache after each key, because the later keys may not matter. For example,
-        # ``arrays[name][row]`` hashes the whole array, and is cached under ``name`` alone.
+        # Look in the cache after each key, because the later keys may not matter. For example, if
+        # ``arrays[name]`` is an array, ``arrays[name][row]`` hashes all of it, whatever the row.
         keys = {}
         cache_key: tuple[Any, ...] = ()
         for name in self._parameters:
@@ -245,7 +247,7 @@ class _CachedLookup:
         is_cheap_to_keep = hashed_value is not None and selection.has_only_small_primitives
         value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
 
-        # Keys that the lookup never got to cannot affect the result, so leave them out.
+        # If only ``arrays[name]`` of ``arrays[name][row]`` was looked up, the row does not matter.
         relevant_keys = cache_key[: selection.keys_used]
         self._remember(relevant_keys, _Part(hashed_value, keys, value_ids))
         return hashed_value
@@ -262,9 +264,10 @@ class _CachedLookup:
         return [id(value) for value in self._select(part.keys).values] == part.value_ids
 
     def _remember(self, cache_key: Hashable, part: _Part) -> None:
-        """Cache a hashed part, and drop those that would keep deleted values alive.
+        """Cache a hashed item, and drop those that the program has deleted from its variable.
 
-        A program may load one large table after another, and delete each after its call.
+        A program may load one large table after another, and delete each after its call. This cache
+        must not keep them all alive.
         """
         parts = self._parts.copy()  # other threads may be reading the original
 
@@ -375,7 +378,7 @@ class _CachedLookup:
 
 
 def _members_of(value: Any) -> list[Any]:
-    """Return the keys, items and attribute values of a container or a record."""
+    """Return the keys, items and attribute values of a container or a plain data object."""
     kind: type = type(value)
     if kind in _COLLECTIONS:
         return [*value, *value.values()] if isinstance(value, dict) else list(value)

@@ -39,7 +39,7 @@ class LazyLoad:
 
 
 class Outline(NamedTuple):
-    """An outline of what a variable or an attribute holds, to compare before and after a run.
+    """A shallow snapshot of a variable or an attribute, to compare before and after a run.
 
     Attributes:
         value_id: The id of the value.
@@ -64,7 +64,7 @@ class Outline(NamedTuple):
         return self.loaded_count > before.loaded_count
 
 
-# The outline of each attribute of a variable's value, and that of the variable itself under None.
+# The snapshot of each attribute of a variable's value, and that of the variable itself under None.
 Outlines = Mapping[str | None, Outline]
 
 
@@ -131,14 +131,15 @@ def find_lazy_loads(
         functions: The user's functions that may have run.
     """
     loads = []
-    for attribute in _changed_parts(before, after):
+    for attribute in _changed_parts(before, after):  # None stands for the variable itself
         was_filled = after[attribute].has_grown_since(before.get(attribute))
         if not was_filled and attribute is None and after[None].size > before[None].size:
+            # A dict has gained numbers or strings. That is harmless only if it is a memo.
             was_filled = is_memo_table(variable, (function.__code__ for function in functions))
         if not was_filled:
             return []
 
-        name = attribute or variable  # None stands for the variable itself
+        name = attribute or variable
         loaders = _find_loaders(name, after[attribute], functions)
         if not loaders:
             return []

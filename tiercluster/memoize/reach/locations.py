@@ -1,4 +1,4 @@
-"""Decides whether a call depends on where the checkout or the working directory is."""
+"""Decides whether the name of the checkout or the working directory belongs in a cache key."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .findings import Findings
 
 MAX_REMEMBERED: Final = 64  # combinations of paths in arguments, for one function
 
-_WORKING_DIRECTORY = {Variable("cwd"): 0, Variable("getcwd"): 0}
+_WORKING_DIRECTORY = {Variable("cwd"): 0, Variable("getcwd"): 0}  # the functions that return it
 
 
 class LocationUse:
@@ -38,40 +38,62 @@ class LocationUse:
         self.names_any_folder = self.names_checkout or self.names_working_directory
 
     def names_checkout_given(self, arguments: Sequence[tuple[str, Any]]) -> bool:
-        """Return whether the code reads the checkout's name from one of these named arguments."""
+        """Return whether the code reads the checkout's name from a path in a call's arguments.
+
+        For example, ``def run(folder): return folder.name`` does if it is passed the checkout.
+
+        Args:
+            arguments: Pairs of a parameter's name and its value.
+        """
         if not self._codes:
             return False
-        function = name_in_calls(self._codes[0])
 
-        paths = []
-        for parameter, value in arguments:
-            for holder, text, _ in held_strings(parameter, value):
-                if holder in (parameter, None):
-                    paths.append((Variable(parameter, function, is_container=holder is None), text))
-                else:
-                    paths.append((Variable(str(holder)), text))
+        function_name = name_in_calls(self._codes[0])
+        depths = self._lowest_depths(list(_paths_in_arguments(function_name, arguments)))
 
-        depths = self._lowest_depths(paths)
-        question = frozenset(depths.items())
-        answer = self._answers.get(question)
+        cache_key = frozenset(depths.items())
+        answer = self._answers.get(cache_key)
         if answer is None:
             answer = reads_folder_name(self._codes, depths)
-            self._answers.put(question, answer)
+            self._answers.put(cache_key, answer)
         return answer
 
     def _lowest_depths(self, paths: Sequence[tuple[Variable, str]]) -> dict[Variable, int]:
-        """Return how far below the checkout the path in each variable is. Others are left out."""
+        """Return how many levels below the checkout the path in each variable is.
+
+        The checkout itself has the depth 0, and its "data/a.csv" has 2. A variable with several
+        paths gets the lowest depth. Paths outside the checkout are left out.
+        """
         depths: dict[Variable, int] = {}
         if not self._checkout:
             return depths
 
-        top = portable_path(self._checkout.removesuffix("/"), self._checkout)
+        # In a portable path, a placeholder stands for the checkout's directory.
+        placeholder = portable_path(self._checkout.removesuffix("/"), self._checkout)
         for variable, path in paths:
             first, *segments = portable_path(path, self._checkout).removesuffix("/").split("/")
-            if first == top:
-                depth = len(segments) - 2 * segments.count("..")
-                depths[variable] = min(depth, depths.get(variable, depth))
+            if first != placeholder:
+                continue
+
+            levels_up = segments.count("..")
+            levels_down = len(segments) - levels_up
+            depth = levels_down - levels_up
+            depths[variable] = min(depth, depths.get(variable, depth))
         return depths
+
+
+def _paths_in_arguments(
+    function_name: str, arguments: Sequence[tuple[str, Any]]
+) -> Iterator[tuple[Variable, str]]:
+    """Yield each string in a call's arguments, with the parameter or attribute that holds it."""
+    for parameter, value in arguments:
+        for holder, text, _ in held_strings(parameter, value):
+            if holder is None:  # an item of a container
+                yield Variable(parameter, function_name, is_container=True), text
+            elif holder == parameter:
+                yield Variable(parameter, function_name), text
+            else:  # an attribute of the argument
+                yield Variable(str(holder)), text
 
 
 def _paths_in_variables(code: Findings) -> Iterator[tuple[Variable, str]]:

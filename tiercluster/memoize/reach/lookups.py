@@ -42,7 +42,10 @@ class PlainLookup(NamedTuple):
 
 
 def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
-    """Return how to make a lookup without running code; None if that is not possible."""
+    """Return how to repeat ``value.name`` or ``value[key]`` without running any of its code.
+
+    Return None if that is not possible, as for a property. The whole value must then be hashed.
+    """
     if id(value) in DECLARED_CONSTANTS:
         return None  # the whole has a known hash, while a part would be checked at each call
 
@@ -57,15 +60,24 @@ def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
         return None
 
     if selector.lookup is Lookup.ATTRIBUTE:
-        if _is_stored_attribute(value, selector.key):
-            is_own_state = not is_proxy(kind)  # a proxy may only have cached it
-            stored = PlainLookup(_get_stored_attribute, is_valid_if_missing=False)
-            return stored if is_own_state else None
-        if any(selector.key in vars(base) for base in kind.__mro__):
-            return None
-    elif _inherits_from_dict(kind, _METHODS[selector.lookup]):
+        return _find_attribute_lookup(value, selector.key)
+    if _inherits_from_dict(kind, _METHODS[selector.lookup]):
         return PlainLookup(dict.get, is_valid_if_missing=not hasattr(kind, "__missing__"))
     return _find_forwarded_lookup(kind, selector.lookup)
+
+
+def _find_attribute_lookup(value: Any, name: str) -> PlainLookup | None:
+    """Return how to read an object's attribute without running code; None if that is impossible."""
+    kind: type = type(value)
+    if _is_stored_attribute(value, name):
+        if is_proxy(kind):
+            return None  # it may only have cached the attribute of another object
+        return PlainLookup(_get_stored_attribute, is_valid_if_missing=False)
+
+    is_class_member = any(name in vars(base) for base in kind.__mro__)
+    if is_class_member:
+        return None
+    return _find_forwarded_lookup(kind, Lookup.ATTRIBUTE)
 
 
 def is_library_object(kind: type) -> bool:
@@ -146,8 +158,8 @@ def _find_forwarded_lookup(kind: type, lookup: Lookup) -> PlainLookup | None:
 @lru_cache(MAX_CODES)
 def _forwarding_target(code: CodeType) -> str | None:
     """Return "table" if a method begins with ``return self.table[key]``, even inside ``try``."""
-    body = dropwhile(lambda each: not each.name.startswith("LOAD"), instructions_of(code))
-    match [(each.name, each.argument) for each in islice(body, 5)]:
+    body = dropwhile(lambda op: not op.name.startswith("LOAD"), instructions_of(code))
+    match [(instruction.name, instruction.argument) for instruction in islice(body, 5)]:
         case [
             ("LOAD_FAST", instance),
             ("LOAD_ATTR", str(table_name)),

@@ -53,11 +53,13 @@ class Changes(NamedTuple):
 
 
 def accept_harmless_changes(before: Findings, after: Findings) -> Changes:
-    """Remember the harmless changes of a run, so that keys ignore them, and return the others.
+    """Compare a function's code and variables before and after a run, and judge each change.
 
-    Args:
-        before: The hashes of the function's code and variables before the run.
-        after: The same after the run.
+    A cache hit may skip a harmless change, such as loading a model on first use. Such changes are
+    remembered, so that keys ignore them.
+
+    Returns:
+        The other changes, because of which the result must not be stored.
     """
     changes = Changes(by_function=[], by_others=[])
     for symbol in _changed_symbols(before, after):
@@ -100,8 +102,13 @@ def _remember_if_harmless(
 ) -> bool:
     """Record a function's change of a variable if a hit may skip it, and return whether it may.
 
-    ``code`` is everything that the function refers to, and ``writers`` names the functions in it
-    that may have made the change.
+    A hit may skip a lazy load, the filling of a cache, and a library's own bookkeeping.
+
+    Args:
+        code: The function's code and variables.
+        old: The variable before the run.
+        new: The variable after the run.
+        writers: The names of the functions that may have made the change.
     """
     earlier_change = _earlier_change(code, old.id)
     if earlier_change and earlier_change.digest_after == new.fingerprint.digest:
@@ -111,7 +118,9 @@ def _remember_if_harmless(
     if earlier_change:
         # The new record replaces the earlier one, so it has to describe both changes.
         loads = _combine_loads(earlier_change.loads, loads)
-    if not (loads or old.is_library_state or _has_filled_cache(old, new)):
+
+    is_harmless = loads or old.is_library_state or _has_filled_cache(old, new)
+    if not is_harmless:
         return False
 
     change = OwnChange(

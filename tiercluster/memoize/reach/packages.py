@@ -111,7 +111,7 @@ class Budget:
         Args:
             package: The user's package that caused the work, if any.
             work: The amount of work, in units of about 10 microseconds.
-            definitions: How many functions and classes it has found that still need analyzing.
+            definitions: How many functions and classes were found that still need analyzing.
 
         Raises:
             PackageTooLarge: The package must be hashed by its source files instead.
@@ -213,7 +213,7 @@ class PackageSources:
         namespaces = {name: globals_in(modules[name]) for name in modules if self._contains(name)}
         self._namespaces = list(namespaces.values())
 
-        # These two show later whether the scan has become outdated.
+        # Note these before the scan, so that an import or a reload during it causes another scan.
         program_size = self._program_size()
         reload_guards = _checks_for_reload(self._namespaces)
 
@@ -257,9 +257,10 @@ class PackageSources:
             self._loaded_files[path] = _LoadedFile(spec, current_digest)
             return [current_digest]
 
-        if at_import.digest == current_digest:
-            return [current_digest]
-        return [at_import.digest, current_digest]
+        # After an edit the old code still runs here, but a worker would import the new code.
+        if at_import.digest != current_digest:
+            return [at_import.digest, current_digest]
+        return [current_digest]
 
     def _classify_modules(self, loaded_modules: list[str], files: Collection[_SourceFile]) -> None:
         """Divide the package's modules into those that are always loaded and the rest."""

@@ -71,9 +71,9 @@ def reach_of(
         checkout: The project's directory, or an empty string. Paths within it are hashed as
             relative paths.
         is_argument: Whether the root is in an argument.
-        sibling: The result of an earlier search for the same cache key. The large packages that it
+        sibling: The result of an earlier walk for the same cache key. The large packages that it
             has hashed are not hashed again.
-        earlier_work: The work that has already been spent on that key; see `Budget`.
+        earlier_work: The effort that earlier walks have spent on that key; see `Budget`.
 
     Raises:
         UnhashableVariable: A closure variable cannot be hashed.
@@ -259,10 +259,10 @@ class Reach(Findings):
         return accept_harmless_changes(before=self, after=after_run)
 
     def adds_only_constants(self, earlier: Sequence[Reach], old_modules: Collection[int]) -> bool:
-        """Return whether the modules that a run has imported add only unchanging inputs.
+        """Return whether the inputs that a run's imports have added can be hashed after the run.
 
-        Such inputs can only be hashed after the run. That is safe if they cannot have changed since
-        the run read them.
+        A module that was imported during a run could not be hashed before it. Hashing it afterwards
+        is safe only if its variables cannot have changed since the run read them.
 
         Args:
             earlier: The call's code and variables from before the run imported those modules.
@@ -344,7 +344,7 @@ class Reach(Findings):
         return self._loader_digests.get(attribute, ())
 
     def _hash_loaders(self, load: LazyLoad) -> Iterator[bytes]:
-        """Yield a hash of the code and inputs of each function that lazily loads a value.
+        """Yield a hash of the code and inputs of each function that loads a value on first use.
 
         The variables that such a function assigns are its output, so they are left out.
         """
@@ -380,7 +380,7 @@ def _build_ignoring_own_changes(origin: Origin) -> Reach:
 
 
 def _build(origin: Origin, reverted: frozenset[VariableId]) -> Reach:
-    """Find and hash what ``origin`` asks for: a function's dependencies, or one item of a variable.
+    """Find and hash what ``origin`` asks for: all that a function refers to, or just one item.
 
     Args:
         origin: Where to start, and the options.
@@ -418,7 +418,7 @@ def _search(origin: Origin, reverted: frozenset[VariableId], labels: Labels) -> 
 
     digests = {str(symbol): digest for symbol, digest in result.symbols.items()}
     if walk.has_found_script_copies:
-        # cloudpickle has duplicated some functions. Count each only once, to keep the key stable.
+        # cloudpickle has duplicated some of the script's functions. Count each only once.
         merged_digests = _merge_copies(origin, reverted)
         if merged_digests:
             digests = merged_digests
@@ -436,7 +436,7 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     """
     variable = lookup.variable.ref
     functions_that_change_it = lookup.function_reach.writes.writers.get(variable.name)
-    has_custom_hashing = bool(variable.context.tracking.own_rules)
+    has_custom_hashing = bool(variable.context.tracking.own_rules)  # the ``hash_by`` option
     if functions_that_change_it or has_custom_hashing:
         return None
 
@@ -444,7 +444,7 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     if not selection.has_only_small_primitives:
         return None
 
-    # Only the full hashing makes the paths in the checkout or the home directory relative.
+    # A path in the checkout or the home directory must be made relative, which this does not do.
     texts = [value for value in selection.values if type(value) is str]
     has_portable_path = any(portable_path(text, origin.checkout) != text for text in texts)
     if has_portable_path:

@@ -1,7 +1,7 @@
-"""Follows a chain of lookups such as ``["model"].name`` into a value, without running any code.
+"""Finds the part of a variable that code such as ``config["model"].name`` reads, to hash only that.
 
-Such a chain is called a *route*. It is followed for as long as its lookups are plain (`lookups`).
-Whatever it has reached by then is hashed as a whole. See docs/design/keys.md#partial-reads.
+A lookup chain is followed for as long as its lookups run no code (see `lookups`). Whatever it has
+reached by then is hashed as a whole. See docs/design/keys.md#partial-reads.
 """
 
 from __future__ import annotations
@@ -41,26 +41,26 @@ class _Step(NamedTuple):
 
 
 class Selection:
-    """The values that some routes (chains of lookups) lead to in one variable.
+    """The values that some lookup chains lead to in one variable.
 
     Args:
         getter: Returns the variable's value.
-        routes: The routes to follow.
-        hash_by: The function's option. A route stops at an instance of a listed class.
-        keys: The arguments of a call, with `MISSING` for those that cannot be keys. The routes must
+        routes: The chains to follow.
+        hash_by: The function's option. A chain stops at an instance of a listed class.
+        keys: The arguments of a call, with `MISSING` for those that cannot be keys. The chains must
             then have the same `up_to_last_argument`. None if there is no call yet.
 
     Attributes:
-        values: The values at which the routes have ended.
+        values: The values at which the chains have ended.
         holders: The attribute that holds each of those values; None for an item.
-        argument_routes: The routes that need a call's arguments to continue.
-        needs_whole_variable: Whether a route could take no step, or ends at an object whose
+        argument_routes: The chains that need a call's arguments to continue.
+        needs_whole_variable: Whether a chain could take no step, or ends at an object whose
             identity the code can test, as in ``models["a"] is default``.
         indexed_container: The value in which the first argument was looked up.
-        keys_used: How many arguments a route has looked up.
-        identity: Identifies the selected part. It is equal for all keys that lead to one record.
-        repeat: Follows the routes once more, and returns a new selection.
-        guards: Checks that the routes lead to the same objects. They keep only those objects alive.
+        keys_used: How many arguments a chain has looked up.
+        identity: Identifies the selected part. It is equal for all keys that lead to one object.
+        repeat: Follows the chains once more, and returns a new selection.
+        guards: Check that the chains lead to the same objects. They keep only those objects alive.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Selection:
         hash_by: HashBy,
         keys: Mapping[str, Any] | None,
     ) -> None:
-        """Follow each chain of lookups in ``routes``, starting at the value of ``getter()``.
+        """Follow each lookup chain, such as ``.model.name``, in the value that ``getter`` returns.
 
         ``keys`` holds the call's arguments, for lookups such as ``rates[country]``.
         """
@@ -88,8 +88,8 @@ class Selection:
         self.keys_used = 0
         self.guards = Guards()
 
-        # How each route has ended: the number of lookups made, or the container types on the way
-        # to a missing item, or None if the route needs an argument.
+        # How each chain has ended: the number of lookups made, or the container types on the way
+        # to a missing item, or None if the chain needs an argument.
         self._outcomes: list[int | list[str] | None] = []
         self._key_path: tuple[Any, ...] = ()  # the arguments that have led to the last value
 
@@ -171,7 +171,7 @@ class Selection:
         self._key_path = (id(item),) if is_user_object else (*self._key_path, key)
 
     def _stop_at_argument(self, route: Route, steps: Sequence[_Step], container: Any) -> None:
-        """End a route before a key that only the arguments of a call can supply."""
+        """End a lookup chain before a key that only the arguments of a call can supply."""
         self.argument_routes.append(route)
         self._outcomes.append(None)
 
@@ -193,16 +193,24 @@ class Selection:
         is_attribute = bool(steps) and route[len(steps) - 1].lookup is Lookup.ATTRIBUTE
         self.holders.append(steps[-1].key if is_attribute else None)
 
-        # The hash of one item cannot show whether ``models["a"] is default``. So an item that is
-        # compared by identity needs the whole variable, unless it has a name, as a function does.
-        # A library's object is exempt, since all of it may be slow or impossible to hash.
-        is_complete = len(steps) == len(route)
-        is_definition = issubclass(type(value), FunctionType | type)
-        identity_matters = is_complete and has_identity(value) and not is_definition
-        is_whole_variable = not steps
-        is_in_library = any(is_library_object(step.container_type) for step in steps)
-        if (identity_matters and not is_in_library) or is_whole_variable:
+        is_variable_itself = not steps
+        is_end_of_chain = len(steps) == len(route)
+        if is_variable_itself or (is_end_of_chain and _identity_matters(value, steps)):
             self.needs_whole_variable = True
+
+
+def _identity_matters(item: Any, steps: Sequence[_Step]) -> bool:
+    """Return whether code may test which object an item is, as in ``models["a"] is default``.
+
+    The hash of the item alone cannot show that, so its whole variable has to be hashed.
+    """
+    if not has_identity(item):
+        return False
+    if issubclass(type(item), FunctionType | type):
+        return False  # its name identifies it
+
+    # A library's container is exempt, since all of it may be slow or impossible to hash.
+    return not any(is_library_object(step.container_type) for step in steps)
 
 
 def _repeat_steps(getter: Callable[[], Any], steps: Iterable[_Step]) -> Any:

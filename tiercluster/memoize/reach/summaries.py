@@ -1,9 +1,9 @@
-"""Quickly hashes a global of a package that is too large to analyze, and lists what it refers to.
+"""Hashes a global of a package that is too large to analyze, by a quick and rough *summary*.
 
-The program may have assigned the variable, or the package may have read it from the environment, or
-its file may have been edited after the import. A `Summary` follows the names that occur in code,
-without analyzing instructions. It does not depend on any cached function, so one summary serves
-them all until the variable changes.
+The package's source files are not enough: the program may have assigned the variable, or the
+package may have read it from the environment, or its file may have been edited after the import. A
+`Summary` follows the names that occur in code, without analyzing instructions. It does not depend
+on any cached function, so one summary serves them all until the variable changes.
 """
 
 from __future__ import annotations
@@ -199,9 +199,9 @@ class _Summarizer:
         return value
 
     def _describe(self, name: str, value: Any, levels: int) -> Any:
-        """Return a stand-in for a value that can be hashed: a primitive itself, or else a digest.
+        """Convert a value to something that can be hashed: a primitive, or else a digest.
 
-        A cache, or a value that is nested too deeply, is skipped, and stands as None.
+        A cache, or a value that is nested too deeply, is skipped, and gives None.
 
         Args:
             name: The name of the variable or attribute that holds the value.
@@ -231,7 +231,7 @@ class _Summarizer:
 
     def _describe_file_name(self, text: str) -> Any:
         self._summary.strings.add(text)
-        # An absolute path may differ between checkouts, which only the full hash allows for.
+        # Only the full hash makes a path relative, so that all checkouts get the same key.
         return self._leave_to_exact_hash(text) if os_path.isabs(text) else text
 
     def _leave_to_exact_hash(self, value: Any) -> list[str]:
@@ -240,15 +240,17 @@ class _Summarizer:
         return ["other"]
 
     def _describe_code_or_object(self, name: str, value: Any, levels: int) -> Any:
-        """Describe any value that is not a primitive or a built-in collection, for hashing.
+        """Convert any value but a primitive or a built-in collection to nested lists to hash.
 
-        ``name`` is the variable or attribute that holds the value. ``levels`` is how many more
-        levels of nested objects may be examined.
+        Args:
+            name: The name of the variable or attribute that holds the value.
+            value: The value to describe.
+            levels: How many more levels of nested objects may be examined.
         """
         # Another function or class of the package is hashed separately, so its name is enough.
-        linked_name = self._link_if_other_global(value)
-        if linked_name:
-            return linked_name
+        other_global_name = self._link_if_other_global(value)
+        if other_global_name:
+            return other_global_name
 
         kind: Any = type(value)
         if kind in (property, classmethod, staticmethod):  # a shortcut for these common cases
@@ -300,10 +302,12 @@ class _Summarizer:
         return [self._describe(name, kind, levels + 1), self._describe_state(name, value, levels)]
 
     def _describe_state(self, name: str, value: Any, levels: int) -> Any:
-        """Describe the contents of an object for hashing, without its class.
+        """Convert the contents of an object, without its class, to nested lists to hash.
 
-        ``name`` is the variable or attribute that holds the object. ``levels`` is how many more
-        levels of nested objects may be examined.
+        Args:
+            name: The name of the variable or attribute that holds the object.
+            value: The object.
+            levels: How many more levels of nested objects may be examined.
         """
         kind: Any = type(value)
         if issubclass(kind, _COLLECTIONS):
@@ -334,6 +338,7 @@ class _Summarizer:
         if kind in SCALARS or kind is range or issubclass(kind, (Number, str)):
             return repr(value)
 
+        # The user's own objects. The attributes of an immutable one are only caches.
         is_user_object = user_package_of(kind) is not None
         if is_user_object and _is_immutable(kind):
             return self._describe_by_name(name, value, levels)
@@ -373,7 +378,7 @@ class _Summarizer:
         """Return the entries of a collection, and add checks that fail if it changes later.
 
         An entry is ``(key, value)`` for a mapping, and ``(item,)`` otherwise. The package's own
-        entries in dispatch tables are left out, because they appear as it imports more of itself.
+        overloads in multiple-dispatch tables are left out, because more appear with each import.
 
         Args:
             collection: The collection.
@@ -529,6 +534,7 @@ class _Summarizer:
         code_description = self._describe_code(function.__code__, function.__globals__, names)
         has_file_names = len(summary.strings) > earlier_string_count
 
+        # Names such as "strftime" show that a global setting, like the locale, affects the result.
         summary.names_read |= names & global_settings.RELEVANT_NAMES
 
         # Only a function that may use files or the environment is worth a full analysis.
@@ -809,7 +815,10 @@ def _rewrites_itself(value: Any) -> bool:
 
 
 def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
-    """Return whether a class member is probably a counter or a cache, rather than a setting."""
+    """Return whether a class member is probably a counter or a cache, rather than a setting.
+
+    Such a member changes as the program runs, so it must stay out of the hash.
+    """
     if name == "__hash__":
         # A generated hash method may hold a random value that differs between processes.
         return is_generated_member(kind, name, member)

@@ -1,4 +1,4 @@
-"""Recognizes methods that only do bookkeeping, such as those of a cost tracker or a rate limiter.
+"""Recognizes methods like ``tracker.add(cost)``, whose counters can be left out of a cache key.
 
 Such a method returns nothing and changes only its own object. Like ``calls += 1``, the attributes
 that it updates cannot affect the result of a caller that reads nothing else of the object. So they
@@ -138,7 +138,7 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
 
 
 def _is_harmless_global(value: Any, use: Use) -> bool:
-    """Return whether a global is a logger, data that is only read, or something like `time`."""
+    """Return whether a method's use of a global is harmless, as for a logger or for `time`."""
     if value is MISSING:
         return use.name in _HARMLESS_BUILTINS
     kind: type = type(value)

@@ -1,4 +1,4 @@
-"""Classifies what code does with a variable: read it, change it, or look up more through it."""
+"""Classifies a *use* of a variable, such as ``config.rate``: does it read, write or import?"""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def is_write_only(value: Any, use: Use) -> bool:
 
 
 def may_change(value: Any, use: Use) -> bool:
-    """Return whether a use writes to a value, or runs a method that might."""
+    """Return whether a use such as ``model.fit(x)`` may change the value of its variable."""
     if use.access is Access.WRITE:
         return True
     if type(value) is defaultdict:  # even reading it may add an item
@@ -282,13 +282,12 @@ def _may_change_closure_value(use: Use, value: Any) -> bool:
     if first_member_of(use) in _METADATA_ATTRIBUTES:
         return False
 
-    # Functions and cache clients are treated as unchanging, so that they are hashed whole. Their
-    # attributes alone would lack the code, or lead to connections, which differ in each process.
+    # Functions and cache clients are treated as unchanging, so that they are hashed whole.
     if issubclass(type(value), FunctionType | StandsFor):
         return False
 
-    # Ask the question for a dict instead of the present value, so that the answer is the same
-    # before and after the library has filled the variable.
+    # The variable may hold None until the library fills it. Judge the use as if it held a dict, so
+    # that the answer is the same before and after.
     return may_change({}, use)
 
 

@@ -1,4 +1,4 @@
-"""Chooses the cheapest reliable way to detect that a variable has changed since it was hashed."""
+"""Chooses the cheapest *guards*: checks that a variable is unchanged since it was hashed."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class ClassAnalyzer:
         self._introspection = introspection
 
     def analyze(self, symbol: Symbol, kind: type, context: Context) -> str:
-        """Add a class to the cache key, and return the label under which its definition is hashed.
+        """Add a class to the cache key, and return the label of its bases and fields in that key.
 
         All members are included, whether or not the user's code names them, since a library may
         call any of them.

@@ -91,11 +91,12 @@ class FunctionAnalyzer:
             context: The options for hashing its variables.
 
         Returns:
-            A description to hash: the function's code and name, and the names of its inputs.
+            A description to hash: the function's code and name, and the labels of its inputs.
         """
         self.state.budget.spend(self.state.current_package, code.size)
         self.state.findings.definitions.functions.append(function)
 
+        # Note which names the function reads and writes, for the decisions about other variables.
         code = self._drop_lookups_with_unknown_keys(function, code)
         global_names = [use.name for use in code.uses if use.is_global]
         resolve_lazy_imports(function.__globals__, global_names)
@@ -105,6 +106,7 @@ class FunctionAnalyzer:
         self._record_mutations(label, code)
         strings = self.queries.collect(function, names, context)
 
+        # Add the values that the function object itself holds.
         self._add_defaults(label, function, context)
         self._add_attributes_if_read(label, function, context)
         self.introspection.add_metadata_if_read(label, function, context)
@@ -113,6 +115,7 @@ class FunctionAnalyzer:
         function_name = self.state.guards.watch_attribute(function, "__name__")
         script_path = self._script_path(function)
 
+        # Add the variables that its code refers to.
         closure_labels = self._add_closure(label, function, code.uses, context)
         global_labels = self._add_globals(function, code, context)
         import_labels = self._add_imports(function, code, strings, context)
@@ -163,7 +166,7 @@ class FunctionAnalyzer:
         return portable_path(path, self.state.origin.checkout) if path else None
 
     def _record_names(self, code: CodeAnalysis, names: frozenset[str]) -> None:
-        """Record the names and strings in a function, which show what else it may read."""
+        """Record the names and strings in a function, which decide what else goes into the key."""
         findings = self.state.findings
         findings.names.possible_attributes |= code.mentioned
         findings.names.read |= code.names_read
@@ -218,17 +221,18 @@ class FunctionAnalyzer:
         """
         self.state.labels.modules.add(module_name(function.__globals__))
         is_wrapper = bool(vars(function).get("__wrapped__"))
+        # The mode is still RAISE only if no global or class lies on the way to this function.
         is_argument = self.state.origin.is_argument and context.if_unhashable is IfUnhashable.RAISE
 
         if is_wrapper:
             closure_labels = self._add_wrapper_contents(label, function, code, context)
         elif is_argument:
-            # Only the defaults and the closure tell it from similar arguments, so omit nothing.
+            # Two closures of one factory differ only in their defaults and variables.
             self._add_defaults(label, function, context)
             closure_labels = self._add_whole_closure_variables(label, function, code.uses, context)
         else:
-            # After ``predict = load_model(name)``, the closure holds the user's model. So warn if
-            # it cannot be hashed, unless this function is itself part of a library's state.
+            # After ``predict = load_model(name)``, the closure holds the user's model, so an
+            # unhashable value must be reported. In a library's own state, it is still ignored.
             if context.if_unhashable is not IfUnhashable.IGNORE:
                 context = context.reporting_if_unhashable()
             closure_labels = self._add_closure_without_state(label, function, code, context)
@@ -243,7 +247,7 @@ class FunctionAnalyzer:
         """Add a decorated function and the options of its decorator to the cache key.
 
         Returns:
-            The names under which the wrapper's closure variables are hashed.
+            The labels of the wrapper's closure variables.
         """
         wrapped = vars(wrapper)["__wrapped__"]
         self.variables.add_value(f"what {label} wraps", wrapped, context, owner=wrapper)
@@ -261,7 +265,7 @@ class FunctionAnalyzer:
         State that the function changes as it runs, such as a count of retries, is left out.
 
         Returns:
-            The names under which the closure variables are hashed.
+            The labels of the closure variables.
         """
         lenient = context.ignoring_unhashable()
         written_parts = written_closure_parts(code, closure_of(function))
@@ -372,8 +376,8 @@ class FunctionAnalyzer:
             context: The options for hashing, including the names that the user has excluded.
 
         Returns:
-            For each use of a closure variable, the name under which that variable is hashed, or
-            None if the use adds nothing, as a write does.
+            For each use of a closure variable, that variable's label in the key, or None if the use
+            adds nothing, as a write does.
         """
         variable_labels = []
         for name, cell in closure_cells(function).items():
@@ -412,7 +416,7 @@ class FunctionAnalyzer:
             self.variables.add(variable)
 
     def _context_for_defaults(self, function: FunctionType, context: Context) -> Context:
-        """Downgrade the error for an unhashable default value to a warning, where that is safe."""
+        """Let an unhashable default value be reported instead of raised, where that is safe."""
         if context.if_unhashable is not IfUnhashable.RAISE:
             return context
 

@@ -1,4 +1,4 @@
-"""Hashes the user's packages that are too large to analyze function by function.
+"""Adds to a cache key the user's packages that are too large to analyze function by function.
 
 Such a package is hashed by its source files, and by cheap `summaries` of the variables that the
 code can get to.
@@ -67,7 +67,10 @@ class LargePackages:
         return {}
 
     def summarize(self, variables: Mapping[str, Global], context: Context) -> None:
-        """Hash these globals of large packages, and all the globals that their code mentions."""
+        """Hash these globals of large packages, and all the globals that their code mentions.
+
+        This is a breadth-first search. ``variables`` has the first globals, by qualified name.
+        """
         # Each entry pairs a function or variable with the globals that it mentions.
         queue = deque([(self._state.current_symbol, variables)])
         while queue:
@@ -135,7 +138,7 @@ class LargePackages:
         """
         summary = summary_of(variable)
 
-        # Take over the summary's checks for reassigned globals, and for changes inside the value.
+        # A later assignment to a global, or a change inside the value, must be noticed.
         self._bindings |= summary.bindings
         if not summary.guards.is_empty:
             self._state.guards.extend(summary.guards)

@@ -33,7 +33,7 @@ class LocalImports:
         For ``from config import RATE``, that is the variable ``config.RATE``.
 
         Returns:
-            The names under which the imported variables are hashed.
+            The labels of the imported variables in the key.
         """
         try:
             name = absolute_name(statement, function.__globals__)
@@ -48,12 +48,13 @@ class LocalImports:
         if is_user_module:
             return self._add_user_import(function, code, statement, name, context)
 
+        # A library's code is not hashed, but its settings and inputs such as `sys.argv` are.
         self._watch_module(package)
         module = _module_bound_by(statement, name)
         self._add_settings_if_imported_by_script(package, module, context)
 
         uses = _uses_of_imported_name(code, statement)
-        return self._add_library_versions(function, name, module, uses, context)
+        return self._add_library_inputs(function, name, module, uses, context)
 
     def _add_user_import(
         self,
@@ -66,7 +67,7 @@ class LocalImports:
         """Add what a function imports from the user's module called ``name`` to the cache key.
 
         Returns:
-            The names under which the imported variables are hashed.
+            The labels of the imported variables in the key.
         """
         # The variables of a module that is not loaded yet cannot be hashed.
         pending_module = first_unimported_module(name, statement)
@@ -85,7 +86,7 @@ class LocalImports:
         uses = _uses_of_imported_name(code, statement)
         return [self._references.add_module_attribute(module, use, context) for use in uses]
 
-    def _add_library_versions(
+    def _add_library_inputs(
         self, function: FunctionType, name: str, module: Any, uses: list[Use], context: Context
     ) -> list[str | None]:
         """Add the inputs that a function reads from a library, and return their labels.

@@ -79,7 +79,7 @@ class PartialReads:
         state.findings.indexed_variables.clear()  # `_hash_read` collects them afresh
         index_parameters = state.index_parameters
 
-        # All reads of one variable share the same list of lookups, so collect that only once.
+        # All reads of one variable share the same lookups, so collect those only once.
         lookups_by_symbol: dict[Symbol, IndexedVariable] = {}
         for read in self._reads:
             variable = read.variable
@@ -110,7 +110,11 @@ class PartialReads:
     def _collect_lookups(
         self, variable: VariableRef, index_parameters: frozenset[str]
     ) -> IndexedVariable:
-        """Return all chains of lookups into a variable, or `WHOLE` if all of it must be hashed."""
+        """Return the lookups that all code makes in a variable, such as ``.rate`` and ``[0]``.
+
+        If hashing only those parts would be unsafe, the result selects the `WHOLE` variable.
+        ``index_parameters`` are the parameters whose values are known before the call.
+        """
         if variable.symbol in self._with_unknown_keys:
             index_parameters = frozenset()
 

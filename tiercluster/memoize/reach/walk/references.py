@@ -119,7 +119,7 @@ class ReferenceResolver:
         """Add the global of another module that a use such as ``config.RATE`` refers to.
 
         Returns:
-            The name under which it is hashed, or None if the use adds nothing to the cache key.
+            The global's label in the key, or None if the use adds nothing.
         """
         namespace = globals_in(module)
         uses_whole_module = not use.path or use.path[0] == "__dict__"
@@ -153,8 +153,8 @@ class ReferenceResolver:
     ) -> None:
         """Deal with code that finds things by a computed name, as `eval` and `import_module` do.
 
-        The cache key cannot cover what such code finds, so that is a hidden input. Any other use of
-        a variable is ignored.
+        The cache key cannot cover what such code finds, so record that as a reason against caching.
+        Any other use of a variable is ignored.
         """
         unhashed = self._findings.unhashed
         expression = ".".join([use.name, *use.path[:1]])  # such as "importlib.import_module"
@@ -185,7 +185,7 @@ class ReferenceResolver:
         A *use* is one place in the code, such as ``config.rate`` or ``calls.append(x)``.
 
         Returns:
-            The name under which the value is hashed, or None if the use only writes to it.
+            The variable's label in the key, or None if the use only writes to the variable.
         """
         value = variable.getter()
         if self._is_module_attribute_to_follow(value, use):
@@ -199,10 +199,10 @@ class ReferenceResolver:
             self._partial_reads.record_mutation(value)
             return None
 
-        # A call such as ``tracker.add(cost)`` only updates counters, which can be left out. That
-        # is not attempted if the user has said how to hash objects.
+        # A call such as ``tracker.add(cost)`` only updates counters, which can be left out.
         tracking = variable.context.tracking
-        if not (tracking.own_rules or issubclass(type(value), tuple(tracking.hash_by))):
+        has_custom_hashing = tracking.own_rules or issubclass(type(value), tuple(tracking.hash_by))
+        if not has_custom_hashing:
             counters = bookkeeping_attributes(value, use)
             if counters:
                 return self._add_tracker(variable, value, use, counters)
@@ -217,7 +217,7 @@ class ReferenceResolver:
         return leads_to_program_input(value, use.path, self._guards)
 
     def _add_read(self, variable: VariableRef, value: Any, use: Use) -> str:
-        """Add a variable that the code reads to the cache key, and return its name in the key."""
+        """Add a variable that the code reads to the cache key, and return its label there."""
         # Libraries, progress bars and pools are not hashed in full, but a few of their parts are.
         self.add_service_settings(value, variable.context)
         self._add_input_attributes(variable, value, use)
@@ -225,7 +225,7 @@ class ReferenceResolver:
         if use.access is Access.LOG:
             # The variable names a file that the code only appends to, so the file is not an input.
             variable = variable._replace(is_log=True)
-        elif use.joined:
+        elif use.joined:  # as in ``DATA_DIR / "sales.csv"``
             self._add_joined_path(value, use)
 
         self._partial_reads.record_use(variable.symbol, use)
@@ -310,25 +310,30 @@ class ReferenceResolver:
             self._guards.watch_contents(value)  # the user may fill it later
             return
 
-        # For ``openai.api_key``, that is OPENAI_API_KEY.
-        default_variable = f"{module_name(namespace).partition('.')[0]}_{name}".upper()
+        library = module_name(namespace).partition(".")[0]
+        environment_variable = f"{library}_{name}".upper()  # such as OPENAI_API_KEY
         is_secret_text = type(value) is str and is_secret(name, value)
-        if is_secret_text and value == os.environ.get(default_variable):
-            self._findings.secrets[default_variable] = value
+        if is_secret_text and value == os.environ.get(environment_variable):
+            self._findings.secrets[environment_variable] = value
             return
 
         is_code_or_module = callable(value) or bool(globals_in(value))
         if value is None or is_code_or_module:
             return
-        if name in self._findings.names.possible_attributes:
-            self.add_whole_global(namespace, name, context)
-            return
 
+        if name in self._findings.names.possible_attributes:  # the user's code mentions it
+            self.add_whole_global(namespace, name, context)
+        else:
+            self._add_global_if_hashable(namespace, name, context)
+
+    def _add_global_if_hashable(
+        self, namespace: dict[str, Any], name: str, context: Context
+    ) -> None:
+        """Add a global to the cache key, but do not let an unhashable value prevent caching."""
         qualified_name = f"{module_name(namespace)}.{name}"
         if context.tracking.is_variable_untracked(qualified_name):
             return
 
-        # The code does not mention the setting, so an unhashable one must not prevent caching.
         variable = VariableRef(
             symbol=Symbol(SymbolKind.GLOBAL, qualified_name),
             getter=partial(namespace.get, name, MISSING),

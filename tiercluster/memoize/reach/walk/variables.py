@@ -58,13 +58,13 @@ class VariableHasher:
         self._hashed_objects: dict[int, object] = {}  # holding the objects keeps their ids valid
 
     def add(self, variable: VariableRef, routes: frozenset[Route] = WHOLE) -> str:
-        """Add a variable to the cache key, and return the unique name under which it is hashed.
+        """Add a variable to the cache key, and return its label, which is its unique name there.
 
         Any functions and classes in its value are queued, to be analyzed later.
 
         Args:
             variable: The variable.
-            routes: The chains of lookups, such as ``.model.name``, that lead to the parts to hash.
+            routes: The lookup chains, such as ``.model.name``, that lead to the parts to hash.
                 By default, the whole value is hashed.
         """
         symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
@@ -90,14 +90,15 @@ class VariableHasher:
         """Hash a variable by calling ``hash_variable``, and store the result under ``symbol``."""
         findings = self._findings
 
-        # Hashing adds checks for later changes. Remember which of them belong to this variable.
-        first_check = findings.guards.position()
+        # Hashing adds guards against later changes. Remember which of them belong to this variable.
+        guards_start = findings.guards.position()
         variable = hash_variable()
-        findings.guard_ranges[symbol] = GuardRange(first_check, findings.guards.position())
+        findings.guard_ranges[symbol] = GuardRange(guards_start, findings.guards.position())
 
         if context.if_unhashable is IfUnhashable.IGNORE:
             variable = variable._replace(is_library_state=True)
         variable = self._revert_own_change(variable)
+
         findings.variables[symbol] = variable
         findings.symbols[symbol] = variable.fingerprint.digest
         findings.has_tensors |= variable.has_tensors
@@ -131,7 +132,7 @@ class VariableHasher:
     def _hash_parts(
         self, symbol: Symbol, variable: VariableRef, routes: frozenset[Route]
     ) -> HashedVariable:
-        """Hash the parts of a variable that chains of lookups such as ``.model.name`` lead to.
+        """Hash the parts of a variable that lookup chains such as ``.model.name`` lead to.
 
         The parts are hashed together, so that the hash shows which objects they share.
         """
@@ -163,7 +164,14 @@ class VariableHasher:
         context: Context,
         selection: Selection | None = None,
     ) -> HashedVariable:
-        """Hash a variable's value, or the ``selection`` from it, and watch it for later changes.
+        """Hash a variable's value, and add guards that notice a later change.
+
+        Args:
+            variable_id: Identifies the variable within this process.
+            symbol: Its name in the key and in error messages.
+            getter: Returns its value, now and later.
+            context: The options for hashing.
+            selection: The parts to hash, such as ``config.rate``, if not the whole value.
 
         Raises:
             UnhashableVariable: The value cannot be hashed, and the context does not allow that.
@@ -230,8 +238,9 @@ class VariableHasher:
         if selection is None:
             strings = held_strings(name, hashed.value)
         else:
-            parts = zip(selection.holders, selection.values, strict=True)
-            strings = {string for holder, value in parts for string in held_strings(holder, value)}
+            strings = set()
+            for attribute, value in zip(selection.holders, selection.values, strict=True):
+                strings.update(held_strings(attribute, value))
         hints.variable_strings.update(strings)
         hints.strings.update(string.text for string in strings)
 
@@ -252,6 +261,7 @@ class VariableHasher:
         if not description.omissions or context.if_unhashable is IfUnhashable.IGNORE:
             return {}
 
+        # An unhashable default matters only to the calls that do not pass that argument.
         is_default_argument = variable_id.owner == id(self._state.cached_function)
         if is_default_argument:
             self._findings.unhashed.defaults.add(variable_id.name)
@@ -271,6 +281,7 @@ class VariableHasher:
         if change.digest_after != variable.fingerprint.digest:
             return variable  # something else has changed the variable since
 
+        # The first walk only collects the changes. The second reverts those of this function.
         self._findings.writes.changes.append(change)
         if variable.id not in self._reverted:
             return variable  # the change may be another cached function's, and so a real input

@@ -125,22 +125,22 @@ class Walk:
     def _finish_with_extension(self, extension: Extension) -> None:
         """Add the code and variables that one call's arguments select, and end the search.
 
-        For example, if the call reads ``documents[3]``, that object's class is added. The checks
+        For example, if the call reads ``documents[3]``, that object's class is added. The guards
         that detect a later change of these additions are stored as ``extension_guards``.
         """
         findings = self._findings
         is_function_unchanged = findings.symbols == extension.base_symbols
         if is_function_unchanged:
-            # Each call checks the function's own inputs anyway, so skip the checks made so far.
-            first_check = findings.guards.position()
+            # Each call checks the function's own inputs anyway, so skip the guards added so far.
+            start = findings.guards.position()
         else:
-            first_check = GuardPosition()  # the very beginning, to keep all checks
+            start = GuardPosition()  # the very beginning, to keep all guards
 
         self._add_extension(extension)
         self._large_packages.finish()
 
-        added_checks = GuardRange(first_check, findings.guards.position())
-        findings.extension_guards = findings.guards.subset(added_checks)
+        end = findings.guards.position()
+        findings.extension_guards = findings.guards.subset(GuardRange(start, end))
 
     def _add_extension(self, extension: Extension) -> None:
         for definition, context in extension.definitions:
