@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import Access, CodeAnalysis, Use, analyze
+from tiercluster.memoize.code.bytecode import Access, CodeAnalysis, Use, analyze, statements_of
 from tiercluster.memoize.code.flows import self_contained_variables
 from tiercluster.memoize.code.origins import (
     file_of,
     innermost,
+    is_script,
     is_user_code,
     module_name,
     portable_path,
@@ -161,7 +162,10 @@ class FunctionAnalyzer:
     def _script_path(self, function: FunctionType) -> str | None:
         """Return the file of a function in the script, since all scripts have one module name."""
         if module_name(function.__globals__) != SCRIPT:
-            return None
+            # ``python -m`` shares its results with an import, unless the code can tell them apart.
+            is_main = is_script(function.__globals__)
+            return SCRIPT if is_main and _reads_module_name(function.__code__) else None
+
         path = file_of(function.__globals__)
         return portable_path(path, self.state.origin.checkout) if path else None
 
@@ -466,6 +470,23 @@ class FunctionAnalyzer:
                 name=name,
             )
             self.state.defer_until_read(name, partial(self.variables.add, variable))
+
+
+def _reads_module_name(code: CodeType) -> bool:
+    """Return whether code reads ``__name__`` for any purpose but to get its logger."""
+
+    def is_module_name(use: Use) -> bool:
+        return use.is_global and use.name == "__name__"
+
+    if not any(map(is_module_name, analyze(code).uses)):
+        return False
+
+    readers = [
+        statement for statement in statements_of(code) if any(map(is_module_name, statement.uses))
+    ]
+    if not readers:
+        return True  # a nested function reads it
+    return any("getLogger" not in statement.names_read for statement in readers)
 
 
 def _attributes_set_by_itself(function: Any) -> set[str]:
